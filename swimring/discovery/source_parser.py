@@ -17,9 +17,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias
 
+from swimring._internal.text_files import expand_home
 from swimring.errors import ConfigError
 from swimring.identity import Address
-from swimring.text_files import expand_home
 
 from .static import Seeds
 

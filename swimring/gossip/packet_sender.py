@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.value_class import value_class
 from swimring.swim import (
     Ack,
     Envelope,
@@ -20,7 +21,6 @@ from swimring.swim import (
     room_for_broadcasts,
     room_for_rumours,
 )
-from swimring.value_class import value_class
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,8 +11,8 @@ import hashlib
 import hmac
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.value_class import value_class
 from swimring.codec import encode
-from swimring.value_class import value_class
 
 from .handshake import HelloRefused, RefusalCode
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from swimring.forked_sockets import close_in_forked_children
+from swimring._internal.forked_sockets import close_in_forked_children
 
 from .interfaces import StreamListener
 

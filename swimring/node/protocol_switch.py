@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring import mux, swim
+from swimring._internal.value_class import value_class
 from swimring.certificates import TLS_REQUIRED
 from swimring.instrument import Instrument, Instruments
 from swimring.net import TlsStream, accept_tls
-from swimring.value_class import value_class
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

@@ -13,8 +13,8 @@ import enum
 import struct
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.value_class import value_class
 from swimring.errors import GossipRefused, MissingExtra
-from swimring.value_class import value_class
 
 from .keyring import KEY_ID_SIZE, KEY_SIZE
 from .replay_window import Windows

@@ -6,8 +6,8 @@ import base64
 import binascii
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.text_files import decode_text_file, read_private_file
 from swimring.errors import ConfigError
-from swimring.text_files import decode_text_file, read_private_file
 
 from .keyring import KEY_SIZE, Keyring
 

@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError
-from swimring.value_class import value_class
 
 from .endpoint import NodeView
 

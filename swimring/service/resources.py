@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
+from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError
-from swimring.value_class import value_class
 
 from .endpoint import NodeView, Request
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.value_class import value_class
 from swimring.errors import RemoteProtocolError
-from swimring.value_class import value_class
 
 from .member import CHECKSUM_LIMIT, Summary, name_from
 

@@ -6,9 +6,9 @@ import hashlib
 from collections.abc import Mapping
 from typing import Any, Final
 
+from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
 from swimring.errors import ConfigError, LocalProtocolError, RemoteProtocolError
-from swimring.value_class import value_class
 
 from .member import DETAILS_DIGEST_SIZE
 

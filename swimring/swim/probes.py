@@ -12,7 +12,7 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
-from swimring.value_class import value_class
+from swimring._internal.value_class import value_class
 
 if TYPE_CHECKING:
     import random

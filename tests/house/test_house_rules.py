@@ -25,9 +25,8 @@ def relative(path: Path) -> str:
     return str(path.relative_to(ROOT))
 
 
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_module_names_are_specific(path: Path) -> None:
-    assert not MEANINGLESS & set(path.stem.split("_"))
+def test_module_names_are_specific() -> None:
+    assert [relative(path) for path in MODULES if MEANINGLESS & set(path.stem.split("_"))] == []
 
 
 def test_folders_of_tests_hold_only_tests_and_programs() -> None:
@@ -75,14 +74,14 @@ def _inside(node: ast.AST) -> Iterator[ast.AST]:
             yield from _inside(child)
 
 
-@pytest.mark.parametrize("path", MODULES, ids=relative)
-def test_no_async_generator_yields_inside_a_with_block(path: Path) -> None:
+def test_no_async_generator_yields_inside_a_with_block() -> None:
     """A caller that stops iterating would leave the block to the garbage collector (flake8-async's ASYNC119).
 
     Context managers and handlers are exempt: both are run whole, in one task.
     """
     risky = [
-        f"{function.name}, line {block.lineno}"
+        f"{relative(path)}:{block.lineno} in {function.name}"
+        for path in MODULES
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.AsyncFunctionDef)
         and not any(re.search(r"contextmanager|\.on\(", ast.unparse(one)) for one in function.decorator_list)

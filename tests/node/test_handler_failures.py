@@ -35,7 +35,7 @@ class Exit(BaseException):
 EXITS = [SystemExit(2), KeyboardInterrupt(), GeneratorExit(), Exit("now"), BaseExceptionGroup("g", [SystemExit(2)])]
 
 
-def failing() -> Service:  # noqa: C901 - one handler beside the other
+def failing() -> Service:
     app = Service("shop", errors=[SoldOut])
 
     @app.on("exit")

@@ -34,7 +34,7 @@ class SoldOut(Exception):
 class Bank:
     """A service with every kind of handler."""
 
-    def __init__(self) -> None:  # noqa: C901 - a list of handlers
+    def __init__(self) -> None:
         self.service = service = Service("bank", errors=[SoldOut])
         self.accounts = accounts = service.own_keys(Account)
         self.runs = 0

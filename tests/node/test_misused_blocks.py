@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from swimring import NodeClosed, Request, Service, open_node
-from swimring.block_context import opens_block
+from swimring._internal.block_context import opens_block
 from swimring.client import connect
 
 if TYPE_CHECKING:

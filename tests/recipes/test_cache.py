@@ -10,7 +10,7 @@ import trio
 
 from swimring import ConfigError, HandlerFailed, InvalidRequest
 from swimring.recipes import Cache, KeyValue
-from swimring.recipes.near_copies import NearCopies
+from swimring.recipes.cache.near_copies import NearCopies
 from swimring.testing import dice, open_sim_cluster, run_simulation
 from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
 

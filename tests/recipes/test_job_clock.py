@@ -13,7 +13,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from swimring import ConfigError, MissingExtra
-from swimring.recipes.job_clock import MOST, DueRun, JobRecord, JobTimes
+from swimring.recipes.schedule.job_clock import MOST, DueRun, JobRecord, JobTimes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

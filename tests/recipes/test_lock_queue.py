@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from swimring.recipes.lock_queue import Holder, LockQueue, LockRecord
+from swimring.recipes.locks.lock_queue import Holder, LockQueue, LockRecord
 
 ADA, BOB = Holder(1, 10, "ada"), Holder(2, 11, "bob")
 

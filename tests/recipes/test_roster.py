@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 
 from swimring import Serializer
 from swimring.recipes import roster as module
-from swimring.recipes.attendance import AttendanceTable, Entry
-from swimring.recipes.roster import MAX_CHANGES, PART, Roster
+from swimring.recipes.presence.attendance import AttendanceTable, Entry
+from swimring.recipes.presence.roster import MAX_CHANGES, PART, Roster
 
 NAMES = st.sampled_from("abcdef")
 VALUES = st.none() | st.sampled_from([b"1", b"2"])

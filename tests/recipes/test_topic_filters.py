@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.recipes.topic_filters import (
+from swimring.recipes._shared.topic_filters import (
     PARTITIONS,
     FilterTree,
     check_filter,

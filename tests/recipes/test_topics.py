@@ -10,7 +10,7 @@ import trio
 
 from swimring import CallNext, ConfigError, HandlerFailed, InvalidRequest, NodeClosed, Request, Service
 from swimring.recipes import Message, Missed, Topics
-from swimring.recipes.topic_hub import MAX_MESSAGES
+from swimring.recipes.topics.topic_hub import MAX_MESSAGES
 from swimring.testing import open_sim_cluster
 from tests.support.simulated_nodes import PORT, in_virtual_time, left_on, node_at, simulated
 

@@ -10,7 +10,7 @@ import trio
 
 from swimring import NodeClosed
 from swimring.recipes import Cache
-from swimring.recipes.shared_loads import SharedLoads
+from swimring.recipes.cache.shared_loads import SharedLoads
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.counter_cluster import fail_one, grown
 from tests.support.quick_profile import QUICK

@@ -10,7 +10,7 @@ import trio
 
 from swimring.errors import CallError, NodeClosed
 from swimring.recipes import Presence, presence_hub
-from swimring.recipes.attendance import Attendance, AttendanceTable, Entry
+from swimring.recipes.presence.attendance import Attendance, AttendanceTable, Entry
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.simulated_nodes import left_on
 

@@ -13,8 +13,8 @@ import trio
 
 from swimring import SwimringError
 from swimring.recipes import Run, Schedule
-from swimring.recipes.job_clock import JobTimes
 from swimring.recipes.schedule import _now
+from swimring.recipes.schedule.job_clock import JobTimes
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.counter_cluster import fail_one, grown
 from tests.support.quick_profile import QUICK
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from datetime import datetime
 
     from swimring import KeyState, Request
-    from swimring.recipes.job_clock import JobRecord, RunStatus
+    from swimring.recipes.schedule.job_clock import JobRecord, RunStatus
 
 EVERY = 7
 JOBS = 6

@@ -12,8 +12,8 @@ import trio
 from swimring import Node
 from swimring.errors import CallError, NodeClosed
 from swimring.recipes import Message, Missed, Topics
-from swimring.recipes.topic_filters import partition_of
-from swimring.recipes.topic_log import TopicLog
+from swimring.recipes._shared.topic_filters import partition_of
+from swimring.recipes._shared.topic_log import TopicLog
 from swimring.service import KeyState
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 

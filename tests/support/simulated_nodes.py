@@ -93,7 +93,7 @@ class Recorder(Instrument):
 class Shop:
     """A service for the nodes of one test, with a record of the calls of some handlers."""
 
-    def __init__(self, name: str = "shop") -> None:  # noqa: C901 - a list of handlers
+    def __init__(self, name: str = "shop") -> None:
         self.service = service = Service(name)
         self.seen: list[tuple[str, Any]] = []
         self.opened = trio.Event()

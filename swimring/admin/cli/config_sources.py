@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, get_args, get_origin, g
 
 from cyclopts import UNSET, Token
 
+from swimring._internal.text_files import expand_home
 from swimring.admin.config import (
     CONFIG,
     PREFIX,
@@ -28,7 +29,6 @@ from swimring.admin.config import (
     resolve,
 )
 from swimring.errors import ConfigError
-from swimring.text_files import expand_home
 
 from .client_options import ClientOptions, Tls
 from .node_options import AdminOptions, NodeOptions

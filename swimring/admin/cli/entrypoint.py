@@ -16,7 +16,7 @@ import sys
 from io import TextIOWrapper
 from typing import Any, Final
 
-from swimring.control_characters import escape_control
+from swimring._internal.control_characters import escape_control
 from swimring.errors import CallError, ConfigError, MissingExtra, NotJoined, SwimringError, Unreachable, hide_keys
 
 from .standard_streams import NO_ROOM, is_of_stdout, open_missing_streams

@@ -13,8 +13,8 @@ from rich.highlighter import JSONHighlighter
 from rich.table import Table
 from rich.text import Text
 
+from swimring._internal.control_characters import escape_control, escape_json, escape_line
 from swimring.codec import json_form
-from swimring.control_characters import escape_control, escape_json, escape_line
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator, Sequence

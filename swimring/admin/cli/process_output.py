@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from rich.console import Console
 from rich.text import Text
 
-from swimring.control_characters import escape_control
+from swimring._internal.control_characters import escape_control
 
 from .output import print_json
 

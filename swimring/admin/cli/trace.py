@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import anyio
 from cyclopts import Parameter
 
-from swimring.control_characters import escape_line
+from swimring._internal.control_characters import escape_line
 from swimring.service import Request, Service
 
 from .client import open_client

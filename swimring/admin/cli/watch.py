@@ -9,9 +9,9 @@ import anyio
 from cyclopts import Parameter
 from rich.console import Console
 
+from swimring._internal.control_characters import escape_line
 from swimring.builtin import NAMESPACE
 from swimring.calls import describe_not_offered
-from swimring.control_characters import escape_line
 from swimring.errors import CallError, ConfigError, NoSuchHandler, NotJoined
 from swimring.swim import withdrawn_services
 

@@ -6,8 +6,8 @@ import tomllib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring._internal.text_files import decode_text_file
 from swimring.errors import ConfigError
-from swimring.text_files import decode_text_file
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

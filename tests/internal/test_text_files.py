@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from swimring._internal.text_files import decode_text_file, expand_home, read_private_file
 from swimring.errors import ConfigError
-from swimring.text_files import decode_text_file, expand_home, read_private_file
 
 TEXT = 'name = "Zürich"\nzone = "東京"\n'
 

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from swimring import Caller
+    from swimring.recipes._shared.backoff import Backoff
 
     from .attendance import Entry
-    from .backoff import Backoff
 
 
 class ReportChannel(Protocol):

@@ -4,7 +4,7 @@ from dataclasses import field, replace
 
 import pytest
 
-from swimring.value_class import value_class
+from swimring._internal.value_class import value_class
 
 
 @value_class

@@ -5,8 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
+from swimring.recipes._shared.topic_filters import check_length
+
 from .roster import Roster
-from .topic_filters import check_length
 
 if TYPE_CHECKING:
     from collections.abc import Set as AbstractSet
