@@ -1,4 +1,4 @@
-"""Each statement of docs/concepts/guarantees.md names the tests that hold it, and these tests exist."""
+"""Each statement of docs/concepts/guarantees.md has tests in docs/contributing/guarantee-tests.md, and they exist."""
 
 from __future__ import annotations
 
@@ -6,24 +6,23 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "concepts" / "guarantees.md").read_text()
+GUARANTEES = (ROOT / "docs" / "concepts" / "guarantees.md").read_text()
+TESTS = (ROOT / "docs" / "contributing" / "guarantee-tests.md").read_text()
 
 
 def statements() -> list[str]:
-    """Return the rows, points and paragraphs of the page, without code, headings and the head of the table."""
-    prose = re.sub(r"^```.*?^```$", "", PAGE, flags=re.MULTILINE | re.DOTALL)
-    blocks = [" ".join(block.split()) for block in re.split(r"\n(?=\n|\||- )", prose)]
-    return [block for block in blocks if block and not block.startswith(("#", "|---", "| event "))]
+    """Return the first cell of each row and the bold beginning of each point; a point without one is returned whole."""
+    found = re.findall(r"^\| (?!event \|)(.+?) \||^- \*\*(.+?)\*\*|^- (.+)", GUARANTEES, re.MULTILINE)
+    return ["".join(groups) for groups in found]
 
 
 def test_each_named_test_exists_once() -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
-    named = re.findall(r"`(test_\w+)`", PAGE)
+    named = re.findall(r"`(test_\w+)`", TESTS)
     assert len(named) >= 30
     assert [name for name in named if tests.count(f"def {name}(") != 1] == []
 
 
-def test_each_statement_names_a_test_or_introduces_others() -> None:
+def test_each_statement_has_a_row_with_its_tests() -> None:
     assert len(statements()) >= 35
-    without = [one for one in statements() if "`test_" not in one and not one.endswith((":", "| the same |"))]
-    assert without == []
+    assert sorted(re.findall(r"^\| (.+?) \| `test_", TESTS, re.MULTILINE)) == sorted(statements())
