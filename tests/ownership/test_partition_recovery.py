@@ -10,8 +10,8 @@ import trio
 import trio.testing
 
 from swimring.identity import Fence
-from swimring.ownership.partition_recovery import WITHIN
-from swimring.ownership.pause_recovery import MAX_KEYS
+from swimring.ownership.replicated.partition_recovery import WITHIN
+from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
 from tests.support.ownership_nodes import JOURNEY, One, open_nodes
 

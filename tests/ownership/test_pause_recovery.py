@@ -11,7 +11,7 @@ import trio.testing
 from swimring.identity import MAX_KEY_BYTES, Fence
 from swimring.mux import Limits
 from swimring.net import SystemHost
-from swimring.ownership.pause_recovery import MAX_KEYS
+from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
 from tests.support.ownership_nodes import JOURNEY, One, open_nodes
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 import trio.testing
 
-from swimring.ownership.tombstone_collector import INTERVAL
+from swimring.ownership.replicated.tombstone_collector import INTERVAL
 from swimring.service import KeyState, Service
 from swimring.swim import STATE_LEVEL, ServingState
 from tests.support.ownership_nodes import member, open_nodes

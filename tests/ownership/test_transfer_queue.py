@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swimring.ownership.transfer_queue import FIRST_PAUSE, LATER, MAX_PAUSE, RANGES, TransferQueue
+from swimring.ownership.replicated.transfer_queue import FIRST_PAUSE, LATER, MAX_PAUSE, RANGES, TransferQueue
 
 A, B, C, D = (("kv", name) for name in (b"a", b"b", b"c", b"d"))
 

@@ -113,7 +113,7 @@ def test_a_copy_takes_about_as_much_memory_as_it_counts() -> None:
         for number in range(count):
             copy = received(number)
             store.put(copy)
-            store.position(copy.state_key, Ring())
+            store.position(copy.state_key, Ring().position)
         taken = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()

@@ -1,0 +1,128 @@
+"""Re-acquisition of keys whose copies other nodes refuse because of an abandoned claim.
+
+A claim makes other nodes promise to refuse older copies. If the claim is abandoned after that (the ring changed, or the
+claimer crashed), the promise stays. The copy could then be transferred to no node until the next call of the key, which
+may never come. So the owner claims the key itself and closes it at once, which puts the copy under a new fence.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring.errors import SwimringError
+from swimring.ownership.context import DEFAULT_REPLICAS
+from swimring.ownership.lease import Lease
+from swimring.ownership.lease_states import LeaseEvent, State
+from swimring.service import StateOptions
+
+if TYPE_CHECKING:
+    from swimring.identity import Fence
+    from swimring.ownership.context import Context
+    from swimring.ownership.lease import StateBackend
+    from swimring.ownership.lease_table import LeaseTable
+    from swimring.state import Precedence, StateKey
+
+_log = logging.getLogger("swimring.ownership")
+
+MAX_QUEUED: Final = 65_536
+AT_ONCE: Final = 16
+_MAX_MISSED: Final = 1_024
+
+
+class Reclaimer:
+    """The keys that this node has to claim again, and the task that claims them.
+
+    At most 65,536 are queued. Others are queued when their copies are refused the next time.
+    """
+
+    def __init__(self, context: Context, leases: LeaseTable, backend: StateBackend) -> None:
+        self._context = context
+        self._leases = leases
+        self._backend = backend
+        self._missed_holders: dict[StateKey, str] = {}  # nodes with a copy that the last claim missed, for the next one
+        self._queue: dict[StateKey, str] = {}
+        self._queued = trio.Event()
+
+    def on_refused(self, state_key: StateKey, holder: str, precedence: Precedence) -> None:
+        """Handle the refusal of the copy of this precedence that ``holder`` has; only the owner of the key acts on it.
+
+        The refusing node may be the owner itself, which has opened the key without that copy.
+        """
+        self._invalidate(state_key, holder, precedence)
+        _written, (fence, _sequence) = precedence
+        self._release_fenced(state_key, fence)
+        if len(self._queue) < MAX_QUEUED and self._needs_claim(state_key):
+            self._queue[state_key] = holder
+            self._queued.set()
+
+    def _invalidate(self, state_key: StateKey, holder: str, precedence: Precedence) -> None:
+        """End a lease that lacks the last write, because ``holder`` has a copy of greater ``precedence``.
+
+        Otherwise an old or new state would be served for as long as it is only read, and the copy could not be
+        transferred here.
+        """
+        lease = self._leases.get(state_key)
+        if lease is None or not lease.is_held or not self._context.is_owner(state_key):
+            return
+        version = lease.fence, lease.sequence
+        if lease.is_blank or self._context.store.precedence_of(state_key[0], version, lease.last_write) < precedence:
+            text = "%s was opened without the last write, which %s has: it is claimed again"
+            _log.warning(text, lease, holder, extra={"event": "key.superseded", "peer": holder})
+            if len(self._missed_holders) >= _MAX_MISSED:  # forgotten holders offer their copy again
+                self._missed_holders.clear()
+            self._missed_holders[state_key] = holder
+            self._leases.end(lease, LeaseEvent.SUPERSEDED)
+
+    def _release_fenced(self, state_key: StateKey, fence: Fence) -> None:
+        """Begin to end a lease with that ``fence``, because another node refuses its copies.
+
+        That node has promised a later fence to a claim that was abandoned, or was made on the other side of a
+        partition. The key has to be claimed again, or its copies stay where they are for as long as it is only read.
+        """
+        lease = self._leases.get(state_key)
+        if (
+            lease is not None
+            and lease.state is State.OPEN
+            and lease.fence == fence
+            and self._context.is_owner(state_key)
+        ):
+            text = "%s has a fence that other nodes refuse: it is claimed again"
+            _log.info(text, lease, extra={"event": "key.reclaimed"})
+            self._leases.release(lease)
+
+    def take_missed_holder(self, state_key: StateKey) -> tuple[str, ...]:
+        """Return and forget the node, if any, whose copy the last claim of the key has missed."""
+        holder = self._missed_holders.pop(state_key, None)
+        return () if holder is None else (holder,)
+
+    def _needs_claim(self, state_key: StateKey) -> bool:
+        return self._leases.get(state_key) is None and self._context.is_owner(state_key)
+
+    async def run(self) -> None:
+        """Claim the queued keys, until cancelled."""
+        while True:
+            await self._queued.wait()
+            self._queued = trio.Event()
+            while self._queue:
+                batch = [self._queue.popitem() for _ in range(min(AT_ONCE, len(self._queue)))]
+                async with trio.open_nursery() as nursery:
+                    for state_key, holder in batch:
+                        nursery.start_soon(self._reclaim, state_key, holder)
+
+    async def _reclaim(self, state_key: StateKey, holder: str) -> None:
+        await trio.lowlevel.checkpoint()
+        if not self._needs_claim(state_key):
+            return
+        known = self._context.store.get(state_key)
+        options = StateOptions(replicas=DEFAULT_REPLICAS if known is None else known.replicas)
+        # `holder` is asked for its copy whatever the rings say.
+        lease = Lease(state_key, options, self._backend, extra_holders=(holder,), is_reclaim=True)
+        try:
+            if await self._leases.acquire(lease):
+                self._leases.finish(lease)
+        except SwimringError as error:
+            text = "the copies of %s:%r cannot be transferred: %s"
+            _log.warning(text, *state_key, error, extra={"event": "key.stuck"})
