@@ -71,21 +71,26 @@ async def measure(address: str, port: int, spent: Spent) -> None:
             with trio.fail_after(PATIENCE):
                 await node.request(MESSAGE)
 
+        async def ask_idempotent() -> None:
+            with trio.fail_after(PATIENCE):
+                await node.request(MESSAGE, idempotent=True)
+
         async def unit() -> None:
             with trio.fail_after(PATIENCE):
                 await trio.lowlevel.checkpoint()
 
         print("| at a time | caller | server |\n|---:|---:|---:|")
-        for at_once, count in CALLS.items():
-            found = []
-            await repeat(ask, at_once=at_once, count=count)
+        rows = [(f"{at_once:,}", ask, at_once) for at_once in CALLS]
+        for name, call, at_once in [*rows, ("100, idempotent", ask_idempotent, 100)]:
+            found, count = [], CALLS[at_once]
+            await repeat(call, at_once=at_once, count=count)
             for _ in range(TURNS):
                 before, _ = await cost(spent, repeat(unit, at_once=50, count=500), 500)
-                caller, server = await cost(spent, repeat(ask, at_once=at_once, count=count), count)
+                caller, server = await cost(spent, repeat(call, at_once=at_once, count=count), count)
                 after, _ = await cost(spent, repeat(unit, at_once=50, count=500), 500)
                 found.append((caller * 2 / (before + after), server * 2 / (before + after)))
             caller, server = (UNIT * median(side) for side in zip(*found, strict=True))
-            print(f"| {at_once:,} | {caller:.1f} | {server:.1f} |")
+            print(f"| {name} | {caller:.1f} | {server:.1f} |")
         await beside_bare(node, ask, port, spent)
 
 
