@@ -21,7 +21,6 @@ class FairQueue:
     __slots__ = ("_event_loop", "queue")
 
     def __init__(self, event_loop: EventLoop) -> None:
-        """Start empty."""
         self._event_loop = event_loop
         # An idle connection has three queues, and an empty deque takes 600 bytes.
         self.queue: deque[tuple[Wakeup, Callable[[], bool]]] | tuple[()] = ()

@@ -109,9 +109,15 @@ def _read_text(text: str, setting: str) -> Source:
     if has_scheme and scheme == "multicast":
         return _read_group(rest, text, setting)
     if has_scheme and scheme == "dns+srv":
-        return _read_srv(rest, text, setting)
+        server, slash, name = rest.rpartition("/")
+        if not name or "/" in server or (slash and not server):
+            raise ConfigError(setting, text, "write dns+srv://NAME or dns+srv://SERVER:PORT/NAME")
+        return SrvName(name, Address.parse(server, default_port=_DNS_PORT, setting=setting) if server else None)
     if text.startswith("file:"):
-        return _read_path(text, setting)
+        path = text.removeprefix("file:").removeprefix("//")
+        if not path:
+            raise ConfigError(setting, text, "write file:PATH")
+        return SeedFile(expand_home(path, setting=setting))
     if has_scheme:
         raise ConfigError(setting, text, _FORMS)
     return Address.parse(text.removeprefix("dns+"), setting=setting)
@@ -126,17 +132,3 @@ def _read_group(rest: str, text: str, setting: str) -> MulticastGroup:
     if not multicast or not group.port:
         raise ConfigError(setting, text, "a multicast group is an IPv4 address from 224.0.0.0 to 239.255.255.255")
     return MulticastGroup(group)
-
-
-def _read_srv(rest: str, text: str, setting: str) -> SrvName:
-    server, slash, name = rest.rpartition("/")
-    if not name or "/" in server or (slash and not server):
-        raise ConfigError(setting, text, "write dns+srv://NAME or dns+srv://SERVER:PORT/NAME")
-    return SrvName(name, Address.parse(server, default_port=_DNS_PORT, setting=setting) if server else None)
-
-
-def _read_path(text: str, setting: str) -> SeedFile:
-    path = text.removeprefix("file:").removeprefix("//")
-    if not path:
-        raise ConfigError(setting, text, "write file:PATH")
-    return SeedFile(expand_home(path, setting=setting))

@@ -19,13 +19,9 @@ import trio
 from swimring.swim import Status
 
 if TYPE_CHECKING:
-    import random
+    from swimring.swim import Change, Member
 
-    from swimring.swim import Change, Member, Profile
-
-    from .broadcasts import Broadcasting
-    from .observed_membership import ObservedMembership
-    from .packet_sender import PacketSender
+    from .context import Context
 
 _EARLY_ROUNDS: Final = 5
 _AMONG: Final = 100
@@ -36,30 +32,20 @@ rounds would then add a quarter more datagrams with less in each."""
 class Disseminator:
     """The task that empties the queue of rumours. Probes and their answers carry rumours as well."""
 
-    def __init__(
-        self,
-        observed: ObservedMembership,
-        broadcasting: Broadcasting,
-        sender: PacketSender,
-        profile: Profile,
-        rng: random.Random,
-    ) -> None:
-        """Wake up for changes of ``observed`` and for new broadcasts."""
-        self._membership = observed.membership
-        self._declared_dead = observed.declared_dead
-        self._broadcasting = broadcasting
-        self._sender = sender
-        self._profile = profile
-        self._rng = rng
+    def __init__(self, context: Context) -> None:
+        """Wake up for changes of the membership and for new broadcasts."""
+        self._membership = context.observed.membership
+        self._declared_dead = context.observed.declared_dead
+        self._context = context
         self._wake_event = trio.Event()
-        observed.on_change.append(self._on_change)
-        broadcasting.on_change.append(self.wake)
+        context.observed.on_change.append(self._on_change)
+        context.broadcasting.on_change.append(self.wake)
 
     async def run(self) -> None:
         """Send updates until cancelled; idle while there are none."""
         had_news = False
         early = deque([-math.inf] * _EARLY_ROUNDS, maxlen=_EARLY_ROUNDS)
-        interval = self._profile.gossip_interval
+        interval = self._context.profile.gossip_interval
         while True:
             if self._is_idle:
                 had_news = False
@@ -75,7 +61,7 @@ class Disseminator:
                     await self._wake_event.wait()
                     early.append(trio.current_time())
             had_news = has_news
-            self._broadcasting.sent()
+            self._context.broadcasting.sent()
 
     def wake(self) -> None:
         """Check for updates to send."""
@@ -83,18 +69,18 @@ class Disseminator:
 
     async def spread_once(self, *, fanout: int | None = None, to_successor: bool = False) -> None:
         """Send updates to ``fanout`` members (default: from the profile), one of them the successor if asked to."""
-        for member in self._receivers(fanout or self._profile.gossip_fanout, to_successor=to_successor):
+        for member in self._receivers(fanout or self._context.profile.gossip_fanout, to_successor=to_successor):
             if not self._has_updates:
                 return
             if self._membership.leaving:  # there may be no time for the rumours queued before our departure
-                await self._sender.send_own_record(to=member)
+                await self._context.sender.send_own_record(to=member)
             else:
-                await self._sender.gossip(to=member)
+                await self._context.sender.gossip(to=member)
 
     def _receivers(self, count: int, *, to_successor: bool) -> list[Member]:
         first = self._membership.records.successors(count) if to_successor else []
         others = self._membership.records.sample(
-            self._rng, count - len(first), lambda m: m not in first and self._receives_gossip(m)
+            self._context.rng, count - len(first), lambda m: m not in first and self._receives_gossip(m)
         )
         return [*first, *others]
 
@@ -102,7 +88,7 @@ class Disseminator:
         while self._declared_dead:
             member = self._membership.get(self._declared_dead.popleft())
             if member is not None and member.status is Status.DEAD:
-                await self._sender.gossip(to=member)
+                await self._context.sender.gossip(to=member)
                 return
 
     @property
@@ -111,13 +97,13 @@ class Disseminator:
 
     @property
     def _has_updates(self) -> bool:
-        return bool(self._membership.rumours or self._broadcasting.broadcasts.queue)
+        return bool(self._membership.rumours or self._context.broadcasting.broadcasts.queue)
 
     def _receives_gossip(self, member: Member) -> bool:
         if member.status is not Status.DEAD:
             return member.status.active
         # A dead member receives gossip for a while, so that one that is alive can refute its death.
-        return trio.current_time() - self._membership.gone_since(member.name) < self._profile.gossip_to_dead
+        return trio.current_time() - self._membership.gone_since(member.name) < self._context.profile.gossip_to_dead
 
     def _on_change(self, _change: Change) -> None:
         self.wake()

@@ -15,11 +15,10 @@ from swimring.swim import Nack, Ping, PingRequest, RefusalAnswer, RefusalQuery
 if TYPE_CHECKING:
     from swimring.identity import NodeId
     from swimring.net import Network
-    from swimring.swim import Member, Profile
+    from swimring.swim import Member
 
-    from .observed_membership import ObservedMembership
-    from .packet_sender import PacketSender, ReceivedPacket
-    from .pending_probes import PendingProbes
+    from .context import Context
+    from .packet_sender import ReceivedPacket
 
 _log = logging.getLogger("swimring.gossip")
 _RELAY_LIMIT: Final = 64
@@ -28,23 +27,11 @@ _RELAY_LIMIT: Final = 64
 class IndirectProber:
     """The task that serves the probe requests of other members: at most 64 at once; it drops further requests."""
 
-    def __init__(
-        self,
-        *,
-        observed: ObservedMembership,
-        sender: PacketSender,
-        pending_probes: PendingProbes,
-        network: Network,
-        profile: Profile,
-    ) -> None:
-        """Send through ``sender``, and dial through ``network``."""
-        self._membership = observed.membership
-        self._sender = sender
-        self._pending_probes = pending_probes
-        self._network = network
-        self._profile = profile
+    def __init__(self, context: Context) -> None:
+        self._membership = context.observed.membership
+        self._context = context
         # The budget of a prober in the worst health: no request occupies a place for longer, whatever it asks for.
-        self._longest_budget = profile.relay_budget * (profile.health_limit + 1)
+        self._longest_budget = context.profile.relay_budget * (context.profile.health_limit + 1)
         self._requests, self._pending = trio.open_memory_channel["ReceivedPacket"](_RELAY_LIMIT)
 
     def queue_request(self, request: ReceivedPacket) -> None:
@@ -73,25 +60,29 @@ class IndirectProber:
     async def _ping(self, request: ReceivedPacket, target: NodeId, budget: float) -> None:
         member = self._current_member(target)
         if member is None:
-            await self._sender.reply(Nack(), to=request)
+            await self._context.sender.reply(Nack(), to=request)
             return
-        with self._pending_probes.open(target) as probe:
-            await self._sender.send(Ping(checksum=self._membership.checksum), to=member, sequence=probe.sequence)
+        with self._context.pending_probes.open(target) as probe:
+            await self._context.sender.send(
+                Ping(checksum=self._membership.checksum), to=member, sequence=probe.sequence
+            )
             with trio.move_on_after(min(budget, self._longest_budget)):
                 await probe.acked.wait()
             if not probe.acked.is_set():
-                await self._sender.reply(Nack(), to=request)
-                with trio.move_on_after(self._profile.probe_interval):
+                await self._context.sender.reply(Nack(), to=request)
+                with trio.move_on_after(self._context.profile.probe_interval):
                     await probe.acked.wait()  # a late ack is still useful to the prober
         if probe.acked.is_set():
-            await self._sender.reply(self._membership.ack(), to=request)
+            await self._context.sender.reply(self._membership.ack(), to=request)
 
     async def _try_port(self, request: ReceivedPacket, target: NodeId) -> None:
         member = self._current_member(target)
         if member is None:
             return
-        answer = RefusalAnswer(refused=await is_refused(self._network, member, patience=self._profile.probe_timeout))
-        await self._sender.reply(answer, to=request)
+        answer = RefusalAnswer(
+            refused=await is_refused(self._context.network, member, patience=self._context.profile.probe_timeout)
+        )
+        await self._context.sender.reply(answer, to=request)
 
     def _current_member(self, target: NodeId) -> Member | None:
         member = self._membership.get(target.name)

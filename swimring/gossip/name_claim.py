@@ -43,7 +43,6 @@ class NameClaim:
     """Whether this node may send its record, and the task that finds out."""
 
     def __init__(self, membership: Membership, profile: Profile) -> None:
-        """Start without the name."""
         self._membership = membership
         self._profile = profile
         self._settled = False
@@ -111,7 +110,7 @@ class NameClaim:
         assert holder is not None
         is_waiting = False
         while await self._answers(holder, ping):
-            if holder.metadata.standing.phase != Phase.DRAINING:
+            if holder.metadata.serving_state.phase != Phase.DRAINING:
                 raise NameConflict(
                     f"the name {holder.name} is taken by a living node at {holder.address}: give this one another name"
                 )

@@ -199,7 +199,9 @@ class PacketSender:
         if accused is not None:
             first += (accused,)
             room -= len(accused.encoded)
-        share = self._broadcast_share(message, known, room)
+        # Dead members receive rumours, so that they can refute. They get broadcasts once they are back.
+        can_receive = carries_broadcasts(message) and known.status.active
+        share = self._broadcasting.broadcasts.queue.share(room) if can_receive else 0
         more = self._membership.rumours.take(
             budget=room - share,
             limit=self._membership.retransmit_limit,
@@ -209,11 +211,6 @@ class PacketSender:
         if accused or more:
             envelope = envelope.with_rumours((*first, *more))
         return self._with_broadcasts(envelope, receiver=known.name) if share else envelope
-
-    def _broadcast_share(self, message: Message, to: Member, room: int) -> int:
-        # Dead members receive rumours, so that they can refute. They get broadcasts once they are back.
-        can_receive = carries_broadcasts(message) and to.status.active
-        return self._broadcasting.broadcasts.queue.share(room) if can_receive else 0
 
     def _with_broadcasts(self, envelope: Envelope, *, receiver: str) -> Envelope:
         chosen = self._broadcasting.broadcasts.queue.take(

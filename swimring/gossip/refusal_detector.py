@@ -18,14 +18,9 @@ from swimring.swim import RefusalQuery, Status
 from .indirect_probes import is_refused
 
 if TYPE_CHECKING:
-    import random
+    from swimring.swim import Member
 
-    from swimring.net import Network
-    from swimring.swim import Member, Profile
-
-    from .observed_membership import ObservedMembership
-    from .packet_sender import PacketSender
-    from .pending_probes import PendingProbes
+    from .context import Context
 
 _log = logging.getLogger("swimring.gossip")
 _SPARE_WITNESSES: Final = 2
@@ -35,36 +30,21 @@ _ATTEMPTS: Final = 2
 class RefusalDetector:
     """Collects refused connections as proof of a death."""
 
-    def __init__(
-        self,
-        *,
-        observed: ObservedMembership,
-        sender: PacketSender,
-        pending_probes: PendingProbes,
-        network: Network,
-        profile: Profile,
-        rng: random.Random,
-    ) -> None:
-        """Ask other members through ``sender``."""
-        self._observed = observed
-        self._membership = observed.membership
-        self._sender = sender
-        self._pending_probes = pending_probes
-        self._network = network
-        self._profile = profile
-        self._rng = rng
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._membership = context.observed.membership
         self._open: set[str] = set()
 
     async def check_port(self, member: Member) -> None:
         """Try to connect to ``member``. If the connection is refused, ask other members to confirm it."""
-        if self._profile.refusals_to_confirm is not None and await is_refused(
-            self._network, member, patience=self._profile.probe_timeout
+        if self._context.profile.refusals_to_confirm is not None and await is_refused(
+            self._context.network, member, patience=self._context.profile.probe_timeout
         ):
             await self.confirm_refusal(member)
 
     async def confirm_refusal(self, member: Member) -> None:
         """Declare ``member`` dead, whose connection to us was refused, if enough other members confirm that."""
-        confirmations = self._profile.refusals_to_confirm
+        confirmations = self._context.profile.refusals_to_confirm
         if confirmations is None or member.name in self._open:
             return
         self._open.add(member.name)
@@ -75,7 +55,7 @@ class RefusalDetector:
                     member.name,
                     extra={"event": "member.refused", "peer": member.name},
                 )
-                self._observed.confirm_dead(member.id)
+                self._context.observed.confirm_dead(member.id)
         finally:
             self._open.discard(member.name)
 
@@ -83,9 +63,9 @@ class RefusalDetector:
         needed = min(confirmations, self._membership.active_count - 2)
         if needed <= 0:
             return True
-        with self._pending_probes.open(member.id) as probe:
+        with self._context.pending_probes.open(member.id) as probe:
             for _attempt in range(_ATTEMPTS):
-                with trio.move_on_after(self._profile.probe_timeout):
+                with trio.move_on_after(self._context.profile.probe_timeout):
                     await self._ask(probe.sequence, probe.asked, member, needed + _SPARE_WITNESSES)
                     await probe.wait_refused(needed)
                     return True
@@ -95,6 +75,6 @@ class RefusalDetector:
         def can_witness(each: Member) -> bool:
             return each.status is Status.ALIVE and each.name != member.name
 
-        for witness in self._membership.records.sample(self._rng, count, can_witness):
+        for witness in self._membership.records.sample(self._context.rng, count, can_witness):
             asked.add(witness.name)
-            await self._sender.send(RefusalQuery(target=member.id), to=witness, sequence=sequence)
+            await self._context.sender.send(RefusalQuery(target=member.id), to=witness, sequence=sequence)

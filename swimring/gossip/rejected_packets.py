@@ -29,7 +29,6 @@ class RejectedPackets:
     """Counts rejected packets by port and reason."""
 
     def __init__(self, instruments: Instruments) -> None:
-        """Start without rejected packets."""
         self._instruments = instruments
         self._counts: Counter[tuple[str, str]] = Counter()
 

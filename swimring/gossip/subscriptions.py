@@ -70,7 +70,6 @@ class Subscriptions:
     """All listeners of one gossiper."""
 
     def __init__(self, members: Callable[[], tuple[Member, ...]]) -> None:
-        """Start without listeners."""
         self._members = members
         self._listeners: set[Subscription[MemberEvent]] = set()
         self._closed = False

@@ -54,7 +54,6 @@ class LookUps:
     """
 
     def __init__(self) -> None:
-        """Start without any."""
         self._threads = trio.CapacityLimiter(_THREADS)
         self._latest: dict[tuple[str, int], _LookUp] = {}
 

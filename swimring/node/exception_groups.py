@@ -13,7 +13,6 @@ class BlockOutcome:
     """The error of a user's block, to be distinguished from the groups that nurseries put around it."""
 
     def __init__(self) -> None:
-        """Start without an error."""
         self.error: BaseException | None = None
 
     @contextmanager

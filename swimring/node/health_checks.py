@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring.errors import NodeClosed, failure_in
-from swimring.policies import Standing, Withdrawal
+from swimring.policies import OfferStatus, Withdrawal
 from swimring.swim import unwell_services
 
 from .exception_groups import single_error
@@ -39,13 +39,15 @@ class ServiceHealth:
 
     Attributes:
         service: its name.
-        standing: whether the node offers it.
+        status: whether the node offers it.
         errors: for each check that has failed since the service was well, the type of its last error.
     """
 
     service: str
-    standing: Standing
+    status: OfferStatus
     errors: Mapping[str, str]
+
+    standing = property(lambda self: self.status)  # its name in earlier releases
 
     @property
     def reason(self) -> str:
@@ -103,7 +105,7 @@ class _ServiceChecks:
     @property
     def health(self) -> ServiceHealth:
         errors = {check: type(error).__name__ for check, error in self._errors.items()}
-        return ServiceHealth(service=self._name, standing=self._rule.standing, errors=errors)
+        return ServiceHealth(service=self._name, status=self._rule.status, errors=errors)
 
     def wake(self) -> None:
         """Decide again, because a result or a member has changed."""
@@ -158,7 +160,7 @@ class _ServiceChecks:
         self._rule.record(check.name, healthy=error is None)
         if error is not None:
             self._errors[check.name] = error
-        elif self._rule.standing is Standing.OFFERED:
+        elif self._rule.status is OfferStatus.OFFERED:
             self._errors.pop(check.name, None)
         self.wake()
 
@@ -166,20 +168,20 @@ class _ServiceChecks:
 
     async def _follow_results(self) -> None:
         while True:
-            nodes = {} if self._rule.standing is Standing.OFFERED else standings(self._name, self._node.members)
+            nodes = {} if self._rule.status is OfferStatus.OFFERED else statuses(self._name, self._node.members)
             spread, now = self._profile.spread_time(self._offered.members), trio.current_time()
-            standing = self._rule.decide(nodes, spread=spread, now=now)
-            if standing is not None:
-                await self._announce(standing)
+            status = self._rule.decide(nodes, spread=spread, now=now)
+            if status is not None:
+                await self._announce(status)
                 continue
             due = self._rule.due(spread=spread)
             with trio.CancelScope(deadline=due if due > now else math.inf):
                 await self._changed.wait()
             self._changed = trio.Event()
 
-    async def _announce(self, standing: Standing) -> None:
-        match standing:
-            case Standing.UNWELL:
+    async def _announce(self, status: OfferStatus) -> None:
+        match status:
+            case OfferStatus.UNWELL:
                 was_withdrawn = self._name not in self._offered
                 await self._offered.offer(self._name, unwell=True)
                 if was_withdrawn:
@@ -187,12 +189,12 @@ class _ServiceChecks:
                     _log.warning(text, self._node.name, self._name, extra={"event": "service.needed"})
                 else:
                     self._log_failure()
-            case Standing.WITHDRAWN:
+            case OfferStatus.WITHDRAWN:
                 await self._offered.withdraw(self._name, unwell=True)
                 text = "%s has withdrawn %s until its checks succeed: %s"
                 reason = self.health.reason
                 _log.warning(text, self._node.name, self._name, reason, extra={"event": "service.withdrawn"})
-            case Standing.OFFERED:
+            case OfferStatus.OFFERED:
                 was_withdrawn = self._name not in self._offered
                 await self._offered.offer(self._name)
                 self._errors.clear()
@@ -214,7 +216,7 @@ class _ServiceChecks:
             )
 
 
-def standings(service: str, members: Iterable[Member]) -> dict[str, Standing]:
+def statuses(service: str, members: Iterable[Member]) -> dict[str, OfferStatus]:
     """Return the nodes that take the calls of ``service``, or have withdrawn it.
 
     As in the rings, members of weight 0 count only if there are no others: cordoned ones, and those that drain.
@@ -225,10 +227,10 @@ def standings(service: str, members: Iterable[Member]) -> dict[str, Standing]:
         if member.status.active and (service in member.metadata.services or service in unwell_services(member.metadata))
     ]
     willing = [member for member in nodes if member.metadata.ring_weight > 0]
-    return {member.name: _standing(service, member) for member in willing or nodes}
+    return {member.name: _status(service, member) for member in willing or nodes}
 
 
-def _standing(service: str, member: Member) -> Standing:
+def _status(service: str, member: Member) -> OfferStatus:
     if service not in member.metadata.services:
-        return Standing.WITHDRAWN
-    return Standing.UNWELL if service in unwell_services(member.metadata) else Standing.OFFERED
+        return OfferStatus.WITHDRAWN
+    return OfferStatus.UNWELL if service in unwell_services(member.metadata) else OfferStatus.OFFERED

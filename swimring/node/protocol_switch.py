@@ -129,10 +129,6 @@ class ProtocolSwitch:
             kind, reason = _reason(received)
             self._refuse(reason, remote, kind=kind)
 
-    def _lacks_tls(self, stream: trio.abc.Stream) -> bool:
-        required = self._certificates is not None and self._certificates.required
-        return required and not isinstance(stream, TlsStream)
-
     async def _serve(
         self, protocol: ProtocolHandler, stream: trio.abc.Stream, remote: Address, received: bytes
     ) -> None:
@@ -142,7 +138,8 @@ class ProtocolSwitch:
             return
         self._served[magic] += 1
         try:
-            if self._lacks_tls(stream):
+            required = self._certificates is not None and self._certificates.required
+            if required and not isinstance(stream, TlsStream):
                 self._refuse(TLS_REQUIRED, remote, kind="tls")
                 if protocol.refuse is not None:
                     await protocol.refuse(stream, received)

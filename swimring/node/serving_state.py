@@ -30,7 +30,7 @@ class ServingStateWriter:
     @property
     def current(self) -> ServingState:
         """The announced state."""
-        return self._gossiper.me.metadata.standing
+        return self._gossiper.me.metadata.serving_state
 
     async def change(self, **changes: Any) -> None:
         """Set the fields ``changes``; the others stay.
@@ -42,7 +42,7 @@ class ServingStateWriter:
             await trio.lowlevel.checkpoint()
             return
         await self._gossiper.update_metadata(
-            lambda metadata: metadata.with_standing(replace(metadata.standing, **changes))
+            lambda metadata: metadata.with_serving_state(replace(metadata.serving_state, **changes))
         )
 
     async def enter(self, phase: Phase, **changes: Any) -> bool:
@@ -54,9 +54,9 @@ class ServingStateWriter:
         """
 
         def changed(metadata: Metadata) -> Metadata:
-            if metadata.standing.phase == Phase.DRAINING:  # checked here, because it may begin during any await
+            if metadata.serving_state.phase == Phase.DRAINING:  # checked here, because it may begin during any await
                 raise ConfigError("node", self._gossiper.me.name, "it drains, and will leave: start it again")
-            return metadata.with_standing(replace(metadata.standing, phase=phase, **changes))
+            return metadata.with_serving_state(replace(metadata.serving_state, phase=phase, **changes))
 
         if self.current.phase == phase:
             await trio.lowlevel.checkpoint()
@@ -74,9 +74,9 @@ class ServingStateWriter:
         """Announce when copies for other members are overdue, and when they have been sent, until cancelled."""
         with suppress(NodeClosed):
             while True:
-                behind = not self.current.bringing
+                behind = not self.current.overdue
                 await ownership.wait_overdue(overdue=behind)
-                await self.change(bringing=behind)
+                await self.change(overdue=behind)
 
     async def announce_scarce_memory(self, ownership: Ownership) -> None:
         """Announce when there is no memory for new keys, and when there is again, until cancelled.

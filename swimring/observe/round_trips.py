@@ -19,7 +19,6 @@ class Trips(Instrument):
     timed = False
 
     def __init__(self) -> None:
-        """Start without members."""
         self._seconds: dict[str, float | None] = {}
 
     def seconds(self) -> dict[str, float | None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from swimring._internal.value_class import value_class
+from swimring.errors import Unreachable
 
 if TYPE_CHECKING:
     import random
@@ -72,6 +73,11 @@ class DialBackoff:
         """Return the present pause of ``name`` at ``address``, or None."""
         pause = self._pauses.get(name)
         return pause if pause is not None and pause.address == address and pause.until > now else None
+
+    def check(self, name: str, address: Address, *, now: float) -> None:
+        """Raise `Unreachable` during a pause of ``name`` at ``address``."""
+        if (pause := self.pause(name, address, now=now)) is not None:
+            raise Unreachable(f"{pause.error} (a moment ago)", owner=name, retry_after=pause.until - now)
 
     def seconds_left(self, name: str, *, now: float) -> float | None:
         """Return the rest of the pause of ``name``, or None if there is no pause."""

@@ -16,7 +16,6 @@ class ReplayWindow:
     __slots__ = ("_highest", "_seen")
 
     def __init__(self) -> None:
-        """Start without counters."""
         self._highest = -1
         self._seen = 0
 

@@ -27,7 +27,6 @@ class Gauges:
     """The gauges of one service, in the order of their declaration."""
 
     def __init__(self, service: str) -> None:
-        """Begin without gauges."""
         self._service: Final = service
         self._functions: dict[str, GaugeFunction] = {}
         self._failing = set[str]()

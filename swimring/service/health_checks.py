@@ -36,7 +36,6 @@ class HealthChecks:
     """The checks of one service, in the order of their declaration."""
 
     def __init__(self, service: str) -> None:
-        """Begin without checks."""
         self._service: Final = service
         self._checks: dict[str, HealthCheck] = {}
 

@@ -65,7 +65,6 @@ class Checksum:
     """The sum of the fingerprints of all active records, updated when it is read."""
 
     def __init__(self) -> None:
-        """Start without records."""
         self._changed: dict[str, tuple[Member | None, Member]] = {}
         self._sum = 0
 
@@ -98,7 +97,6 @@ class Divergence:
     """
 
     def __init__(self, profile: Profile) -> None:
-        """Start without a difference."""
         self._min_quiet = QUIET_ROUNDS * profile.gossip_interval
         self._max_quiet = _ROUNDS_WITHOUT_NEWS * profile.gossip_interval
         self._longest = profile.push_pull_interval

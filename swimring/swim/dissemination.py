@@ -43,7 +43,6 @@ class Dissemination:
     """
 
     def __init__(self) -> None:
-        """Start empty."""
         self._queued: dict[str, _Queued] = {}
         self._tiers: dict[int, _Tier] = {}
         self._sizes: dict[int, int] = {}

@@ -29,7 +29,6 @@ class ProbeOrder:
     """The names to probe, in the order of the current round."""
 
     def __init__(self, rng: random.Random) -> None:
-        """Start empty."""
         self._rng = rng
         self._names: list[str] = []
         self._known: set[str] = set()

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from swimring.identity import Key
     from swimring.node import Node
+    from swimring.service import Service
 
 Beside: TypeAlias = "Callable[[Node], Awaitable[None]]"
 """An async function that runs beside a node from its join until it leaves. It ends with the process of the node."""
@@ -71,3 +73,39 @@ class ClusterNode(Asker, Protocol):
 
 Nodes: TypeAlias = ClusterNode | Iterable[ClusterNode]
 """One node, or several."""
+N = TypeVar("N", bound=ClusterNode)
+
+
+class BaseCluster(Generic[N]):
+    """The nodes of a simulated cluster, or of a cluster of processes."""
+
+    _nodes: dict[str, N]
+
+    def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
+        """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
+        raise NotImplementedError
+
+    @property
+    def nodes(self) -> tuple[N, ...]:
+        """All nodes ever started, in the order of their first start."""
+        return tuple(self._nodes.values())
+
+    @property
+    def running(self) -> tuple[N, ...]:
+        """The nodes whose process runs, paused ones included."""
+        return tuple(node for node in self._nodes.values() if node.running)
+
+    @property
+    def awake(self) -> tuple[N, ...]:
+        """The nodes whose process runs and is not paused."""
+        return tuple(node for node in self.running if not node.paused)
+
+    def owner_of(self, key: Key, service: Service | str | None = None) -> N:
+        """Return the owner of ``key``, on which all `awake` nodes have to agree.
+
+        Raises:
+            AssertionError: they disagree, or none runs.
+        """
+        owners = self.owners_of(key, service)
+        assert len(set(owners.values())) == 1, f"owner of {key!r}: {owners}"
+        return self._nodes[next(iter(owners.values()))]

@@ -108,7 +108,6 @@ class SimulatedDisk:
     """The disk of one machine."""
 
     def __init__(self, rng: random.Random) -> None:
-        """Create an empty disk."""
         self.rng = rng
         self.files: dict[str, _File] = {}
 
@@ -159,7 +158,6 @@ class Disks:
     """The disks of all machines and their current faults."""
 
     def __init__(self, seed: int, trace: Trace) -> None:
-        """Begin without disks and faults."""
         self._seed = seed
         self._trace = trace
         self._disks: dict[str, SimulatedDisk] = {}

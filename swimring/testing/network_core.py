@@ -41,7 +41,6 @@ class Trace:
     """
 
     def __init__(self) -> None:
-        """Begin an empty trace."""
         self._hash = hashlib.blake2b(digest_size=16)
         self._last: deque[str] = deque(maxlen=_TRACE_KEEPS)
         self._count = 0
@@ -154,7 +153,6 @@ class DeliveryQueue:
     """
 
     def __init__(self, *, resolution: float) -> None:
-        """Begin an empty queue."""
         self._resolution = resolution
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
@@ -222,19 +220,10 @@ class _TaskTimer:
         self._scope = trio.CancelScope()
 
 
-class StalledPipe(Protocol):
-    """One direction of a connection whose first segment was stopped by a cut."""
-
-    def resume(self) -> None:
-        """Send again after the end of a fault."""
-        ...
-
-
 class NetworkCore:
     """The rules of one simulated network: verdicts, travel times, and what waits for the end of a fault."""
 
     def __init__(self, *, rng: random.Random, latency: Latency, resolution: float) -> None:
-        """Begin without faults."""
         self.rng = rng
         self.trace = Trace()
         self.deliveries = DeliveryQueue(resolution=resolution)
@@ -245,7 +234,7 @@ class NetworkCore:
         self._busy_until: dict[tuple[str, str], float] = {}
         self._faults: list[Fault] = []
         self._fault_ended = trio.Event()
-        self._stalled: dict[StalledPipe, None] = {}
+        self._stalled: dict[Callable[[], None], None] = {}
 
     @contextmanager
     def inject(self, fault: Fault) -> Iterator[None]:
@@ -263,14 +252,14 @@ class NetworkCore:
     def resume_stalled(self) -> None:
         """Retry everything that waits for the end of a fault."""
         stalled, self._stalled = self._stalled, {}
-        for pipe in stalled:
-            pipe.resume()
+        for resume in stalled:
+            resume()
         ended, self._fault_ended = self._fault_ended, trio.Event()
         ended.set()
 
-    def stall(self, pipe: StalledPipe) -> None:
-        """Call ``pipe.resume()`` when a fault ends."""
-        self._stalled[pipe] = None
+    def stall(self, resume: Callable[[], None]) -> None:
+        """Call ``resume`` when a fault ends."""
+        self._stalled[resume] = None
 
     def judge(self, source: str, target: str, kind: PacketKind, *, connection: int = 0) -> Verdict:
         """Return the combined verdict of all faults on a packet."""

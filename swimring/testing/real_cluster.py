@@ -28,6 +28,7 @@ from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
 from swimring.service import Middleware, Request, ResourceReplacement, Service
 from swimring.swim import Member, Status
 
+from .cluster_node import BaseCluster
 from .history import History
 from .import_path import ImportPath
 from .load import open_load
@@ -320,7 +321,7 @@ class Observer:
                 cluster.changed()
 
 
-class RealCluster(_SkipsUnsupported):
+class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
     """The nodes n1, n2, ... in processes of their own; opened by `open_real_cluster`.
 
     Attributes:
@@ -366,21 +367,6 @@ class RealCluster(_SkipsUnsupported):
 
     def __repr__(self) -> str:
         return f"<RealCluster {self.name}: {len(self.running)} of {len(self._nodes)} processes run>"
-
-    @property
-    def nodes(self) -> tuple[RealNode, ...]:
-        """All nodes ever started, in the order of their first start."""
-        return tuple(self._nodes.values())
-
-    @property
-    def running(self) -> tuple[RealNode, ...]:
-        """The nodes whose process runs, paused ones included."""
-        return tuple(node for node in self._nodes.values() if node.running)
-
-    @property
-    def awake(self) -> tuple[RealNode, ...]:
-        """The nodes whose process runs and is not paused."""
-        return tuple(node for node in self.running if not node.paused)
 
     @property
     def askers(self) -> tuple[Observer, ...]:
@@ -449,16 +435,6 @@ class RealCluster(_SkipsUnsupported):
         await self._nursery.start(node.live)
 
     # ------------------------------------------------------------------------------------------------ agreement
-
-    def owner_of(self, key: Key, service: Service | str | None = None) -> RealNode:
-        """Return the owner of ``key``, on which all `awake` nodes have to agree.
-
-        Raises:
-            AssertionError: they disagree, or none runs.
-        """
-        owners = self.owners_of(key, service)
-        assert len(set(owners.values())) == 1, f"owner of {key!r}: {owners}"
-        return self._nodes[next(iter(owners.values()))]
 
     def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node.

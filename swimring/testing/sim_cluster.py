@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
@@ -28,12 +29,12 @@ from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
 
 from .cluster_faults import Faults
+from .cluster_node import BaseCluster
 from .disk import Disks
 from .history import History
-from .leaks import left_behind, nothing_leaks
 from .load import open_load
 from .network import LAN, open_simulated_network
-from .resource_report import leftovers
+from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
 from .sim_host import Clock
 from .task_gate import TaskGate, belonging_to
 
@@ -43,6 +44,7 @@ if TYPE_CHECKING:
 
     from swimring.identity import Key
     from swimring.node import Node, NodeEvent
+    from swimring.rpc.connection import Connection
     from swimring.service import Middleware, ResourceReplacement, Service
 
     from .cluster_node import Beside
@@ -355,7 +357,7 @@ def _not_running(name: str) -> ConfigError:
 # --------------------------------------------------------------------------------------------------------- the cluster
 
 
-class SimCluster(Faults):
+class SimCluster(BaseCluster[SimNode], Faults):
     """The nodes n1, n2, ... of one cluster on one simulated network; opened by `open_sim_cluster`.
 
     Attributes:
@@ -398,16 +400,6 @@ class SimCluster(Faults):
         return f"<SimCluster {self.name}: {len(self.running)} of {len(self._nodes)} nodes run>"
 
     @property
-    def nodes(self) -> tuple[SimNode, ...]:
-        """All nodes ever started, in the order of their first start."""
-        return tuple(self._nodes.values())
-
-    @property
-    def running(self) -> tuple[SimNode, ...]:
-        """The nodes whose process runs, paused ones included."""
-        return tuple(node for node in self._nodes.values() if node.running)
-
-    @property
     def seed(self) -> int:
         """The seed of the network and of the loads."""
         return self.network.seed
@@ -416,11 +408,6 @@ class SimCluster(Faults):
     def askers(self) -> tuple[SimNode, ...]:
         """The nodes from which a load makes its calls."""
         return self.awake
-
-    @property
-    def awake(self) -> tuple[SimNode, ...]:
-        """The nodes whose process runs and is not paused."""
-        return tuple(node for node in self.running if not node.paused)
 
     @property
     def quiet_for(self) -> float:
@@ -472,16 +459,6 @@ class SimCluster(Faults):
         return tuple(Address(name, DEFAULT_PORT) for name in names if name != node.name)
 
     # ------------------------------------------------------------------------------------------------ agreement
-
-    def owner_of(self, key: Key, service: Service | str | None = None) -> SimNode:
-        """Return the owner of ``key``, on which all `awake` nodes have to agree.
-
-        Raises:
-            AssertionError: they disagree, or none runs.
-        """
-        owners = self.owners_of(key, service)
-        assert len(set(owners.values())) == 1, f"owner of {key!r}: {owners}"
-        return self._nodes[next(iter(owners.values()))]
 
     def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
@@ -672,3 +649,100 @@ async def open_sim_cluster(
                     for node in cluster.running:
                         node.crash()
             cluster.check_once(chosen)
+
+
+# ---------------------------------------------------------------------------------------------------------------- leaks
+
+_CHECK_INTERVAL: Final = 1.0
+_TASKS_PER_WORK: Final = 10
+_SHOWN: Final = 5
+
+
+def nothing_leaks(*, grace: float = 5.0, tasks: int = 1000) -> Invariant:
+    """Return the invariant that no task, listener, connection or stream outlives its node or call.
+
+    Every simulated cluster has this rule from the start, unless `open_sim_cluster(rules=...)` replaces it. It means:
+
+    - **A node that has ended has left nothing.** When it ends, no task that one of its tasks started runs anywhere. A
+      drained node has also closed its sockets, its listener and its ends of connections; those of a killed process are
+      closed by the kernel.
+    - **A killed node ends.** Its tasks end within the grace.
+    - **A call that has ended is gone on both ends.** Both ends of a connection have the same calls and streams, and a
+      task waits for or serves each of them. Differences disappear within the grace. They are looked for once a virtual
+      second, while both ends run, nothing is in transit between them and the cluster is quiet (`SimCluster.quiet_for`).
+    - **Tasks have a bound.** A node has at most ten tasks for each connection, call and open key, and ``tasks`` more.
+
+    Args:
+        grace: virtual seconds within which leftovers may still disappear.
+        tasks: how many tasks a node may have beside ten for each of its connections, calls and open keys.
+    """
+    check = _LeakCheck(grace, tasks)
+
+    def nothing_leaks(cluster: SimCluster) -> Iterator[str]:
+        for node in cluster.nodes:
+            yield from node.left_behind
+        yield from check.violations(cluster)
+
+    return nothing_leaks
+
+
+def left_behind(host: str, life: Life | None, *, drained: bool) -> list[str]:
+    """List the tasks and sockets of ``host`` that outlive it; the current task is the last of the node."""
+    left = [f"{host} has ended, and its task {task} has not" for task in tasks_of(host)]
+    if drained and life is not None:
+        left += [f"{host} has left, and has not closed {socket}" for socket in sockets_of(life)]
+    return _shorten(left)
+
+
+class _LeakCheck:
+    """The state of one rule between two checks."""
+
+    def __init__(self, grace: float, tasks: int) -> None:
+        self._grace = grace
+        self._tasks = tasks
+        self._since: dict[tuple[Connection, int, str], float] = {}
+        self._next = 0.0
+        self._count_tasks_above = tasks
+
+    def violations(self, cluster: SimCluster) -> Iterator[str]:
+        now, due = trio.current_time(), False
+        if now >= self._next:
+            self._next, due = now + _CHECK_INTERVAL, True
+            yield from _shorten([*self._killed(cluster, now), *self._lasting_leaks(cluster, now)])
+        if due or count_tasks() > self._count_tasks_above:
+            yield from self._too_many_tasks(cluster)
+
+    def _killed(self, cluster: SimCluster, now: float) -> Iterator[str]:
+        for node in cluster.nodes:
+            if node.killed_at is not None and now - node.killed_at >= self._grace:
+                for task in tasks_of(node.name):
+                    yield f"{node.name} was killed at {node.killed_at:.3f} s, and its task {task} goes on"
+
+    def _lasting_leaks(self, cluster: SimCluster, now: float) -> Iterator[str]:
+        before, self._since = self._since, {}
+        for leak in suspected_leaks([node.node for node in cluster.awake]):
+            identity = leak.place, leak.number, leak.text
+            since = self._since[identity] = before.get(identity, now)
+            if min(now - since, cluster.quiet_for) >= self._grace + leak.usual:
+                yield f"{leak.text} since {since:.3f} s: {leak.place!r}"
+
+    def _too_many_tasks(self, cluster: SimCluster) -> Iterator[str]:
+        """Check the bound of each node, and compute the total below which none can exceed its bound."""
+        self._count_tasks_above = max(self._tasks, count_tasks())
+        if count_tasks() <= self._tasks:
+            return
+        margins = [self._tasks]
+        counts = tasks_by_host()
+        for node in cluster.running:
+            count = counts.get(node.name, Counter())
+            total = count.total()
+            margin = self._tasks + _TASKS_PER_WORK * work_of(node.node) - total
+            margins.append(margin)
+            if margin < 0:
+                most = max(sorted(count), key=count.__getitem__)
+                yield f"{node.name} has {total} tasks, {count[most]} of them {most}"
+        self._count_tasks_above += min(margins)
+
+
+def _shorten(left: list[str]) -> list[str]:
+    return left if len(left) <= _SHOWN else [*left[:_SHOWN], f"and {len(left) - _SHOWN} more of that kind"]

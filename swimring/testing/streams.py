@@ -77,7 +77,7 @@ class _Pipe:
 
     def _deliver_first(self) -> None:
         if self._judge().cut:
-            self._core.stall(self)
+            self._core.stall(self.resume)
             return
         _, segment = self._queue.popleft()
         content = segment.content if isinstance(segment, _Data) else b""

@@ -57,7 +57,6 @@ class VirtualClock(trio.abc.Clock):
     """A clock that starts at zero and moves from deadline to deadline."""
 
     def __init__(self) -> None:
-        """Start at zero."""
         self._now = 0.0
         self._alarms: list[Alarm] = []
         self._sleepers: list[tuple[float, int, _Sleeper]] = []

@@ -86,7 +86,7 @@ def test_an_action_that_a_foreign_page_could_send_is_refused(headers: dict[str, 
             refused = await order(site, "cordon", "b", **headers)
             assert refused.status == status
             assert TOKEN not in told(refused)["error"]
-            assert b.standing.phase == a.standing.phase
+            assert b.serving_state.phase == a.serving_state.phase
             if status == 401:
                 assert refused.headers["WWW-Authenticate"].startswith("Bearer")
 

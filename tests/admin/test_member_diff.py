@@ -53,9 +53,9 @@ def test_changes_between_two_member_lists_are_events(
 
 def test_cordon_drain_and_uncordon_are_changes() -> None:
     serving = member()
-    cordoned = replace(serving, metadata=serving.metadata.with_standing(ServingState(phase=Phase.CORDONED)))
-    draining = replace(serving, metadata=serving.metadata.with_standing(ServingState(phase=Phase.DRAINING)))
-    in_part = replace(serving, metadata=serving.metadata.with_standing(ServingState(share=4)))
+    cordoned = replace(serving, metadata=serving.metadata.with_serving_state(ServingState(phase=Phase.CORDONED)))
+    draining = replace(serving, metadata=serving.metadata.with_serving_state(ServingState(phase=Phase.DRAINING)))
+    in_part = replace(serving, metadata=serving.metadata.with_serving_state(ServingState(share=4)))
     views = [[serving], [cordoned], [serving], [in_part], [serving], [draining]]
     told = [one.kind for before, after in itertools.pairwise(views) for one in diff_members(before, after)]
     assert told == ["cordon", "uncordon", "share", "uncordon", "drain"]

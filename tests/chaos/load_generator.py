@@ -66,7 +66,7 @@ class LoadGenerator:
             for member in self._node.members
             if member.status is Status.ALIVE
             and self._service in member.metadata.services
-            and member.metadata.standing.share == FULL_SHARE
+            and member.metadata.serving_state.share == FULL_SHARE
         }
         try:
             return alive == set(names) and len(self._node.ring(self._service)) == len(names)

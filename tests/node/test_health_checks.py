@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from swimring.errors import ConfigError
-from swimring.policies import Standing
+from swimring.policies import OfferStatus
 from swimring.service import NodeView, Service
 from swimring.swim import UNWELL_TAG
 from tests.support.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
 
-def standing(node: Node, service: str = "shop") -> Standing:
-    return next(one.standing for one in node.health_checker.health if one.service == service)
+def status(node: Node, service: str = "shop") -> OfferStatus:
+    return next(one.status for one in node.health_checker.health if one.service == service)
 
 
 @simulated
@@ -33,7 +33,7 @@ async def test_a_service_whose_check_fails_leaves_the_ring_and_comes_back(networ
         shop.broken = {"a"}
         with trio.fail_after(4 * CheckedShop.every + 5):
             await b.wait_ring("shop", nodes=2)
-        assert standing(a) is Standing.WITHDRAWN
+        assert status(a) is OfferStatus.WITHDRAWN
         assert len(b.ring("other")) == 3, "its other services stay"
         assert {await a.call(shop.where, f"k{n}") for n in range(50)} == {"b", "c"}
         shop.broken = set()
@@ -85,7 +85,7 @@ async def test_a_check_that_cannot_be_cancelled_counts_as_failed_while_it_runs(n
     async with nodes_at(network, "ab", service) as (a, b):
         with trio.fail_after(10):
             await b.wait_ring("shop", nodes=1)
-        assert standing(a) is Standing.WITHDRAWN
+        assert status(a) is OfferStatus.WITHDRAWN
         assert began.count("a") == 1, "no second run beside the first"
         await trio.sleep(30)
 
@@ -148,7 +148,7 @@ async def test_a_single_node_keeps_an_unwell_service(network: SimulatedNetwork) 
     shop.broken = {"a"}
     async with nodes_at(network, "a", shop.service) as (a,):
         await trio.sleep(100)
-        assert standing(a) is Standing.UNWELL
+        assert status(a) is OfferStatus.UNWELL
         assert await a.call(shop.where, "k") == "a"
 
 
@@ -161,7 +161,7 @@ async def test_the_last_node_takes_back_what_it_has_withdrawn(network: Simulated
             await a.wait_ring("shop", nodes=2)
             with trio.fail_after(5 * CheckedShop.every + 5):
                 await a.wait_ring("shop", nodes=1)
-            assert standing(a) is Standing.WITHDRAWN
+            assert status(a) is OfferStatus.WITHDRAWN
         with trio.fail_after(1):
             assert await a.call(shop.where, "k") == "a"
 

@@ -46,7 +46,7 @@ async def test_services_change_beside_other_changes_of_the_metadata(network: Sim
         await trio.testing.wait_all_tasks_blocked()
         assert a.me.metadata.services == ("books",)
         assert a.me.metadata.tags == {"rack": "7", HANDOVER_TAG: "shop"}, "others ask it for states"
-        assert a.me.metadata.standing.phase == 1
+        assert a.me.metadata.serving_state.phase == 1
         await a.offered_services.finish_handover("shop")
         assert a.me.metadata.tags == {"rack": "7"}
 

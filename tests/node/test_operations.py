@@ -43,7 +43,7 @@ async def test_a_cordoned_node_takes_no_keys_stays_and_takes_them_again(network:
         keys = {key: a.lookup(key).name for key in (f"k{n}" for n in range(100))}
         await b.cordon()
         await wait_rings(nodes, 2)
-        assert b.standing.phase == Phase.CORDONED
+        assert b.serving_state.phase == Phase.CORDONED
         for key, owner in keys.items():
             assert a.lookup(key).name == b.lookup(key).name != "b"
             assert owner in {"b", a.lookup(key).name}, "no other key moves"
@@ -51,7 +51,7 @@ async def test_a_cordoned_node_takes_no_keys_stays_and_takes_them_again(network:
         assert a.members[1].status is Status.ALIVE
         assert await a.peer("b").call(shop.where) == "b"
         await b.update(tags={"a": "b"}, weight=1)
-        assert b.standing.phase == Phase.CORDONED, "other things that it tells do not end it"
+        assert b.serving_state.phase == Phase.CORDONED, "other things that it tells do not end it"
         await b.uncordon()
         await wait_rings(nodes, 3)
         assert {key: a.lookup(key).name for key in keys} == keys
@@ -66,7 +66,7 @@ async def test_a_cordon_ends_with_the_life_of_the_node(network: SimulatedNetwork
             await b.cordon()
         async with node_at(network, "b", shop.service, join=["a"]) as b:
             await wait_rings([a, b], 2)
-            assert b.standing.phase == Phase.SERVING
+            assert b.serving_state.phase == Phase.SERVING
 
 
 @simulated
@@ -145,7 +145,7 @@ async def test_of_concurrent_drain_and_uncordon_the_drain_wins(network: Simulate
             for node in nodes:
                 nursery.start_soon(uncordon, node)
                 nursery.start_soon(node.ask_to_drain)
-        assert [node.standing.phase for node in nodes] == [Phase.DRAINING] * 6
+        assert [node.serving_state.phase for node in nodes] == [Phase.DRAINING] * 6
 
 
 @simulated

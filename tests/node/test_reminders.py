@@ -248,7 +248,7 @@ def test_reminders_are_refused_while_a_member_runs_an_earlier_release(seed: int)
         async with open_sim_cluster() as cluster:
             one, other = await cluster.start(2, app.service)
             await cluster.settled()
-            await other.node._gossiper.update_metadata(lambda metadata: metadata.with_standing(ServingState()))
+            await other.node._gossiper.update_metadata(lambda metadata: metadata.with_serving_state(ServingState()))
             await trio.sleep(5)
             assert cluster.owner_of("k", app.service)
             with pytest.raises(HandlerFailed, match="n2 runs an earlier release"):

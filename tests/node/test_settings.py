@@ -231,11 +231,11 @@ def test_metadata_may_use_all_of_its_bytes() -> None:
     most = METADATA_LIMIT - len(encode(Metadata(services=("kv",), tags={"a": "x" * 256}).to_wire())) + 256
     largest = {"a": "x" * most}
     small = check(tags={"a": "b"})
-    assert small.metadata.standing.level == STATE_LEVEL
-    assert check(tags=largest).metadata.standing.level == 0
+    assert small.metadata.serving_state.level == STATE_LEVEL
+    assert check(tags=largest).metadata.serving_state.level == 0
     kept = {"weight": None, "zone": None, "version": None, "details": Details.of({})}
     changed = changed_metadata(small.metadata, tags=largest, **kept)
-    assert changed.standing.level == 0
-    assert changed_metadata(changed, tags={}, **kept).standing.level == STATE_LEVEL
+    assert changed.serving_state.level == 0
+    assert changed_metadata(changed, tags={}, **kept).serving_state.level == STATE_LEVEL
     with pytest.raises(ConfigError, match="at most 512 bytes"):
         check(tags={"a": "x" * (most + 1)})

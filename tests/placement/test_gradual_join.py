@@ -23,12 +23,12 @@ if TYPE_CHECKING:
     from collections.abc import Callable
 
 
-def standing(one: Member, **values: int) -> Member:
-    return replace(one, metadata=one.metadata.with_standing(ServingState(**values)))  # type: ignore[arg-type]
+def serving_state(one: Member, **values: int) -> Member:
+    return replace(one, metadata=one.metadata.with_serving_state(ServingState(**values)))  # type: ignore[arg-type]
 
 
 ME = member("me")
-SETTLED, STATEFUL = member("b"), standing(member("b"), stateful=True)
+SETTLED, STATEFUL = member("b"), serving_state(member("b"), stateful=True)
 
 
 @pytest.mark.parametrize(
@@ -37,12 +37,12 @@ SETTLED, STATEFUL = member("b"), standing(member("b"), stateful=True)
         ([], False, False),
         ([SETTLED], False, True),
         ([STATEFUL], True, True),
-        ([SETTLED, standing(member("c"), stateful=True)], True, True),
-        ([standing(member("b"), share=4, stateful=True)], False, False),
-        ([standing(member("b"), phase=Phase.CORDONED, stateful=True)], False, False),
-        ([standing(member("b", "chat"), stateful=True)], False, False),
-        ([standing(member("b", weight=0), stateful=True)], False, False),
-        ([standing(member("b", status=Status.DEAD), stateful=True)], False, False),
+        ([SETTLED, serving_state(member("c"), stateful=True)], True, True),
+        ([serving_state(member("b"), share=4, stateful=True)], False, False),
+        ([serving_state(member("b"), phase=Phase.CORDONED, stateful=True)], False, False),
+        ([serving_state(member("b", "chat"), stateful=True)], False, False),
+        ([serving_state(member("b", weight=0), stateful=True)], False, False),
+        ([serving_state(member("b", status=Status.DEAD), stateful=True)], False, False),
     ],
     ids=["alone", "no state", "state", "state on one", "all settle in", "cordoned", "other service", "client", "dead"],
 )
@@ -56,10 +56,10 @@ def test_a_node_takes_steps_if_another_one_has_its_full_share_and_holds_state(
 
 
 def test_only_a_drain_on_the_same_ring_counts() -> None:
-    draining = standing(member("b"), phase=Phase.DRAINING)
+    draining = serving_state(member("b"), phase=Phase.DRAINING)
     assert is_draining_elsewhere(ME, [ME, draining])
-    assert not is_draining_elsewhere(ME, [ME, standing(member("b", "chat"), phase=Phase.DRAINING)])
-    assert not is_draining_elsewhere(ME, [standing(ME, phase=Phase.DRAINING), SETTLED])
+    assert not is_draining_elsewhere(ME, [ME, serving_state(member("b", "chat"), phase=Phase.DRAINING)])
+    assert not is_draining_elsewhere(ME, [serving_state(ME, phase=Phase.DRAINING), SETTLED])
     assert not is_draining_elsewhere(ME, [ME, replace(draining, status=Status.LEFT)])
 
 
@@ -81,7 +81,7 @@ class Voice:
     async def update_metadata(self, change: Callable[[Metadata], Metadata]) -> None:
         await trio.lowlevel.checkpoint()
         self.me = replace(self.me, metadata=change(self.me.metadata))
-        self.taken.append((round(trio.current_time(), 2), self.me.metadata.standing.share))
+        self.taken.append((round(trio.current_time(), 2), self.me.metadata.serving_state.share))
 
     async def wait_change(self) -> None:
         await self.changed.wait()
@@ -90,7 +90,7 @@ class Voice:
         await trio.sleep(self.brings)
 
     def publish(self) -> None:
-        assert self.taken[-1][1] == self.me.metadata.standing.share
+        assert self.taken[-1][1] == self.me.metadata.serving_state.share
         self.published += 1
 
     def settling(self) -> GradualJoin:
@@ -141,7 +141,7 @@ async def test_the_first_node_changes_nothing(autojump_clock: trio.testing.MockC
 async def test_no_step_is_taken_while_another_member_drains_not_even_the_first(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    voice = Voice(STATEFUL, standing(member("c"), phase=Phase.DRAINING))
+    voice = Voice(STATEFUL, serving_state(member("c"), phase=Phase.DRAINING))
 
     async def leave() -> None:
         await trio.sleep(10)
@@ -157,7 +157,7 @@ async def test_no_step_is_taken_while_another_member_drains_not_even_the_first(
 
 
 async def test_a_drain_that_does_not_end_is_waited_for_half_a_minute(autojump_clock: trio.testing.MockClock) -> None:
-    voice = Voice(STATEFUL, standing(member("c"), phase=Phase.DRAINING))
+    voice = Voice(STATEFUL, serving_state(member("c"), phase=Phase.DRAINING))
     await voice.settling().begin()
     with trio.move_on_after(32):
         await voice.settling().run()
@@ -187,7 +187,7 @@ class Rings:
         return self.rings.snapshot.kept
 
 
-A, B = member("a"), standing(member("b"), hold=30)
+A, B = member("a"), serving_state(member("b"), hold=30)
 
 
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
@@ -220,7 +220,7 @@ async def test_the_end_of_a_hold_publishes_a_snapshot(autojump_clock: trio.testi
     [
         replace(member("b"), status=Status.DEAD),
         replace(B, status=Status.DEAD, incarnation=LAST_INCARNATION),
-        replace(standing(B, hold=0), status=Status.LEFT),
+        replace(serving_state(B, hold=0), status=Status.LEFT),
     ],
     ids=["never said it", "evicted", "drained for good"],
 )
@@ -232,7 +232,7 @@ async def test_no_place_is_held_for_a_member_that_does_not_come_back(gone: Membe
 async def test_a_hold_ends_when_the_member_turns_out_to_have_left_for_good() -> None:
     rings = Rings(A, B)
     assert rings.turn(A, replace(B, status=Status.DEAD)) == {"b"}
-    assert rings.turn(A, replace(standing(B, hold=0), status=Status.LEFT, incarnation=1)) == frozenset()
+    assert rings.turn(A, replace(serving_state(B, hold=0), status=Status.LEFT, incarnation=1)) == frozenset()
 
 
 async def test_a_restart_without_an_observed_death_has_a_hold_as_well() -> None:

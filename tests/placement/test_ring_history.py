@@ -21,7 +21,7 @@ def ring(*names: str) -> HashRing:
 
 
 def member(name: str) -> Member:
-    metadata = Metadata(services=("kv",)).with_standing(ServingState(stateful=True))
+    metadata = Metadata(services=("kv",)).with_serving_state(ServingState(stateful=True))
     address = Address("10.0.0.1", 7979)
     return Member(name=name, address=address, generation=1, incarnation=0, status=Status.ALIVE, metadata=metadata)
 
@@ -133,8 +133,8 @@ def test_a_member_that_appears_with_state_and_its_full_share_ends_a_partition() 
 def test_a_member_that_joins_ends_no_partition() -> None:
     past = RingHistory(now=0.0)
     past.note(snapshot(ring("a"), stateful=("a",)), now=0.0)
-    for standing in (ServingState(), ServingState(share=4, stateful=True), ServingState(share=16, stateful=True)):
-        new = replace(member("b"), metadata=Metadata(services=("kv",)).with_standing(standing))
+    for serving_state in (ServingState(), ServingState(share=4, stateful=True), ServingState(share=16, stateful=True)):
+        new = replace(member("b"), metadata=Metadata(services=("kv",)).with_serving_state(serving_state))
         both = replace(snapshot(ring("a", "b")), members={"a": member("a"), "b": new})
         past.note(both, now=1.0)  # and then it takes all
         assert not past.was_partitioned(now=1.0)

@@ -8,31 +8,31 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-from swimring.policies import Standing, Withdrawal, withdrawal
+from swimring.policies import OfferStatus, Withdrawal, withdrawal
 from swimring.policies.withdrawal import CALM, LONGEST_HOLD, SHORTEST_HOLD, SPREADS
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 SPREAD = 1.0
-OFFERED, UNWELL, WITHDRAWN = Standing.OFFERED, Standing.UNWELL, Standing.WITHDRAWN
+OFFERED, UNWELL, WITHDRAWN = OfferStatus.OFFERED, OfferStatus.UNWELL, OfferStatus.WITHDRAWN
 
 
 class Alone:
     """The rule on node ``a``, with the other nodes as a test sets them."""
 
-    def __init__(self, *checks: str, **others: Standing) -> None:
+    def __init__(self, *checks: str, **others: OfferStatus) -> None:
         self.rule = Withdrawal("shop", node="a", checks=checks or ("check",))
-        self.others: Mapping[str, Standing] = others
+        self.others: Mapping[str, OfferStatus] = others
         self.now = 0.0
 
-    def decide(self, *results: bool, check: str = "check", after: float = 0.0) -> Standing:
-        """Take in results, let time pass, and return the standing that follows."""
+    def decide(self, *results: bool, check: str = "check", after: float = 0.0) -> OfferStatus:
+        """Take in results, let time pass, and return the status that follows."""
         for healthy in results:
             self.rule.record(check, healthy=healthy)
         self.now += after
-        self.rule.decide({**self.others, "a": self.rule.standing}, spread=SPREAD, now=self.now)
-        return self.rule.standing
+        self.rule.decide({**self.others, "a": self.rule.status}, spread=SPREAD, now=self.now)
+        return self.rule.status
 
 
 def test_a_service_is_unwell_after_three_failures_in_a_row() -> None:
@@ -111,8 +111,8 @@ def test_a_node_that_takes_no_calls_of_the_service_does_not_withdraw_it() -> Non
 @pytest.mark.parametrize(("others", "may"), [(1, 1), (2, 1), (4, 1), (5, 2), (8, 3)])
 def test_a_third_of_the_nodes_is_withdrawn_at_most(others: int, may: int) -> None:
     for out in range(others + 1):
-        standings = [WITHDRAWN] * out + [OFFERED] * (others - out)
-        node = Alone(**{f"n{number}": standing for number, standing in enumerate(standings)})
+        statuses = [WITHDRAWN] * out + [OFFERED] * (others - out)
+        node = Alone(**{f"n{number}": status for number, status in enumerate(statuses)})
         node.decide(False, False, False)
         assert node.decide(after=2.5) is (WITHDRAWN if out < may else UNWELL)
 
@@ -143,11 +143,11 @@ def most_withdrawn(seed: int, *, nodes: int, fails: Callable[[random.Random, flo
     heapq.heapify(events)
     most = 0
 
-    def seen_by(me: str, now: float) -> dict[str, Standing]:
+    def seen_by(me: str, now: float) -> dict[str, OfferStatus]:
         return {
             name: next(
-                standing
-                for at, standing in reversed(history[name])
+                status
+                for at, status in reversed(history[name])
                 if name == me or at == 0 or at <= now - rng.uniform(0.35, 1.05)
             )
             for name in names
@@ -159,11 +159,11 @@ def most_withdrawn(seed: int, *, nodes: int, fails: Callable[[random.Random, flo
         if is_check:
             rule.record("check", healthy=not fails(rng, now))
             heapq.heappush(events, (now + EVERY, name, True))
-        needs_view = rule.standing is not OFFERED
+        needs_view = rule.status is not OFFERED
         if rule.decide(seen_by(name, now) if needs_view else {}, spread=SPREAD, now=now) is not None:
-            history[name].append((now, rule.standing))
+            history[name].append((now, rule.status))
             heapq.heappush(events, (min(rule.due(spread=SPREAD), seconds), name, False))
-            most = max(most, sum(rule.standing is WITHDRAWN for rule in rules.values()))
+            most = max(most, sum(rule.status is WITHDRAWN for rule in rules.values()))
     return most
 
 

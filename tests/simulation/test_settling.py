@@ -22,7 +22,7 @@ KEYS = [f"k{number}" for number in range(300)]
 
 
 def share(node: SimNode) -> int:
-    return node.node.standing.share
+    return node.node.serving_state.share
 
 
 def owners(node: SimNode) -> dict[str, str]:
@@ -230,10 +230,10 @@ def test_a_node_that_joins_a_cluster_with_state_takes_steps_and_loses_no_count(s
         async with open_sim_cluster() as cluster:
             nodes = await cluster.start(3, counters.service)
             await cluster.settled()
-            assert not any(node.node.standing.stateful for node in nodes)
+            assert not any(node.node.serving_state.stateful for node in nodes)
             async with counters.load(cluster, rate=50):
                 await trio.sleep(3)
-                assert all(node.node.standing.stateful for node in nodes)
+                assert all(node.node.serving_state.stateful for node in nodes)
                 (new,) = await cluster.start(1, counters.service)
                 assert share(new) == 4
                 await trio.sleep(6)

@@ -96,7 +96,7 @@ async def test_the_name_of_a_lost_machine_is_free_after_a_probe_interval() -> No
 async def test_a_node_waits_for_the_name_of_one_that_is_leaving() -> None:
     async with open_cluster() as cluster:
         nodes = await cluster.start_all(4, profile=LAN)
-        draining = Metadata(services=("kv",)).with_standing(ServingState(phase=Phase.DRAINING))
+        draining = Metadata(services=("kv",)).with_serving_state(ServingState(phase=Phase.DRAINING))
         first = await cluster.start("me", join=["n0"], metadata=draining, profile=LAN)
         await cluster.settle([*nodes, first])
         started = trio.current_time()

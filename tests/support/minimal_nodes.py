@@ -112,7 +112,9 @@ class TinyCluster:
         address = Address("127.0.0.1", listener.extra(SocketAttribute.local_port))
         member = Member(
             name=name, address=address, generation=1, incarnation=0, status=Status.ALIVE,
-            metadata=Metadata(services=services or ("hello",), weight=weight).with_standing(ServingState(level=level)),
+            metadata=Metadata(services=services or ("hello",), weight=weight).with_serving_state(
+                ServingState(level=level)
+            ),
         )  # fmt: skip
         node = TinyNode(self, member, handler)
         if joined:

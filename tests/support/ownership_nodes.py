@@ -31,7 +31,7 @@ JOURNEY = 0.01
 
 
 def member(name: str, weight: int, *, bringing: bool = False, level: int = 0) -> Member:
-    metadata = Metadata(services=("kv",), weight=weight).with_standing(ServingState(bringing=bringing, level=level))
+    metadata = Metadata(services=("kv",), weight=weight).with_standing(ServingState(overdue=bringing, level=level))
     address = Address("10.0.0.1", 7979)
     return Member(name=name, address=address, generation=1, incarnation=0, status=Status.ALIVE, metadata=metadata)
 

@@ -21,7 +21,6 @@ class CallStats:
     """Counts of finished calls."""
 
     def __init__(self) -> None:
-        """Start without calls."""
         self.succeeded = 0
         self.errors: Counter[str] = Counter()
         """Failed calls by the kind of error."""

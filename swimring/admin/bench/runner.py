@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -16,7 +16,9 @@ from .results import CallStats
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Awaitable, Callable, Mapping
+    from collections.abc import Callable
+
+    from swimring.client import Mesh
 
     from .plan import Plan
 
@@ -48,23 +50,13 @@ class LoadResult:
         return self.stats.succeeded / self.seconds if self.seconds else 0.0
 
 
-class BenchClient(Protocol):
-    """Client interface that a load needs."""
-
-    def request(self, message: Mapping[str, Any], *, idempotent: bool = False) -> Awaitable[Any]:
-        """Make a call."""
-
-    def counters(self) -> dict[str, int]:
-        """Return counters, with the number of ``retries`` among them."""
-
-
 class Load:
     """One run of a plan."""
 
     def __init__(
         self,
         plan: Plan,
-        client: BenchClient,
+        client: Mesh,
         *,
         rng: random.Random,
         nodes_cpu: Callable[[], float | None] = lambda: None,

@@ -80,7 +80,6 @@ class ConfigSources:
     """Settings of the running command and where each comes from. cyclopts calls it as the ``config`` of the app."""
 
     def __init__(self) -> None:
-        """Start without settings."""
         self.settings: dict[str, Setting] = {}
         """The settings of all options that the command has, by name."""
         self.path: Path | None = None
@@ -106,7 +105,10 @@ class ConfigSources:
         self.settings = self.read()
         for name, setting in self.settings.items():
             if setting.origin in {Origin.ENVIRONMENT, Origin.FILE}:
-                _set_argument(own[name], setting)
+                values = setting.value if isinstance(setting.value, tuple) else (setting.value,)
+                for index, value in enumerate(values):
+                    text = str(value).lower() if isinstance(value, bool) else str(value)
+                    own[name].append(Token(keyword=setting.place, value=text, source=setting.origin.value, index=index))
 
     @property
     def flagged(self) -> set[str]:
@@ -169,10 +171,3 @@ def _for_clients(join: Setting) -> Setting:
     """Return ``join`` without the forms that only nodes support."""
     addresses = (one[found.end() :] if (found := _DNS.match(one)) else one for one in join.value)
     return replace(join, value=tuple(one for one in addresses if one.startswith(_UNIX) or not _NODE_ONLY.match(one)))
-
-
-def _set_argument(argument: Argument, setting: Setting) -> None:
-    values = setting.value if isinstance(setting.value, tuple) else (setting.value,)
-    for index, value in enumerate(values):
-        text = str(value).lower() if isinstance(value, bool) else str(value)
-        argument.append(Token(keyword=setting.place, value=text, source=setting.origin.value, index=index))

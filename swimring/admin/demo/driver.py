@@ -77,7 +77,10 @@ async def _demo(
                 print_result_json(result)
             status = 1 if result is None else result.exit_status
             if status:
-                _print_output(console, ring.output)
+                for name, lines in ring.output.items():
+                    console.rule(name)
+                    for line in lines:
+                        console.print(line, markup=False, soft_wrap=True)
             elif keep_running:
                 print_next(console, cluster)
                 await trio.sleep_forever()
@@ -273,10 +276,3 @@ class _WordCount:
             info = await self._node.peer(owner).request({"ns": "swimring", "cmd": "info"})
             counters.update(info["counters"])
         return counters
-
-
-def _print_output(console: Console, output: dict[str, deque[str]]) -> None:
-    for name, lines in output.items():
-        console.rule(name)
-        for line in lines:
-            console.print(line, markup=False, soft_wrap=True)

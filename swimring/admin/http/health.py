@@ -19,7 +19,7 @@ import enum
 from typing import TYPE_CHECKING
 
 from swimring.instrument import Instrument
-from swimring.policies import Standing
+from swimring.policies import OfferStatus
 from swimring.swim import FULL_SHARE, Phase
 
 from .http_types import HttpResponse, json_response
@@ -98,5 +98,5 @@ def _reason_not_ready(serving: ServingState) -> str | None:
 
 def _describe_withdrawn(services: Iterable[ServiceHealth]) -> str | None:
     """Return which services are withdrawn and why; None if none is."""
-    withdrawn = (one for one in services if one.standing is Standing.WITHDRAWN)
+    withdrawn = (one for one in services if one.status is OfferStatus.WITHDRAWN)
     return "; ".join(f"it has withdrawn {one.service}: {one.reason}" for one in withdrawn) or None

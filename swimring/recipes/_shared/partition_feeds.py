@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
@@ -35,21 +35,14 @@ class HubItem(NamedTuple):
     item: FeedItem
 
 
-class OpenFeed(Protocol):
-    """Opens the feed of a partition."""
-
-    def __call__(
-        self, partition: int, filters: list[str], seen: Line | None, /
-    ) -> AbstractAsyncContextManager[AsyncIterator[FeedItem]]:
-        """Return the items that match ``filters`` and come after ``seen``; None: from here on."""
-        ...
+OpenFeed: TypeAlias = "Callable[[int, list[str], Line | None], AbstractAsyncContextManager[AsyncIterator[FeedItem]]]"
+"""Opens the feed of a partition: the items that match the filters and come after the line; None: from here on."""
 
 
 class FeedLog:
     """What all readers with the same filters share. A subclass keeps the items."""
 
     def __init__(self, filters: frozenset[str], *, levels: int) -> None:
-        """Start without items."""
         self.filters: Final = filters
         self.partitions: Final = sorted(partitions_of(filters, levels=levels))
         self.unconfirmed: Final = set(self.partitions)
@@ -96,7 +89,6 @@ class Feed(Generic[L]):
     """The stream of items from one partition."""
 
     def __init__(self, partition: int) -> None:
-        """Start without filters."""
         self.partition: Final = partition
         self.filters: Counter[str] = Counter()
         """The filters that are needed, with the number of logs that need them."""

@@ -88,7 +88,6 @@ class FilterTree(Generic[V]):
     """Values by filter. Finding those for a topic costs the same with ten filters and with ten thousand."""
 
     def __init__(self) -> None:
-        """Start empty."""
         self._root: _Level[V] = _Level()
 
     def add(self, filter_: str, value: V) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, TypeAlias
 
 from swimring import ConnectionLost, HandlerFailed, NodeClosed, SwimringError
 
@@ -17,24 +17,14 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from types import TracebackType
 
-    from swimring import Caller
+    from swimring import Caller, OpenChannel
     from swimring.recipes._shared.backoff import Backoff
 
     from .attendance import Entry
 
 
-class ReportChannel(Protocol):
-    """The channel to a handler that takes entries, and confirms all of them after one that `Entry.is_last`."""
-
-    async def send(self, entry: Entry, /) -> None:
-        """Send an entry."""
-
-    async def __anext__(self) -> bool:
-        """Wait for a confirmation."""
-        ...
-
-    async def result(self) -> None:
-        """End the channel, and wait until the handler has returned."""
+ReportChannel: TypeAlias = "OpenChannel[Entry, bool, None]"
+"""The channel to a handler that takes entries, and confirms all of them after one that `Entry.is_last`."""
 
 
 class Report:

@@ -43,7 +43,6 @@ class Roster:
     """The people in one place, with their payloads, encoded."""
 
     def __init__(self) -> None:
-        """Start empty."""
         self.people: dict[str, bytes] = {}
         self.version = 0
         """The number of changes."""
