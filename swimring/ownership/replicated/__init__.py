@@ -10,3 +10,12 @@
 
 `PeerHandlers` answers the other nodes by the rules of `swimring.state.replica_rules`, and `KeyListing` lists the keys.
 """
+
+from .backend import ReplicatedBackend
+from .key_expiry import KeyExpiry
+from .key_listing import KeyListing
+from .peer_handlers import PeerHandlers
+from .state_transfer import BANDWIDTH
+from .tombstone_collector import TombstoneCollector
+
+__all__ = ["BANDWIDTH", "KeyExpiry", "KeyListing", "PeerHandlers", "ReplicatedBackend", "TombstoneCollector"]
