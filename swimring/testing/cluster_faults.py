@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import trio
 
+from .database import SimulatedDatabase, StorageTrouble
 from .disk import DiskFault, Disks, DiskTrouble, DiskVerdict
 from .packet_faults import Fault, Latency, chance
 
@@ -71,6 +72,7 @@ class Faults:
 
     network: SimulatedNetwork
     disks: Disks
+    database: SimulatedDatabase
     history: History
 
     def inject(self, fault: Fault) -> FaultBlock:
@@ -203,6 +205,26 @@ class Faults:
         hosts = _hosts(nodes)
         trouble = DiskTrouble(verdict, None if hosts is None else frozenset(hosts))
         return self._named(self.disks.inject(trouble), text, hosts)
+
+    # ----------------------------------------------------------------------------------------------------- storage
+
+    def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Cut ``nodes`` from the database of durable keys. Requests that are under way lose their answers."""
+        return self._storage(StorageTrouble(away=True), "storage away", nodes)
+
+    def slow_storage(self, low: float = 0.1, high: float = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+        """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+        trouble = StorageTrouble(latency=Latency(low=low, high=high))
+        return self._storage(trouble, f"storage takes {low:g} to {high:g} s", nodes)
+
+    def failing_storage(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Lose requests to the database, and its answers, with this probability. Some of the requests arrive late."""
+        trouble = StorageTrouble(loss=chance(probability, "failing_storage"))
+        return self._storage(trouble, f"storage fails {probability:g}", nodes)
+
+    def _storage(self, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
+        hosts = _hosts(nodes)
+        return self._named(self.database.inject(trouble, hosts), text, hosts)
 
     def _named(self, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None) -> FaultBlock:
         where = "" if hosts is None else f" at {_listed(hosts)}"

@@ -30,12 +30,14 @@ from swimring.swim import Profile, Resynced, Status
 
 from .cluster_faults import Faults
 from .cluster_node import BaseCluster
+from .database import SimulatedDatabase
 from .disk import Disks
 from .history import History
 from .load import open_load
 from .network import LAN, open_simulated_network
 from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
 from .sim_host import Clock
+from .simulation import dice
 from .task_gate import TaskGate, belonging_to
 
 if TYPE_CHECKING:
@@ -315,6 +317,7 @@ class SimNode:
                 secret=cluster.secret,
                 seal=cluster.seal,
                 state=cluster.disks.store(network.life),
+                storage=cluster.database.connect(self.name),
                 network=network,
                 host=host,
             ) as node,
@@ -364,6 +367,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         network: the simulated network that connects them.
         history: the faults so far, and the last events of each node.
         disks: the disks of the machines, which survive restarts.
+        database: the storage of durable keys, which all nodes share.
         gate: holds back the tasks of nodes that are paused or slow.
         name: the name of the cluster.
         secret: the keys with which later lives start. Running nodes change theirs by calls to ``ns: swimring``.
@@ -383,6 +387,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         """Create a cluster without nodes; `open_sim_cluster` does this."""
         self.network = network
         self.disks = Disks(network.seed, network.trace)
+        self.database = SimulatedDatabase(network.seed)
         self.history = History()
         self.history.on_fault = self.changed
         self.gate = gate
@@ -452,6 +457,23 @@ class SimCluster(BaseCluster[SimNode], Faults):
         """Start one life of ``node``."""
         with belonging_to(node.name):
             await self._nursery.start(node.live, name=f"simulated {node.name}")
+
+    async def power_cut(self, seconds: float = 1.0) -> None:
+        """Lose all running machines at once, and start them after ``seconds``, each at a random moment of a second.
+
+        Returns when all have joined. Keys in memory are gone then, and so are writes to disks that were not synced.
+        """
+        nodes, rng = self.running, dice("power cut", self.seed, trio.current_time())
+        for node in nodes:
+            node.freeze()
+
+        async def restart(node: SimNode, after: float) -> None:
+            await trio.sleep(after)
+            await node.restart()
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(restart, node, seconds + rng.random())
 
     def seeds_for(self, node: SimNode) -> tuple[Address, ...]:
         """Return the addresses of n1 to n3 without that of ``node``, whether these nodes exist or not."""
