@@ -3,9 +3,14 @@
 import re
 from typing import Final
 
-_PASSWORD: Final = re.compile(r"(?<=:)(?!//).*(?=@)|(?<=password)\s*=.*", re.IGNORECASE | re.DOTALL)
+_AS_OPTION: Final = re.compile(r"(password\s*=).*", re.IGNORECASE | re.DOTALL)
+_AFTER_USER: Final = re.compile(
+    r"""^((?:[\w+]+:/+)?+[^:]*:)  # the scheme, if there is one, and the user
+    (?:.*(?=@) | (?!\d*(?:[/?,]|\Z))[^/]*)  # up to the last @; without one, a port that is no number""",
+    re.DOTALL | re.VERBOSE,
+)
 
 
 def hide_password(text: str) -> str:
     """Return ``text`` without anything that may be a password, even if it is no valid URL."""
-    return _PASSWORD.sub(lambda found: "=***" if found[0].lstrip().startswith("=") else "***", text)
+    return _AFTER_USER.sub(r"\1***", _AS_OPTION.sub(r"\1***", text))

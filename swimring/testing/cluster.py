@@ -80,6 +80,18 @@ class Cluster(Protocol):
         """Check ``invariants`` at every event."""
         ...
 
+    async def power_cut(self, seconds: float = 1.0) -> None:
+        """End all running nodes at once, and start them after ``seconds``; return when all have joined."""
+        ...
+
+    def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Cut ``nodes`` from the database of durable keys."""
+        ...
+
+    def slow_storage(self, low: float = 0.1, high: float = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+        """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+        ...
+
     def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Cut the two groups from each other; the remaining nodes reach both."""
         ...

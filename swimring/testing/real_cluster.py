@@ -67,6 +67,7 @@ _REASONS: Final = {
     **dict.fromkeys(["partition", "isolate", "one_way", "flapping", "loss", "duplication", "reordering"], _NETWORK),
     **dict.fromkeys(["corruption", "latency", "bandwidth", "refuse", "half_open", "inject"], _NETWORK),
     **dict.fromkeys(["full_disk", "failing_disk", "slow_disk", "torn_writes", "forgetful_disk", "inject_disk"], _DISK),
+    **dict.fromkeys(["storage_away", "slow_storage", "failing_storage", "database"], "the database is a real one"),
     **dict.fromkeys(["clock_skew", "clock_drift", "skew", "drift"], _CLOCK),
     **dict.fromkeys(["check", "rules"], _RULES),
     "network": "there is no simulated network",
@@ -332,6 +333,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         secret: the keys of the cluster.
         seal: as for `open_node`.
         place: the folder in which each node has a directory.
+        storage: the database with which later lives start; at first an SQLite file in `place`.
     """
 
     if TYPE_CHECKING:
@@ -340,6 +342,8 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         one_way: Callable[..., FaultBlock]
         loss: Callable[..., FaultBlock]
         latency: Callable[..., FaultBlock]
+        storage_away: Callable[..., FaultBlock]
+        slow_storage: Callable[..., FaultBlock]
         check: Callable[..., None]
 
     def __init__(
@@ -360,6 +364,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         self.secret = [secret] if isinstance(secret, bytes) else list(secret or ())
         self.seal = seal
         self.place = place
+        self.storage = str(place / "storage.sqlite")
         self._nursery = nursery
         self._nodes: dict[str, RealNode] = {}
         self._services: set[str] = set()
@@ -419,6 +424,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
                     "zone": zone,
                     "seal": self.seal,
                     "state": str(self.place / name),
+                    "storage": self.storage,
                 },
             )
 
@@ -433,6 +439,16 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
     async def launch(self, node: RealNode) -> None:
         """Start one life of ``node``."""
         await self._nursery.start(node.live)
+
+    async def power_cut(self, seconds: float = 1.0) -> None:
+        """Kill all running processes at once, and start them after ``seconds``; return when all have joined."""
+        nodes = self.running
+        for node in nodes:
+            node.crash()
+        await trio.sleep(seconds)
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(node.restart)
 
     # ------------------------------------------------------------------------------------------------ agreement
 

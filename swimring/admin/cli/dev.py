@@ -18,6 +18,7 @@ from swimring.errors import ConfigError, MissingExtra
 from swimring.node import NodeProcess
 
 from .client_options import AsJson, Target
+from .node_options import StorageFile, StorageLocation
 from .process_output import ProcessOutput
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
@@ -42,6 +43,8 @@ def dev(
     *,
     nodes: Annotated[int, Parameter(name=("--nodes", "-n"), help="Number of nodes.")] = 3,
     cluster: Annotated[str | None, Parameter(help="Name of the cluster. Default: the name of the service.")] = None,
+    storage: StorageLocation = None,
+    storage_file: StorageFile = None,
     reload: Annotated[
         bool,
         Parameter(negative="", help="Restart the nodes one after the other when a Python file of the project changes."),
@@ -61,7 +64,10 @@ def dev(
         raise MissingExtra("cli", "watchfiles")
     output = ProcessOutput(label_width=len(f"n{nodes}") + 1, as_json=as_json)
     folder = project_folder(target) if reload else None
-    return trio.run(_develop, target, nodes, _options(cluster, log_level), folder, output)
+    # In the environment, because all users of this machine can read a command line.
+    given = {"SWIMRING_STORAGE": storage or "", "SWIMRING_STORAGE_FILE": storage_file or ""}
+    environment = {**clean_environment(output.environment()), **given}
+    return trio.run(_develop, target, nodes, _options(cluster, log_level), environment, folder, output)
 
 
 def project_folder(target: str) -> Path:
@@ -76,13 +82,20 @@ def _options(cluster: str | None, log_level: str) -> list[str]:
     return ["--config", os.devnull, "--log-format", "human", "--log-level", log_level, *own]
 
 
-async def _develop(target: str, nodes: int, options: Sequence[str], watched: Path | None, output: ProcessOutput) -> int:
+async def _develop(
+    target: str,
+    nodes: int,
+    options: Sequence[str],
+    environment: dict[str, str],
+    watched: Path | None,
+    output: ProcessOutput,
+) -> int:
     start = [sys.executable, "-m", "swimring", "run", target, "--supervised", *options]
     with open_shutdown_signals() as shutdown:
         async with open_fleet(
             lambda label: [*start, "--name", label],
             on_line=output.print_line,
-            environment=clean_environment(output.environment()),
+            environment=environment,
         ) as fleet:
             session = _Session(fleet, output, shutdown, target)
             async with trio.open_nursery() as nursery:

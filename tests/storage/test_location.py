@@ -1,0 +1,126 @@
+"""The setting ``storage``: its spellings, and errors that never show a password."""
+
+import sys
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swimring import ConfigError, MissingExtra, Service, open_node
+from swimring.node import check_settings
+from swimring.storage import check_location, hide_password, open_storage
+from swimring.storage.postgres import PostgresStorage
+
+URL = "postgresql://ada:s3cr3t@db:5432/links?sslmode=require"
+
+
+@pytest.mark.parametrize(
+    ("written", "path"),
+    [
+        ("links.db", "links.db"),
+        (" data/my links.db\n", "data/my links.db"),
+        (Path("host=x"), "host=x"),
+        ("postgres.db", "postgres.db"),
+        ("sqlite:///links.db", "links.db"),
+        ("SQLite+pysqlite:////var/lib/links.db", "/var/lib/links.db"),
+        ("sqlite:///my%20links.db", "my links.db"),
+        ("~/links.db", Path.home() / "links.db"),
+    ],
+)
+def test_a_path_or_an_sqlite_url_is_a_file(written, path):
+    assert check_location(written) == Path(path).absolute()
+
+
+@pytest.mark.parametrize(
+    "written",
+    [
+        URL,
+        URL.replace("postgresql", "postgres"),
+        URL.replace("postgresql", "PostgreSQL+psycopg2"),
+        "postgresql://db:5432/links?user=ada&password=s3cr3t",
+        "host=db port=5432 dbname=links user=ada password='s3cr3t too'",
+    ],
+)
+def test_postgresql_is_spelt_as_in_sqlalchemy_and_libpq_and_named_without_its_password(written):
+    assert PostgresStorage(check_location(written), cluster="c").name == "postgresql://ada@db:5432/links"
+
+
+@pytest.mark.parametrize(
+    ("written", "hint"),
+    [
+        ("", "outlasts"),
+        (":memory:", "outlasts"),
+        ("sqlite:///:memory:", "outlasts"),
+        ("sqlite://links.db", "sqlite:///relative"),
+        ("sqlite:///links.db?mode=ro", "without options"),
+        ("sqlite:links.db", "sqlite:///PATH"),
+        ("db:5432/links", "postgresql://"),
+        ("ada:s3cr3t@db/links", "postgresql://"),
+        ("mysql://ada:s3cr3t@db/links", "postgresql://"),
+        ("postgresql:/ada:s3cr3t@db/links", "postgresql://"),
+        ("postgres//ada:s3cr3t@db/links", "postgresql://"),
+        ("jdbc:postgresql://db/links?password=s3cr3t", "postgresql://"),
+        ("Server=db;Password=s3cr3t", "postgresql://"),
+        ("postgresql://ada:a@s3cr3t@db/links", "%40"),
+        ("postgresql://ada:a/s3cr3t@db/links", "%2F"),
+        ("postgresql://ada://s3cr3t@db/links", "%2F"),
+        ("postgresql://ada:%s3cr3t@db/links", "%25"),
+        ("postgresql://ada:s3cr3t/links", "PORT"),
+        ("postgresql://ada:s3cr3t@db/links?colour=red", "options of libpq"),
+        (b"postgresql://ada:s3cr3t@db/links", "Storage"),
+        (None, 'add storage="c.sqlite" to open_node, or --storage c.sqlite'),
+    ],
+)
+async def test_a_wrong_setting_is_explained_without_its_password_and_creates_nothing(
+    written, hint, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ConfigError) as caught:
+        async with open_storage(written, cluster="c"):
+            pass
+    assert hint in str(caught.value)
+    assert "s3cr3t" not in f"{caught.value} {caught.value!r} {caught.value.__context__}"
+    assert not list(tmp_path.iterdir())
+
+
+@given(st.text(), st.text(), st.sampled_from(["postgresql://ada:{}@db/links", "host=db password={}"]))
+def test_no_password_is_shown_whatever_its_characters(before, after, form):
+    assert "s3cr3t" not in hide_password(form.format(f"{before}s3cr3t{after}"))
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_file_can_hold_the_url(tmp_path, encoding):
+    (tmp_path / "url").write_text(f"{URL}\r\n", encoding=encoding)
+    settings = check_settings((), cluster="c", storage_file=tmp_path / "url")
+    assert settings.storage == URL
+    assert "s3cr3t" not in repr(settings)
+
+
+@pytest.mark.parametrize("content", [b"", b"SQLite format 3\0\xff", f"{URL}\n{URL}".encode()])
+def test_a_file_with_anything_else_is_refused(tmp_path, content):
+    (tmp_path / "url").write_bytes(content)
+    with pytest.raises(ConfigError, match=r"storage_file: .*one line"):
+        check_settings((), cluster="c", storage_file=tmp_path / "url")
+
+
+@pytest.mark.parametrize("settings", [{"storage_file": URL}, {"storage": URL, "storage_file": "url"}])
+def test_the_url_in_the_place_of_its_file_or_beside_it_is_refused(settings):
+    with pytest.raises(ConfigError, match="storage_file") as caught:
+        check_settings((), cluster="c", **settings)
+    assert "s3cr3t" not in str(caught.value)
+
+
+async def test_without_psycopg_the_error_names_the_extra(monkeypatch):
+    monkeypatch.delitem(sys.modules, "swimring.storage.postgres")
+    monkeypatch.setitem(sys.modules, "psycopg", None)
+    with pytest.raises(MissingExtra, match=r"swimring\[postgres\]"):
+        async with open_storage(URL, cluster="c"):
+            pass
+
+
+async def test_a_node_without_durable_keys_opens_no_file(tmp_path):
+    app = Service("plain")
+    app.own_keys(int)
+    async with open_node(app, listen="127.0.0.1:0", join=["127.0.0.1:1"], storage=tmp_path / "new/states.sqlite"):
+        assert not list(tmp_path.iterdir())
