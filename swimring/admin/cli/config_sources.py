@@ -12,7 +12,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, get_args, get_origin, get_type_hints
 
-from cyclopts import UNSET, Token
+from cyclopts import UNSET, App, Token
 
 from swimring._internal.text_files import expand_home
 from swimring.admin.config import (
@@ -31,12 +31,11 @@ from swimring.admin.config import (
 from swimring.errors import ConfigError
 
 from .client_options import ClientOptions, Tls
-from .node_options import AdminOptions, NodeOptions
+from .node_options import DEFAULT_ADMIN, DEFAULT_NODE, AdminOptions, NodeOptions
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from cyclopts import App
     from cyclopts.argument import Argument, ArgumentCollection
 
 
@@ -135,6 +134,23 @@ class ConfigSources:
 
 sources = ConfigSources()
 """The settings of this process, which runs one command."""
+
+
+def read_run_options(path: str | None) -> tuple[NodeOptions, AdminOptions, dict[str, Setting]]:
+    """Return the options of a ``swimring run`` without flags, and their sources. `path` names the settings file.
+
+    Raises:
+        ConfigError: a variable or the file is wrong.
+    """
+    own = ConfigSources()
+
+    def run(*, node: NodeOptions = DEFAULT_NODE, admin: AdminOptions = DEFAULT_ADMIN) -> tuple[Any, Any]:
+        return node, admin
+
+    flags = [] if path is None else ["--config", path]
+    command = App(config=(own,), default_command=run)
+    node, admin = command(flags, result_action="return_value", exit_on_error=False, print_error=False)
+    return node, admin, own.settings
 
 
 def _file_path(option: Argument | None) -> Path | None:

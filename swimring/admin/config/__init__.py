@@ -1,7 +1,7 @@
 """Settings of a command: flags, then the environment, then a file, then defaults."""
 
 from .files import ConfigFile, find_file, read_file
-from .options import CONFIG, PREFIX, Option, Origin, Setting, clean_variable, resolve
+from .options import CONFIG, PREFIX, Option, Origin, Setting, clean_variable, resolve, set_variables
 from .value_parser import AUTO, OFF, Kind, parse_value
 
 __all__ = [
@@ -19,4 +19,5 @@ __all__ = [
     "parse_value",
     "read_file",
     "resolve",
+    "set_variables",
 ]
