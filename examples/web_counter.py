@@ -21,7 +21,7 @@ async def count(request: Request) -> int:
     return own.state
 
 
-web = FastAPI(lifespan=asgi.lifespan(app))
+web = FastAPI(lifespan=asgi.lifespan(app, config=True))
 
 
 @web.post("/visits/{page}")

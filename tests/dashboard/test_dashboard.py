@@ -14,7 +14,7 @@ import trio
 from tests.support.dashboard_cluster import TOKEN, customers, shops
 from tests.support.dashboard_service import read
 from tests.support.hanging import HANGS
-from tests.support.webdriver import ENTER, ESCAPE, MISSING, RIGHT, TAB, Browser, open_browser
+from tests.support.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -58,14 +58,6 @@ return {
   end: each === document.body,
 }
 """
-
-
-@pytest.fixture(autouse=True)
-def _browser(pytestconfig: pytest.Config) -> None:
-    if not pytestconfig.getoption("browser"):
-        pytest.skip("drives a real Chromium: nox -s dashboard")
-    if MISSING:
-        pytest.skip(f"no {' and no '.join(MISSING)}: apt install chromium chromium-driver")
 
 
 @asynccontextmanager

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import pytest
 import trio
 
 from tests.integration.test_shared_board import Drawer, served
 from tests.support.hanging import HANGS
-from tests.support.webdriver import MISSING, open_browser
+from tests.support.webdriver import open_browser
 
 DRAW = """
 const canvas = document.getElementById("canvas"), edge = canvas.getBoundingClientRect();
@@ -27,14 +26,6 @@ return at[3] > 0;
 PEOPLE = (
     "return [...document.querySelectorAll('#people li')].map((each) => each.textContent).sort().join() === arguments[0]"
 )
-
-
-@pytest.fixture(autouse=True)
-def _browser(pytestconfig: pytest.Config) -> None:
-    if not pytestconfig.getoption("browser"):
-        pytest.skip("drives a real Chromium: nox -s dashboard")
-    if MISSING:
-        pytest.skip(f"no {' and no '.join(MISSING)}: apt install chromium chromium-driver")
 
 
 async def test_a_line_that_is_drawn_on_the_page_reaches_others_and_can_be_wiped() -> None:

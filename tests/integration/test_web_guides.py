@@ -59,7 +59,7 @@ async def test_the_unit_serves_with_the_settings_of_its_environment_and_can_be_w
             [(_, port)] = await wait_workers(server, 1)
             assert await curl("-X", "POST", f"127.0.0.1:{port}/visits/home") == "1"
             assert json.loads(await curl(f"{admin}/readyz")) == {"stage": "serving"}
-            assert 'cmd="count"' in await curl(f"{admin}/metrics")
+            assert 'method="count"' in await curl(f"{admin}/metrics")
             assert "<html" in await curl(f"{admin}/")
             assert "unit" in (await swimring("members", "--cluster", cluster))[1]
             server.signal(signal.SIGTERM)

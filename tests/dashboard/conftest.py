@@ -1,0 +1,13 @@
+"""These tests drive real processes with other programs, such as Chromium. They run with ``--browser``."""
+
+import pytest
+
+from tests.support.webdriver import MISSING
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _browser(pytestconfig):
+    if not pytestconfig.getoption("browser"):
+        pytest.skip("needs Chromium and other programs: nox -s dashboard")
+    if MISSING:
+        pytest.fail(f"no {' and no '.join(MISSING)}: apt install chromium chromium-driver")
