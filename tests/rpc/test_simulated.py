@@ -373,7 +373,7 @@ def test_a_dial_to_a_life_that_is_over_ends_and_none_begins_until_it_is_alive_af
     run_simulation(main, seed=1)
 
 
-def test_a_node_that_is_declared_dead_has_died_only_if_it_does_not_say_hello() -> None:
+def test_a_node_that_is_declared_dead_has_died_only_if_its_process_has_ended() -> None:
     """After a partition `b` lives, and `a` has not heard of it yet. `c` stands still: only its kernel accepts."""
 
     async def main() -> None:
@@ -385,7 +385,7 @@ def test_a_node_that_is_declared_dead_has_died_only_if_it_does_not_say_hello() -
         ):
             await network.at("c").bind(Address("c", 7979))
             assert not await a.pool.has_died(NodeId("b", 1))
-            assert await a.pool.has_died(NodeId("c", 1))
+            assert not await a.pool.has_died(NodeId("c", 1))
             with pytest.raises(Unreachable, match="c is dead"):
                 await a.pool.peer("c", Address("c", 7979), 1)
 
