@@ -239,3 +239,9 @@ def test_metadata_may_use_all_of_its_bytes() -> None:
     assert changed_metadata(changed, tags={}, **kept).serving_state.level == STATE_LEVEL
     with pytest.raises(ConfigError, match="at most 512 bytes"):
         check(tags={"a": "x" * (most + 1)})
+
+
+def test_the_error_for_too_many_services_names_them_as_the_cause() -> None:
+    services = tuple(Service(f"service-{number}") for number in range(50))
+    with pytest.raises(ConfigError, match=r"The names of 50 services take 54\d: shorten them, offer fewer"):
+        check_settings(services)
