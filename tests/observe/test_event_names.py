@@ -109,17 +109,13 @@ async def test_a_drain_writes_one_log_line(network: SimulatedNetwork, caplog: py
     assert events(caplog).count("handoff.done") == 1
 
 
-@pytest.mark.parametrize(
-    ("hosts", "refuse_keys", "level"),
-    [("a", Node.drain, "INFO"), ("ab", Node.drain, "INFO"), ("ab", Node.cordon, "WARNING")],
-)
+@pytest.mark.parametrize(("hosts", "refuse_keys"), [("a", Node.drain), ("ab", Node.drain), ("ab", Node.cordon)])
 @simulated
-async def test_states_without_a_new_owner_are_a_warning_unless_all_nodes_leave(
+async def test_states_without_a_new_owner_are_a_warning_that_names_the_cure(
     network: SimulatedNetwork,
     caplog: pytest.LogCaptureFixture,
     hosts: str,
     refuse_keys: Callable[[Node], Awaitable[None]],
-    level: str,
 ) -> None:
     async with nodes_at(network, hosts, Shop().service) as (a, *others):
         for other in others:
@@ -131,7 +127,8 @@ async def test_states_without_a_new_owner_are_a_warning_unless_all_nodes_leave(
             await a.drain()
     assert (a.hand_off.now.total, a.hand_off.now.left) == (1, 1)
     found = [(record.event, record.levelname) for record in caplog.records if hasattr(record, "event")]
-    assert [each for each in found if each[0].startswith("handoff")] == [("handoff.untaken", level)]
+    assert [each for each in found if each[0].startswith("handoff")] == [("handoff.untaken", "WARNING")]
+    assert "durable=True" in caplog.text
 
 
 @simulated
