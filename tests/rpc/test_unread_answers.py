@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
+from swimring.codec import decode
 from swimring.errors import CallError, DeadlineExceeded, Overloaded
 from swimring.identity import Address, NodeId
 from swimring.mux import (
@@ -23,6 +24,7 @@ from swimring.mux import (
     decode_failure,
     encode_fields,
 )
+from swimring.rpc import inbound_calls
 from tests.support.rpc_endpoints import End, open_end, open_wires
 
 if TYPE_CHECKING:
@@ -101,9 +103,9 @@ async def open_asker() -> AsyncIterator[Asker]:
     async def serve(incoming: IncomingCall) -> bytes:
         incoming.begin()
         begun.append(incoming.header.cmd)
-        if incoming.header.cmd == "later":
+        if incoming.header.cmd.startswith("later"):
             await go.wait()
-        return bytes(ANSWER)
+        return incoming.header.cmd.encode().ljust(ANSWER)
 
     ours, theirs = memory_stream_pair()
     async with open_wires() as wires, open_end(wires, "b", serve, limits=SMALL) as b, trio.open_nursery() as nursery:
@@ -194,14 +196,14 @@ async def test_held_requests_that_are_large_are_refused_beyond_the_bound(clock: 
             assert not error.maybe_executed
 
 
-async def test_answers_of_calls_that_ran_already_are_dropped_beyond_a_bound_and_their_callers_are_told(
+async def test_answers_beyond_a_bound_are_dropped_if_the_peer_does_not_read_and_their_callers_are_told(
     clock: MockClock,
 ) -> None:
     async with open_asker() as asker:
         ids = await asker.ask(*["later"] * 200)
         assert len(asker.begun) == 200
         asker.go.set()
-        await wait_all_tasks_blocked()
+        await trio.sleep(SMALL.idle_patience + 2)
         await asker.read()
         kept = [call_id for call_id in ids if isinstance(asker.answers[call_id], ReplyArrived)]
         assert 8 * WINDOW // ANSWER <= len(kept) <= 9 * WINDOW // ANSWER + 1
@@ -210,3 +212,34 @@ async def test_answers_of_calls_that_ran_already_are_dropped_beyond_a_bound_and_
             assert isinstance(error, Overloaded)
             assert error.maybe_executed
         assert asker.end.leftovers == (0, 0, 0)
+
+
+@pytest.mark.parametrize("pause", [0, 3])
+async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, pause: float) -> None:
+    names = [f"later {number // 3}" for number in range(300)]
+    async with open_asker() as asker:
+        ids = await asker.ask(*names)
+        asker.go.set()
+        for _ in range(5):  # slowly, for longer than the patience in all
+            await trio.sleep(pause)
+            await asker.stream.send_all(asker.kept)
+            asker.kept = b""
+            await asker.read(returning_credit=False)
+        await asker.read()
+        assert [decode(asker.answers[call_id].body).decode().strip() for call_id in ids] == names
+        assert asker.end.leftovers == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("kinds", "all_arrive"), [(1, True), (300, False)])
+async def test_a_burst_is_bounded_and_equal_answers_count_once(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch, kinds: int, all_arrive: bool
+) -> None:
+    monkeypatch.setattr(inbound_calls, "MAX_BURST", 100 * ANSWER)
+    async with open_asker() as asker:
+        await asker.ask(*(f"later {number % kinds}" for number in range(300)))
+        asker.go.set()
+        await wait_all_tasks_blocked()
+        await asker.read()
+        replies = sum(isinstance(answer, ReplyArrived) for answer in asker.answers.values())
+        assert len(asker.answers) == 300
+        assert replies == 300 if all_arrive else 100 <= replies <= 110
