@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, assert_type
 
 from swimring.client import Mesh, connect
 from swimring.ring import HashRing
-from swimring.service import ChannelCall, ItemsCall, Reply, TypedCall
+from swimring.service import ChannelCall, ItemsCall, KeyResult, Reply, TypedCall
 from swimring.swim import Member
 
 from .check_node import Line, chat, follow, live, total
@@ -25,6 +25,8 @@ async def uses(address: Address) -> None:
         assert_type(await mesh.request({"ns": "hello", "cmd": "greet"}, idempotent=True), Any)
         assert_type(await mesh.request({"ns": "hello", "cmd": "greet"}, within=5), Any)
         assert_type(await mesh.within(5).call(greet, "k1", "World"), str)
+        assert_type(await mesh.call_many(greet, ["k1"], "World", excited=True), dict[str, KeyResult[str]])
+        assert_type((await mesh.at_once(8).call_many(greet, [b"k1"], "World"))[b"k1"].value, str)
         await mesh.cast({"ns": "hello", "cmd": "greet"})
         assert_type(mesh.lookup("k1"), Member)
         assert_type(mesh.ring("hello"), HashRing)
@@ -36,6 +38,7 @@ async def uses(address: Address) -> None:
 async def wrong_uses(mesh: Mesh) -> None:
     await mesh.call(greet, "k1")  # type: ignore[call-arg]
     await mesh.call(greet, "k1", 5)  # type: ignore[arg-type]
+    await mesh.call_many(greet, ["k1"], 5)  # type: ignore[arg-type]
     await mesh.request("greet")  # type: ignore[arg-type]
     mesh.lookup(5)  # type: ignore[arg-type]
     async with connect(5):  # type: ignore[arg-type]
