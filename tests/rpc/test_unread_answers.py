@@ -221,10 +221,10 @@ async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, p
         ids = await asker.ask(*names)
         asker.go.set()
         for _ in range(5):  # slowly, for longer than the patience in all
+            await asker.read(returning_credit=False)
             await trio.sleep(pause)
             await asker.stream.send_all(asker.kept)
             asker.kept = b""
-            await asker.read(returning_credit=False)
         await asker.read()
         assert [decode(asker.answers[call_id].body).decode().strip() for call_id in ids] == names
         assert asker.end.leftovers == (0, 0, 0)
