@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, Generic, ParamSpec, TypeVar, cast
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
 
 from swimring.errors import ConfigError
+
+from .endpoint import KeyResult
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
@@ -16,39 +18,16 @@ if TYPE_CHECKING:
 K = TypeVar("K", bound="Key")
 P = ParamSpec("P")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 AT_ONCE: Final = 64
 """Calls that run at the same time by default. Those to one node share packets."""
 
 
-class KeyResult(Generic[R_co]):
-    """The outcome of the call of one key.
-
-    Attributes:
-        error: what `Caller.call` would have raised; None if the call returned.
-    """
-
-    __slots__ = ("_value", "error")
-
-    def __init__(self, value: R_co | None = None, *, error: Exception | None = None) -> None:
-        """Store a result, or the error in its place."""
-        self._value = value
-        self.error: Final = error
-
-    def __repr__(self) -> str:
-        return f"KeyResult({self._value!r})" if self.error is None else f"KeyResult(error={self.error!r})"
-
-    @property
-    def value(self) -> R_co:
-        """The result of the handler. Reading it raises `error`, if the call failed."""
-        if self.error is not None:
-            raise self.error
-        return cast("R_co", self._value)
-
-
 class ManyCalls:
-    """Makes calls for many keys. ``node.at_once(8)`` returns one."""
+    """Makes calls for many keys.
+
+    ``node.at_once(8)`` returns one; a handler writes ``ManyCalls(request.node, 8)``.
+    """
 
     def __init__(self, caller: Caller, at_once: int = AT_ONCE) -> None:
         """Let at most ``at_once`` calls of ``caller`` run at a time.
