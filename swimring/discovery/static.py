@@ -7,6 +7,7 @@ so that the nodes of a machine find each other in whatever order they start.
 from __future__ import annotations
 
 import errno
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import trio
@@ -45,17 +46,25 @@ class Seeds(Protocol):
 class StaticSeeds:
     """The addresses from the settings."""
 
-    def __init__(self, seeds: Iterable[Address]) -> None:
-        """Return ``seeds`` at each look-up."""
+    def __init__(
+        self, seeds: Iterable[Address], *, network: Network | None = None, own: Iterable[Address] = ()
+    ) -> None:
+        """Return ``seeds`` at each look-up, except ``own``. With a ``network``, host names are resolved each time."""
         self._seeds = tuple(seeds)
+        self._network = network
+        self._own = frozenset(own)
 
     def __repr__(self) -> str:
         return f"<StaticSeeds {', '.join(map(str, self._seeds)) or 'none'}>"
 
     async def addresses(self) -> tuple[Address, ...]:
-        """Return the addresses. Their hosts may be names."""
+        """Return the addresses. Without a network their hosts may be names; with one, unknown names are left out."""
         await trio.lowlevel.checkpoint()
-        return self._seeds
+        found: list[Address] = []
+        for seed in self._seeds:
+            with suppress(OSError):
+                found += [seed] if self._network is None else await self._network.resolve(seed)
+        return tuple(address for address in dict.fromkeys(found) if address not in self._own)
 
 
 def loopback_seeds(own: Address) -> tuple[Address, ...]:

@@ -97,7 +97,7 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
 
     def __init__(self, fabric: NetworkCore, life: Life, *, local: Address, capacity: int, fragmentation: float) -> None:
         """Create an end that `connect_streams` joins to another; ``fabric`` is the core of its network."""
-        self.core = fabric
+        self.core = self.fabric = fabric  # the second is its name in the first release
         self._life = life
         self.local = local
         self._capacity = capacity

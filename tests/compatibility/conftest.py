@@ -1,4 +1,4 @@
-"""The files of the oldest release that programs and clusters of today have to get on with."""
+"""The files of the releases that programs and clusters of today have to get on with."""
 
 from __future__ import annotations
 
@@ -10,22 +10,28 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "760f94a"
-"""The commit of that release."""
+RELEASES = ("760f94a", "4d231db5")
+"""The commits of those releases, the oldest first."""
+
+
+def extract(commit: str, folder: Path, *paths: str) -> Path:
+    """Extract ``paths`` of ``commit`` from the history of this checkout; skip the test if that is missing."""
+    try:
+        done = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        pytest.skip(f"there is no git history that reaches the release {commit}")
+    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
+        archive.extractall(folder, filter="data")
+    return folder
 
 
 @pytest.fixture(scope="session")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Extract the released source, examples and pages from the history of this checkout."""
-    done = subprocess.run(
-        ["git", "archive", RELEASE, "swimring", "examples", "docs", "README.md"],
-        cwd=ROOT,
-        capture_output=True,
-        check=False,
-    )
-    if done.returncode:
-        pytest.skip(f"the history of this checkout does not reach {RELEASE}")
-    folder = tmp_path_factory.mktemp("release")
-    with tarfile.open(fileobj=BytesIO(done.stdout)) as archive:
-        archive.extractall(folder, filter="data")
-    return folder
+    """The source, examples and pages of the oldest release."""
+    return extract(RELEASES[0], tmp_path_factory.mktemp("release"), "swimring", "examples", "docs", "README.md")
+
+
+@pytest.fixture(params=RELEASES)
+def each_release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
+    """The source of one release after the other."""
+    return extract(request.param, tmp_path, "swimring")

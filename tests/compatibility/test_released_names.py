@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import functools
+import importlib
 import json
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from swimring import Address, Instrument
+from swimring.discovery import StaticSeeds
+from swimring.instrument import Instruments
+from swimring.net import SocketNetwork
+
+from .public_api import breaking_changes, load, public_names
 from .record import describe_commands, describe_modules, describe_settings
 
 RELEASED: dict[str, Any] = json.loads(Path(__file__).with_name("released.json").read_text())
@@ -95,3 +103,62 @@ def test_a_call_that_would_fail_is_found(old: dict[str, str], new: dict[str, str
     found = broken_arguments(old, new)
     assert all(any(each in one for one in found) for each in broken)
     assert bool(found) == bool(broken)
+
+
+@functools.cache
+def today() -> Any:
+    return load(Path(__file__).parents[2])
+
+
+@pytest.mark.xdist_group("public_api")
+def test_the_public_api_has_all_that_a_release_had(each_release: Path) -> None:
+    broken = breaking_changes(load(each_release), today(), public_names())
+    assert not broken, "keep the old name as an alias, and the old argument and default:\n" + "\n".join(broken)
+
+
+def test_what_the_reference_calls_public_exists() -> None:
+    public = public_names()
+    assert {"swimring", "swimring.client", "swimring.recipes"} <= public.keys()
+    for module, names in public.items():
+        assert (names or set()) <= set(importlib.import_module(module).__dict__.get("__all__", ())), module
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "broken"),
+    [
+        ("def f(): ...", "", "f: Public object was removed"),
+        ("def f(a): ...", "def f(b): ...", "f(a): Parameter was removed"),
+        ("def f(a): ...", "def f(*, a): ...", "f(a): Parameter kind was changed"),
+        ("def f(a=1): ...", "A = 2\ndef f(a=A): ...", "f(a): Parameter default was changed"),
+        ("def f(a): ...", "def g(): ...\nf = g", "g(a): Parameter was removed"),
+        ("class C:\n def f(self): ...", "class C: ...", "C.f: Public object was removed"),
+        ("class C:\n def f(a): ...", "class B:\n def f(): ...\nclass C(B): ...", "B.f(a): Parameter was removed"),
+        ("class C(KeyError): ...", "class C: ...", "C: Base class was removed"),
+        ("def f(a=1, *b): ...", "A = 1\ndef f(a=A, *c): ...", None),
+        ("def f(a): ...", "def f(b=None, *, a=None): ...", None),
+        ("class C:\n def f(self): ...", "class C:\n def g(self): ...\n e, f = g, g", None),
+    ],
+)
+def test_a_break_is_found_and_an_alias_is_none(old: str, new: str, broken: str | None, tmp_path: Path) -> None:
+    for name, source in {"old": old, "new": new}.items():
+        (tmp_path / name / "swimring").mkdir(parents=True)
+        (tmp_path / name / "swimring" / "__init__.py").write_text(source)
+    found = breaking_changes(load(tmp_path / "old"), load(tmp_path / "new"), {"swimring": None})
+    assert f"swimring.{broken}" in found if broken else found == []
+
+
+async def test_static_seeds_with_a_network_resolve_names_and_leave_out_their_own_address() -> None:
+    one, own = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
+    seeds = StaticSeeds([Address("localhost", 1), one, own], network=SocketNetwork(), own=[own])
+    assert [address for address in await seeds.addresses() if address.host != "::1"] == [one]
+
+
+def test_tell_reaches_the_observers() -> None:
+    closed = []
+
+    class Observer(Instrument):
+        def connection_closed(self, peer: str, reason: str) -> None:
+            closed.append(peer)
+
+    Instruments([Observer()]).tell(Instrument.connection_closed, "n1", "left")
+    assert closed == ["n1"]
