@@ -3,7 +3,7 @@ FROM python:3.13-slim
 WORKDIR /app
 COPY pyproject.toml README.md LICENSE ./
 COPY swimring swimring
-RUN pip install --no-cache-dir '.[cli,seal,dashboard,metrics,examples]'
+RUN pip install --no-cache-dir '.[cli,seal,dashboard,metrics,postgres,examples]'
 
 # Your service takes the place of these two.
 COPY examples/ticker.py examples/fastapi_gateway.py examples/

@@ -1,6 +1,7 @@
-# Three nodes and an HTTP gateway. From the root of the repository:
+# Three nodes, PostgreSQL for durable keys, and an HTTP gateway. From the root of the repository:
 #
 #   export SWIMRING_SECRET=$(openssl rand -hex 32)
+#   export PGPASSWORD=$(openssl rand -hex 16)     # keep it: the volume of the database does
 #   docker compose -f examples/deploy/compose.yaml up --build
 #   curl http://localhost:8000/prices/ACME
 x-node: &node
@@ -14,6 +15,10 @@ x-node: &node
     SWIMRING_JOIN: n1:7979,n2:7979,n3:7979
     SWIMRING_EXPECT: "2" # more than half of the nodes: one cluster after a common start
     SWIMRING_PROFILE: lan
+    SWIMRING_STORAGE: postgresql://ticker@database/ticker # opened only by services with durable keys
+    PGPASSWORD: ${PGPASSWORD:?export PGPASSWORD=$$(openssl rand -hex 16)}
+  depends_on:
+    database: { condition: service_healthy }
   healthcheck:
     test: ["CMD", "python", "-c", "import urllib.request; urllib.request.urlopen('http://localhost:8079/readyz')"]
     interval: 5s
@@ -32,6 +37,16 @@ services:
     <<: *node
     environment: { <<: *environment, SWIMRING_NAME: n3, SWIMRING_ADVERTISE: n3 }
 
+  database:
+    image: postgres:17
+    environment: { POSTGRES_USER: ticker, POSTGRES_PASSWORD: "${PGPASSWORD}" }
+    volumes: ["database:/var/lib/postgresql/data"]
+    healthcheck:
+      test: ["CMD", "pg_isready", "--host=localhost", "--username=ticker"]
+      interval: 2s
+      retries: 30
+    restart: on-failure
+
   gateway:
     image: ticker
     entrypoint: ["uvicorn", "examples.fastapi_gateway:gateway", "--host", "0.0.0.0", "--port", "8000"]
@@ -41,3 +56,6 @@ services:
     ports: ["127.0.0.1:8000:8000"]
     depends_on:
       n1: { condition: service_healthy }
+
+volumes:
+  database:

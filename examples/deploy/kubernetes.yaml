@@ -1,6 +1,8 @@
-# Three nodes on Kubernetes. Create the secret once, then apply this file:
+# Three nodes on Kubernetes, with their durable keys in a PostgreSQL that you provide.
+# Create the secrets once, then apply this file:
 #
 #   kubectl create secret generic ticker-ring --from-literal=ring.secret=$(openssl rand -hex 32)
+#   kubectl create secret generic ticker-storage --from-literal=url=postgresql://USER:PASSWORD@HOST/DATABASE
 #   kubectl apply -f kubernetes.yaml
 apiVersion: v1
 kind: Service
@@ -51,6 +53,7 @@ spec:
             - { name: SWIMRING_EXPECT, value: "2" } # more than half of the replicas
             - { name: SWIMRING_PROFILE, value: lan }
             - { name: SWIMRING_SECRET_FILE, value: /run/secrets/ring/ring.secret }
+            - { name: SWIMRING_STORAGE_FILE, value: /run/secrets/storage/url } # not needed without durable keys
             - { name: SWIMRING_ADMIN, value: "0.0.0.0:8079" } # the kubelet asks at the address of the pod
           ports:
             - { name: calls, containerPort: 7979, protocol: TCP }
@@ -70,9 +73,12 @@ spec:
             limits: { memory: 1Gi }
           volumeMounts:
             - { name: ring, mountPath: /run/secrets/ring, readOnly: true }
+            - { name: storage, mountPath: /run/secrets/storage, readOnly: true }
       volumes:
         - name: ring
           secret: { secretName: ticker-ring, defaultMode: 0440 }
+        - name: storage
+          secret: { secretName: ticker-storage, defaultMode: 0440 }
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

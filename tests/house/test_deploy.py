@@ -82,7 +82,20 @@ def test_a_pod_has_valid_settings(secret: Path) -> None:
     assert mount["name"] == volume["name"]
     assert f"secret generic {volume['secret']['secretName']} --from-literal=ring.secret=" in howto()
     assert volume["secret"]["defaultMode"] == 0o440
-    check_settings(CONTAINER["args"][1], **environ | {"SWIMRING_SECRET_FILE": str(secret)})
+    mount, volume = CONTAINER["volumeMounts"][1], POD["volumes"][1]
+    assert (environ["SWIMRING_STORAGE_FILE"], mount["name"]) == (f"{mount['mountPath']}/url", volume["name"])
+    (url,) = re.findall(f"secret generic {volume['secret']['secretName']} --from-literal=url=(.*)", howto())
+    secret.with_name("url").write_text(url)
+    files = {"SWIMRING_SECRET_FILE": str(secret), "SWIMRING_STORAGE_FILE": str(secret.with_name("url"))}
+    check_settings(CONTAINER["args"][1], **environ | files)
+
+
+def test_the_nodes_of_the_compose_file_have_a_database_that_lasts() -> None:
+    database = COMPOSE["services"]["database"]
+    user = database["environment"]["POSTGRES_USER"]  # which is also the name of its database
+    assert COMPOSE["services"]["n3"]["environment"]["SWIMRING_STORAGE"] == f"postgresql://{user}@database/{user}"
+    assert database["volumes"][0].partition(":")[0] in COMPOSE["volumes"]
+    assert ",postgres," in DOCKERFILE
 
 
 def test_pods_find_each_other_before_they_are_ready() -> None:
