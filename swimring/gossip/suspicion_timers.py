@@ -72,7 +72,8 @@ class SuspicionTimers:
 
     def _on_change(self, change: Change) -> None:
         if change.suspicion is not None:  # it has begun, or a confirmation has moved its deadline forward
-            self._watch(change.suspicion, until=change.suspicion.deadline)
+            for suspicion in (*self._observed.membership.shorten_unanimous(), change.suspicion):
+                self._watch(suspicion, until=suspicion.deadline)
             if len(self._due) > self._compact_above:
                 self._compact()
 

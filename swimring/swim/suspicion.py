@@ -85,6 +85,11 @@ class Suspicion:
         """When the suspect is declared dead unless it refutes. Each confirmation moves it forward."""
         return self.started + self._waits[self.confirmations]
 
+    def stop_expecting(self) -> bool:
+        """Count the present confirmations as all that can come. Return whether that shortens the suspicion."""
+        waits, self._waits = self._waits, (*self._waits[: self.confirmations], self._waits[-1])
+        return len(self._waits) < len(waits)
+
     def had_time_to_refute(self, now: float) -> bool:
         """Return whether half of the shortest length has passed: enough for a living suspect to refute."""
         return now - self.started >= self._waits[-1] / 2

@@ -12,6 +12,7 @@ from swimring import ConnectionLost, Request, Service
 from swimring.service import ByteStream, Reply
 from swimring.swim import MemberFailed, MemberJoined, Rumour
 from swimring.testing import run_simulation
+from tests.benchmarks.partition_times import time_until_served
 from tests.support.counter_cluster import Counters
 from tests.support.settled_cluster import settled_cluster
 
@@ -171,3 +172,8 @@ async def _told(node: Node, kind: type[MemberFailed | MemberJoined], name: str) 
             if isinstance(event, kind) and event.member.name == name:
                 return trio.current_time()
     raise AssertionError("unreachable")
+
+
+def test_two_of_five_nodes_wait_for_no_confirmation_from_the_other_side() -> None:
+    times = sorted(run_simulation(time_until_served, "lan", 2, seed=seed)[2] for seed in range(3))
+    assert times[1] < 14, "without a third accuser, a suspicion alone takes 11.4 s"

@@ -7,12 +7,15 @@ import pytest
 from swimring.identity import NodeId
 from swimring.swim import (
     Profile,
+    Rumour,
+    Status,
     Suspicion,
     SuspicionTimeout,
     expected_confirmations,
     shortest_suspicion,
     suspicion_duration,
 )
+from tests.support.members import membership
 
 LOCAL, LAN, WAN = Profile.local(), Profile.lan(), Profile.wan()
 
@@ -75,3 +78,21 @@ def test_the_first_accuser_and_repeated_ones_confirm_nothing() -> None:
     assert not suspicion.confirm("carol")
     assert suspicion.confirmations == 1
     assert repr(suspicion) == "<Suspicion of bob by carol, me until 115.398>"
+
+
+@pytest.mark.parametrize(
+    ("suspects", "accusers", "seconds"),
+    [(3, 2, 4), (2, 2, 11.4), (3, 1, 24), (4, 1, 24)],
+    ids=["two of five agree", "a third could confirm", "the second has not confirmed", "alone"],
+)
+def test_no_confirmation_is_awaited_that_no_member_is_left_to_give(
+    suspects: int, accusers: int, seconds: float
+) -> None:
+    view = membership(profile=LAN, others=4)
+    others = view.others
+    for suspect in others[:suspects]:
+        view.accuse(suspect, now=0)
+        if accusers == 2:
+            view.apply(Rumour(member=suspect.with_status(Status.SUSPECT), accuser=others[-1].name), now=0)
+    view.shorten_unanimous()
+    assert [one.deadline for one in view.suspicions] == pytest.approx([seconds] * suspects, abs=0.1)
