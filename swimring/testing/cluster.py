@@ -6,7 +6,7 @@ the test and names the reason.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -54,6 +54,7 @@ class Cluster(Protocol):
         zone: str = "",
         middleware: Sequence[Middleware] = (),
         resources: Sequence[ResourceReplacement] = (),
+        **settings: Any,
     ) -> Sequence[ClusterNode]:
         """Start ``count`` more nodes; return when all have joined."""
         ...

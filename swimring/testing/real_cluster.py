@@ -390,14 +390,18 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         drift: float = 0.0,
         middleware: Sequence[Middleware] = (),
         resources: Sequence[ResourceReplacement] = (),
+        **settings: Any,
     ) -> list[RealNode]:
         """Start ``count`` more processes at once; return when all have joined.
 
         They import ``services``, ``beside``, ``middleware``, and the ``resources`` with their openers. The test is
-        skipped if one of them cannot be imported.
+        skipped if one of them cannot be imported, or if one of the further ``settings`` of `open_node` is an object.
         """
         for name, value in (("skew", skew), ("drift", drift)):
             if value:
+                _skip(name)
+        for name, value in settings.items():
+            if not isinstance(value, str | int | float | list | dict | None):
                 _skip(name)
         imported = tuple(_importable(service) for service in services)
         runs_beside = None if beside is None else _importable(beside)
@@ -425,6 +429,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
                     "seal": self.seal,
                     "state": str(self.place / name),
                     "storage": self.storage,
+                    **settings,
                 },
             )
 

@@ -16,14 +16,14 @@ import contextlib
 import contextvars
 from collections import Counter
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
 from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
-from swimring.node import open_node
+from swimring.node import NodeSettings, open_node
 from swimring.placement import RangesGained, RangesLost
 from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
@@ -41,7 +41,7 @@ from .simulation import dice
 from .task_gate import TaskGate, belonging_to
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
 
     from swimring.identity import Key
@@ -64,6 +64,7 @@ STARTS_WITHIN: Final = 0.25
 """Seconds between the start of a process and its first step, when a node restarts."""
 
 _SEEDS: Final = 3
+_SETTINGS: Final = sorted(NodeSettings.__annotations__.keys() - {"name", "listen", "advertise"})
 _RINGS_WITHIN: Final = 10.0
 """Virtual seconds after which `SimCluster.settled` looks again which nodes offer a service."""
 
@@ -114,6 +115,7 @@ class NodeSetup:
         middleware: functions around the calls of all services.
         resources: other openers for resources of the services.
         beside: an async function that runs beside the node from its join until it leaves.
+        settings: further arguments of `open_node`.
     """
 
     services: tuple[Service, ...] = ()
@@ -128,6 +130,7 @@ class NodeSetup:
     middleware: Sequence[Middleware] = ()
     resources: Sequence[ResourceReplacement] = ()
     beside: Beside | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
 
 
 class SimNode:
@@ -295,32 +298,32 @@ class SimNode:
         setup, cluster = self.setup, self._cluster
         network, host = cluster.network.at(self.name), cluster.network.host(self.name)
         host.clock = self.clock
-        self._life = network.life
+        is_first, self._life = self._life is None, network.life
         network.private = True  # no warning that strangers can reach a node without a secret
+        settings: dict[str, Any] = {
+            "cluster": cluster.name,
+            "name": self.name,
+            "listen": f"0.0.0.0:{DEFAULT_PORT}",
+            "advertise": f"{self.name}:{DEFAULT_PORT}",
+            "join": cluster.seeds_for(self),
+            "profile": setup.profile,
+            "weight": setup.weight,
+            "zone": setup.zone,
+            "gradual": setup.gradual,
+            "restart_hold": setup.restart_hold,
+            "state_memory": setup.state_memory,
+            "middleware": setup.middleware,
+            "resources": setup.resources,
+            "insecure": True,
+            "secret": cluster.secret,
+            "seal": cluster.seal,
+            "state": cluster.disks.store(network.life),
+            "storage": cluster.database.connect(self.name),
+            "expect": 1 if is_first else None,  # no member can wait for a node that has never run
+            **setup.settings,
+        }
         async with (
-            open_node(
-                *setup.services,
-                cluster=cluster.name,
-                name=self.name,
-                listen=f"0.0.0.0:{DEFAULT_PORT}",
-                advertise=f"{self.name}:{DEFAULT_PORT}",
-                join=cluster.seeds_for(self),
-                profile=setup.profile,
-                weight=setup.weight,
-                zone=setup.zone,
-                gradual=setup.gradual,
-                restart_hold=setup.restart_hold,
-                state_memory=setup.state_memory,
-                middleware=setup.middleware,
-                resources=setup.resources,
-                insecure=True,
-                secret=cluster.secret,
-                seal=cluster.seal,
-                state=cluster.disks.store(network.life),
-                storage=cluster.database.connect(self.name),
-                network=network,
-                host=host,
-            ) as node,
+            open_node(*setup.services, network=network, host=host, **settings) as node,
             node.events() as events,
             trio.open_nursery() as nursery,
         ):
@@ -434,23 +437,39 @@ class SimCluster(BaseCluster[SimNode], Faults):
         state_memory: int = DEFAULT_CAPACITY,
         middleware: Sequence[Middleware] = (),
         resources: Sequence[ResourceReplacement] = (),
+        **settings: Any,
     ) -> list[SimNode]:
         """Start ``count`` more nodes one after the other; return when the last has joined.
 
         ``beside(node)`` runs beside each of them, in every life, from the join until the node leaves. ``resources``
-        replaces what the services open, such as a database: ``[stock.opened_by(open_fake_stock)]``.
+        replaces what the services open, such as a database: ``[stock.opened_by(open_fake_stock)]``. Further
+        ``settings`` go to `open_node`, such as ``hand_over_within=60``. With ``expect`` the nodes start together.
+
+        Raises:
+            ConfigError: a setting is wrong, or is the name or the address of a node, which the cluster chooses.
         """
+        for name, value in settings.items():
+            if name not in _SETTINGS:
+                raise ConfigError(name, value, f"simulated nodes are n1, n2 and so on, and take {', '.join(_SETTINGS)}")
         setup = NodeSetup(
             services=services, profile=profile, weight=weight, zone=zone, skew=skew, drift=drift, beside=beside,
             gradual=gradual, restart_hold=restart_hold, state_memory=state_memory,
-            middleware=middleware, resources=resources,
+            middleware=middleware, resources=resources, settings=settings,
         )  # fmt: skip
-        started = []
-        for _ in range(count):
+        started: list[SimNode] = []
+
+        def add() -> SimNode:
             node = SimNode(self, f"n{len(self._nodes) + 1}", setup)
             self._nodes[node.name] = node
-            await self.launch(node)
             started.append(node)
+            return node
+
+        if (settings.get("expect") or 1) > 1:  # each waits for the others
+            async with trio.open_nursery() as nursery:
+                for _ in range(count):
+                    nursery.start_soon(self.launch, add())
+        while len(started) < count:
+            await self.launch(add())
         return started
 
     async def launch(self, node: SimNode) -> None:

@@ -9,13 +9,19 @@ import pytest
 import trio
 
 from swimring import Request, Service
+from swimring.gossip.seed_caller import SeedCaller
+from swimring.node import lifecycle
 from swimring.ownership.replicated import overwrites
 from swimring.ownership.replicated.backend import ReplicatedBackend
 from swimring.recipes import KeyValue, Locks
 from swimring.state import ReplicaStore
-from swimring.testing import open_sim_cluster, run_simulation
+from swimring.testing import SimNode, open_sim_cluster, run_simulation
 
 pytestmark = pytest.mark.invariant
+
+
+async def skip(*_: object) -> None:
+    await trio.lowlevel.checkpoint()
 
 
 def counter(replicas: int) -> tuple[Service, object]:
@@ -28,6 +34,51 @@ def counter(replicas: int) -> tuple[Service, object]:
         return counts.of(request).state
 
     return app, add
+
+
+# --------------------------------------------------------------------------------------------------- a seed restarts
+
+
+async def add_around_a_restart(joined: int, how: str, seed: int) -> set[int]:
+    """Restart all nodes that the others join, and add at once on each. Return the counts of the keys in the end."""
+    app, add = counter(replicas=2)
+    dice, keys = random.Random(seed), [f"k{number}" for number in range(4)]
+    settings = {"join": [f"n{number + 1}:7979" for number in range(joined)], "gradual": dice.choice((None, False))}
+
+    async def restart_and_add(node: SimNode) -> None:
+        await trio.sleep(dice.uniform(0, 1))
+        restarted = await node.restart()
+        for key in keys:
+            await restarted.call(add, key, 1)
+
+    async with open_sim_cluster(rules=()) as cluster:
+        nodes = await cluster.start(joined + 2, app, **settings)
+        await cluster.settled()
+        await nodes[0].node.call_many(add, keys, 1000)
+        for node in nodes[:joined]:
+            await node.drain() if how == "drain" else getattr(node, how)()
+            await cluster.settled()
+        await trio.sleep(dice.uniform(0, 20))
+        async with trio.open_nursery() as nursery:
+            for node in nodes[:joined]:
+                nursery.start_soon(restart_and_add, node)
+        await cluster.settled()
+        await trio.sleep(2)
+        return {result.value for result in (await nodes[-1].node.call_many(add, keys, 0)).values()}
+
+
+@pytest.mark.parametrize("joined", [1, 2])
+def test_a_restart_of_all_seed_nodes_erases_nothing(joined: int, seed: int) -> None:
+    how = ("drain", "crash", "freeze")[seed % 3]
+    assert run_simulation(add_around_a_restart, joined, how, seed, seed=seed) == {1000 + joined}
+
+
+@pytest.mark.parametrize("left_out", [(lifecycle, "wait_for_callers"), (SeedCaller, "_call")], ids=["wait", "calls"])
+def test_a_restart_erases_state_without_the_wait_or_the_calls(
+    left_out: tuple[object, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(*left_out, skip)
+    assert any(min(run_simulation(add_around_a_restart, 1, "drain", seed, seed=seed)) < 1000 for seed in range(20))
 
 
 # ------------------------------------------------------------------------------------------------- a restored copy
@@ -60,9 +111,6 @@ def test_no_crash_takes_back_what_a_new_owner_has_answered(seed: int) -> None:
 
 
 def test_a_read_is_taken_back_if_a_restored_copy_is_not_replicated(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def skip(*_: object) -> None:
-        await trio.lowlevel.checkpoint()
-
     monkeypatch.setattr(ReplicatedBackend, "_replicate_restored", skip)
     assert any(run_simulation(read_around_two_crashes, seed, seed=seed) == (2, 1) for seed in range(20))
 
