@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
@@ -79,6 +80,8 @@ async def open_fleet(
         on_line: called with the label and each line of output.
         environment: the variables of all processes.
     """
+    if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:  # inherited; each process would seem to end with status 0
+        signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     async with trio.open_nursery() as nursery:
         yield Fleet(nursery, command, on_line=on_line, environment=environment)
         nursery.cancel_scope.cancel()

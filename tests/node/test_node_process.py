@@ -45,11 +45,12 @@ trio.run(main)
 
 
 @pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="waits for a process that is no child, as Linux can")
-async def test_a_frozen_process_ends_when_its_parent_dies_at_once() -> None:
+@pytest.mark.parametrize("wrapper", [[], ["nohup"]], ids=["plain", "nohup"])
+async def test_a_frozen_process_ends_when_its_parent_dies_at_once(wrapper: list[str]) -> None:
     """The kernel wakes only processes that stand still at that moment."""
     with trio.fail_after(HANGS):
-        for _ in range(4):
-            command = [sys.executable, "-c", PARENT]
+        for _ in range(1 if wrapper else 4):
+            command = [*wrapper, sys.executable, "-c", PARENT]
             parent = await trio.lowlevel.open_process(
                 command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
             )
@@ -65,6 +66,19 @@ async def test_a_frozen_process_ends_when_its_parent_dies_at_once() -> None:
                 finally:
                     signal.pidfd_send_signal(end, signal.SIGKILL)
                     os.close(end)
+
+
+async def test_a_child_does_not_ignore_the_signals_that_its_parent_ignores() -> None:
+    numbers = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
+    program = f"import signal; print([signal.getsignal(n) is signal.SIG_IGN for n in {tuple(map(int, numbers))}])"
+    lines = []
+    before = {number: signal.signal(number, signal.SIG_IGN) for number in numbers}
+    try:
+        await NodeProcess("n1", [sys.executable, "-c", program], on_line=lambda _, line: lines.append(line)).run()
+    finally:
+        for number, handler in before.items():
+            signal.signal(number, handler)
+    assert lines == ["[False, False, False]"]
 
 
 async def test_freezing_a_process_twice_or_after_its_end_does_nothing() -> None:
