@@ -62,18 +62,29 @@ def _close(descriptor: int) -> None:
 class SocketStreamListener(StreamListener):
     """A listening socket. Connections beyond its backlog are retried by their callers' kernels."""
 
-    def __init__(self, listening: trio.socket.SocketType, *, remote: Callable[[Any], Address]) -> None:
-        """Take ownership of ``listening``. ``remote`` converts the address of a peer."""
+    def __init__(
+        self,
+        listening: trio.socket.SocketType,
+        *,
+        remote: Callable[[Any], Address],
+        bind_again: Callable[[], trio.socket.SocketType] | None = None,
+    ) -> None:
+        """Take ownership of ``listening``. ``remote`` converts the address of a peer.
+
+        With ``bind_again`` the socket is closed at once, and `listen` takes a new one from that function.
+        """
         self._socket = close_in_forked_children(listening)
+        self._bind_again = bind_again
+        if bind_again is not None:
+            listening.close()
         self._remote = remote
         self._closing = trio.Event()
         self._spare = _open_spare()
         self._refused = 0
 
     def __repr__(self) -> str:
-        return (
-            f"<SocketStreamListener {'closed' if self._closing.is_set() else self._remote(self._socket.getsockname())}>"
-        )
+        is_closed = self._socket.fileno() < 0
+        return f"<SocketStreamListener {'closed' if is_closed else self._remote(self._socket.getsockname())}>"
 
     async def accept(self) -> tuple[trio.SocketStream, Address]:
         """Wait for a connection, also while the machine is out of file descriptors.
@@ -131,6 +142,8 @@ class SocketStreamListener(StreamListener):
 
     def listen(self) -> None:
         """Let the kernel accept connections, up to `BACKLOG` before `accept` takes them."""
+        if self._bind_again is not None:
+            self._socket, self._bind_again = close_in_forked_children(self._bind_again()), None
         self._socket.listen(BACKLOG)
 
     def close(self) -> None:

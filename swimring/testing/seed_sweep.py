@@ -112,7 +112,8 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
 
 def _free_processors() -> int:
     """Return the number of processors for each worker of xdist, at least 1; without xdist, all of them."""
-    return max(1, len(os.sched_getaffinity(0)) // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
+    processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # macOS
+    return max(1, processors // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 
 
 def hash_seed(*, default: str = "") -> dict[str, str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import socket
+import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -33,8 +34,8 @@ _RELAY_ATTEMPTS: Final = 2
 """A single lost datagram does not mean that the path is closed."""
 _FIRST_LARGE: Final = 1_000
 _FIRST_RELAYED: Final = 2_000
-_IP_MTU: Final = 14
-"""Socket option of Linux. The module `socket` has no name for it."""
+_MTU_OPTIONS: Final = {socket.AF_INET: (socket.IPPROTO_IP, 14), socket.AF_INET6: (socket.IPPROTO_IPV6, 24)}
+"""IP_MTU and IPV6_MTU of Linux, which have no names in `socket`. Elsewhere these numbers mean other options."""
 
 
 @dataclass(slots=True)
@@ -112,7 +113,9 @@ class GossipPinger:
 
 def _path_mtu(udp: Any) -> int | None:
     raw = udp.extra(anyio.abc.SocketAttribute.raw_socket, None)  # noqa: S610 - not Django's `extra`
+    if raw is None or not sys.platform.startswith("linux"):
+        return None
     try:
-        return None if raw is None else int(raw.getsockopt(socket.IPPROTO_IP, _IP_MTU))
+        return int(raw.getsockopt(*_MTU_OPTIONS[raw.family]))
     except OSError:
         return None
