@@ -14,7 +14,7 @@ from rich.console import Console
 
 from swimring.admin.cli.call import parse_arguments
 from swimring.admin.cli.entrypoint import exit_status
-from swimring.admin.cli.output import fit_table, print_json, print_table, print_text
+from swimring.admin.cli.output import fit_table, format_duration, print_json, print_table, print_text
 from swimring.admin.cli.process_output import ProcessOutput
 from swimring.errors import (
     ConfigError,
@@ -200,16 +200,27 @@ def drawn(rows: list[list[str]], width: int) -> str:
 def test_a_table_leaves_out_equal_columns_before_others_to_show_names_whole() -> None:
     text = drawn(MEMBERS, 80)
     assert all(cell in text for row in MEMBERS for cell in row[:3])
-    assert "all: services hello, weight 1, takes all" in " ".join(text.split())
+    assert "in all rows: services hello, weight 1, takes all" in " ".join(text.split())
     assert "3 ms" in text
-    assert "in a wider window: lag" in " ".join(drawn(MEMBERS, 70).split())
-    assert "wider" not in drawn(MEMBERS, 140)
+    assert "widen the window to see the column lag" in " ".join(drawn(MEMBERS, 70).split())
+    assert "widen" not in drawn(MEMBERS, 140)
     assert "address" in drawn([], 60)
+
+
+@pytest.mark.parametrize(
+    ("seconds", "text"),
+    [
+        (None, "-"), (0.0, "0 ms"), (1e-8, "0 ms"), (0.000012, "0.012 ms"), (0.25, "250 ms"), (0.9996, "1 s"),
+        (1.54, "1.54 s"), (25.0, "25 s"), (4000.0, "67 min"),
+    ],
+)  # fmt: skip
+def test_a_duration_has_a_fitting_unit_and_no_exponent(seconds: float | None, text: str) -> None:
+    assert format_duration(seconds) == text
 
 
 def test_a_column_without_a_name_is_not_moved_to_the_caption() -> None:
     table = fit_table(("node", "weight", ""), [("n1", "1", "████")], title="", width=10, keep=1)
-    assert str(table.caption) == "all: weight 1"
+    assert str(table.caption) == "in all rows: weight 1"
 
 
 def test_a_pipe_gets_text_unchanged_and_cells_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:

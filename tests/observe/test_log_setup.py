@@ -152,10 +152,11 @@ def test_stderr_gets_json_if_it_is_not_a_terminal(monkeypatch: pytest.MonkeyPatc
     assert logging.getLogger().level == logging.INFO
 
 
-def test_the_human_format_writes_plain_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("form", ["text", "Text", "human"])
+def test_the_text_format_writes_plain_lines(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     stderr = io.StringIO()
     monkeypatch.setattr(sys, "stderr", stderr)
-    set_up_logging("warning", form="human")
+    set_up_logging("warning", form=form)
     logging.getLogger("swimring.x").warning("hello")
     assert stderr.getvalue().endswith("WARNING swimring.x: hello\n")
     assert logging.getLogger().level == logging.WARNING

@@ -23,7 +23,7 @@ from swimring.node import unwrap_single_error
 from .call import parse_arguments
 from .client import open_client
 from .client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from .output import format_milliseconds, print_json, print_table, print_text
+from .output import format_duration, print_json, print_table, print_text
 from .quantities import Duration, check_above_zero
 
 if TYPE_CHECKING:
@@ -282,7 +282,7 @@ class _ProgressBar:
         while True:
             stats, p99 = load.stats, load.stats.latency(0.99)
             made, before = stats.calls - before, stats.calls
-            latency = "" if p99 is None else f", p99 {p99 * 1000:.3g} ms"
+            latency = "" if p99 is None else f", p99 {format_duration(p99)}"
             text = f"{max(made, 0) / _REFRESH_EVERY:,.0f} calls/s{latency}, {stats.failed} failed"
             self._progress.update(self._task, completed=(turn + load.progress) / self._turns, description=text)
             await anyio.sleep(_REFRESH_EVERY)
@@ -333,7 +333,7 @@ def _rows(result: LoadResult) -> Iterator[tuple[str, str]]:
     yield "rate", f"{result.rate:,.0f} calls/s"
     yield "calls", f"{result.stats.calls:,} in {result.seconds:.1f} s"
     for name, seconds in result.stats.latencies().items():
-        yield name, format_milliseconds(seconds)
+        yield name, format_duration(seconds)
     yield "failed", f"{result.stats.failed:,}"
     for kind, count in result.stats.errors.most_common():
         yield f"  {kind}", f"{count:,}"
@@ -350,5 +350,5 @@ def _comparison_rows(results: dict[str, LoadResult]) -> Iterator[tuple[str, ...]
         if result.nodes_cpu is not None:
             ratio = f", {result.nodes_cpu / baseline.nodes_cpu:.2f} x" if baseline.nodes_cpu else ""
             cpu = f"{result.nodes_cpu * 1e6:,.0f} us a call{ratio}"
-        p50, p99 = (format_milliseconds(result.stats.latency(share)) for share in (0.5, 0.99))
+        p50, p99 = (format_duration(result.stats.latency(share)) for share in (0.5, 0.99))
         yield name, f"{result.stats.calls:,}", f"{result.rate:,.0f}", p50, p99, f"{result.stats.failed:,}", cpu

@@ -12,7 +12,7 @@ from swimring.swim import Status
 from .client import run_with_client
 from .client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from .completers import ServiceOption
-from .output import TableView, format_milliseconds, open_live_tables, print_json, print_table, print_text
+from .output import TableView, format_duration, open_live_tables, print_json, print_table, print_text
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -41,7 +41,7 @@ def members(
         if as_json:
             print_json(found)
         else:
-            rows = [(*row, format_milliseconds(one["lag"])) for row, one in zip(member_rows(found), found, strict=True)]
+            rows = [(*row, format_duration(one["lag"])) for row, one in zip(member_rows(found), found, strict=True)]
             print_table((*_COLUMNS, "lag"), rows, title=f"cluster {mesh.cluster}", keep=_KEPT)
 
     run_with_client(show, client)

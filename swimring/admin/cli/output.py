@@ -98,9 +98,13 @@ def _print_tables(tables: Sequence[TableView], _document: object) -> None:
         print_table(one.columns, one.rows, title=one.title)
 
 
-def format_milliseconds(seconds: float | None) -> str:
-    """Format a duration as the cell of a table; a dash for None."""
-    return "-" if seconds is None else f"{seconds * 1000:.3g} ms"
+def format_duration(seconds: float | None) -> str:
+    """Format a duration with about three digits and no exponent: 0.25 ms, 1.54 s, 12 min; a dash for None."""
+    if seconds is None:
+        return "-"
+    if seconds < 0.9995:
+        return f"{round(seconds * 1000, 3):.3g} ms"
+    return f"{seconds:.3g} s" if seconds < 600 else f"{seconds / 60:,.0f} min"
 
 
 def fit_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, title: str, width: int, keep: int) -> Table:
@@ -122,7 +126,9 @@ def fit_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, title: s
             missing.insert(0, columns[index])
         elif rows[0][index]:
             equal.insert(0, f"{columns[index]} {rows[0][index]}")
-    notes = [f"all: {', '.join(equal)}"] * bool(equal) + [f"in a wider window: {', '.join(missing)}"] * bool(missing)
+    notes = [f"in all rows: {', '.join(equal)}"] if equal else []
+    if missing:
+        notes.append(f"widen the window to see the column{'s' * (len(missing) > 1)} {', '.join(missing)}")
     table = Table(title=Text(escape_line(title)), caption=Text(escape_line("; ".join(notes))) if notes else None)
     for index in shown:
         table.add_column(columns[index], overflow="fold")

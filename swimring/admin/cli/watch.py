@@ -19,7 +19,7 @@ from .client import open_client, run_with_client
 from .client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from .completers import ServiceOption
 from .member_diff import diff_members
-from .output import TableView, encodes_all, format_milliseconds, open_live_tables, print_json, print_table, print_text
+from .output import TableView, encodes_all, format_duration, open_live_tables, print_json, print_table, print_text
 from .quantities import Duration, check_above_zero
 from .ring_chart import COLOURS, circle_strip, colour_strip, describe_ring, node_letters, share_rows
 
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 SORTS: Final = {"rate": "rate", "p99": "p99", "errors": "failed"}
 _PIPED_WIDTH: Final = 78
-_TOP: Final = ("handler", "calls/s", "p50", "p99", "failed", "cancelled", "retried", "on")
+_TOP: Final = ("handler", "calls/s", "p50", "p99", "failed", "cancelled", "retried", "nodes")
 _GAUGES: Final = ("service", "has on all nodes")
 
 
@@ -219,8 +219,8 @@ def _gauge_rows(gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list
 def _top_rows(handlers: Sequence[dict[str, Any]]) -> list[tuple[str, ...]]:
     return [
         (
-            f"{row['ns']}.{row['cmd']}", f"{row['rate']:.1f}", format_milliseconds(row["p50"]),
-            format_milliseconds(row["p99"]), str(row["failed"]), str(row["cancelled"]), str(row["retried"]),
+            f"{row['ns']}.{row['cmd']}", f"{row['rate']:.1f}", format_duration(row["p50"]),
+            format_duration(row["p99"]), str(row["failed"]), str(row["cancelled"]), str(row["retried"]),
             ", ".join(sorted(row["on"])),
         )
         for row in handlers
