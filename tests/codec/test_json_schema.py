@@ -42,6 +42,7 @@ UNSAID = [
     "money is text",
     "Money (invalid literal",
     "hashable",
+    "total: found an unknown name",  # a field with init=False is readOnly: results have it, arguments do not
 ]
 
 

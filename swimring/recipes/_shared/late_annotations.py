@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated, Any, TypeVar
 
-from swimring import KeepUnknown
+from swimring import Stored
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -13,12 +13,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 def annotated(*, returns: Any = None, **parameters: Any) -> Callable[[F], F]:
     """Set annotations of a handler that are known only when the service is made.
 
-    The parameters are values that are stored. So old nodes take those of a new version of the program, too.
+    The parameters are values that are stored. So they travel whole, also to nodes with an older version of their type.
     """
 
     def annotate(function: F) -> F:
         result = {} if returns is None else {"return": returns}
-        values = {name: Annotated[hint, KeepUnknown] for name, hint in parameters.items()}
+        values = {name: Annotated[hint, Stored] for name, hint in parameters.items()}
         function.__annotations__ = {**function.__annotations__, **values, **result}
         return function
 

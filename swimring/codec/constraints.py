@@ -1,0 +1,188 @@
+"""Constraints in `Annotated`: those of annotated-types, and those of pydantic's ``Field``.
+
+They are read by their attributes, so neither package is imported for a program that does not use it. A constraint
+only checks: it never changes a value.
+"""
+
+from __future__ import annotations
+
+import math
+import operator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import replace
+from functools import cache
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
+
+from .hints import is_from
+from .validator import Form, ShapeError, Validator, Violation, check_exit, show
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+
+
+class Constraint(NamedTuple):
+    """One condition on a value."""
+
+    name: str
+    """The name of its attribute in annotated-types or pydantic, such as ``gt``."""
+    bound: Any
+    text: str
+    holds: Callable[[Any], object]
+
+
+def _is_multiple(value: Any, step: Any) -> bool:
+    if isinstance(value, float) or isinstance(step, float):
+        return abs(math.remainder(value, step)) <= abs(float(value)) * 1e-9  # 0.3 is a multiple of 0.1
+    return not value % step
+
+
+def _is_in_zone(value: Any, zone: Any) -> bool:
+    if zone is ...:
+        return value.tzinfo is not None
+    # An argument arrives with the offset of its zone, but without the name.
+    return isinstance(zone, str) or bool(value.utcoffset() == value.replace(tzinfo=zone).utcoffset())
+
+
+_BOUNDS: Final[dict[str, tuple[str, Callable[[Any, Any], object]]]] = {
+    "gt": ("> {}", operator.gt),
+    "ge": (">= {}", operator.ge),
+    "lt": ("< {}", operator.lt),
+    "le": ("<= {}", operator.le),
+    "multiple_of": ("that is a multiple of {}", _is_multiple),
+    "min_length": ("with a length of at least {}", lambda value, least: len(value) >= least),
+    "max_length": ("with a length of at most {}", lambda value, most: len(value) <= most),
+    "tz": ("in the time zone {}", _is_in_zone),
+}
+_OF_PYDANTIC: Final = ("pattern", "max_digits", "decimal_places", "allow_inf_nan", "uuid_version")
+
+
+def constraints_in(metadata: Iterable[Any]) -> list[Constraint]:
+    """Return the constraints among the parts of an `Annotated`."""
+    found: list[Constraint] = []
+    for one in metadata:
+        kind = type(one)
+        if not (is_from(kind, "annotated_types") or is_from(kind, "pydantic")):
+            continue
+        if hasattr(one, "__is_annotated_types_grouped_metadata__"):
+            found += constraints_in(one)
+        elif is_field_info(one):
+            found += constraints_in(one.metadata)
+        elif kind.__name__ in ("Predicate", "AfterValidator"):
+            text = f"that {getattr(one.func, '__name__', one.func)} accepts"
+            found.append(
+                Constraint("func", None, text, one.func if kind.__name__ == "Predicate" else _by_pydantic(one))
+            )
+        else:
+            found += _bounds(one)
+    return found
+
+
+def is_field_info(value: object) -> bool:
+    """Return whether ``value`` is what pydantic's ``Field(...)`` returns."""
+    return is_from(type(value), "pydantic") and hasattr(value, "metadata") and hasattr(value, "is_required")
+
+
+def _bounds(one: object) -> Iterator[Constraint]:
+    def bound_by(test: Callable[[Any, Any], object], bound: object) -> Callable[[Any], object]:
+        return lambda value: test(value, bound)
+
+    for name, (text, test) in _BOUNDS.items():
+        if (bound := getattr(one, name, None)) is not None:
+            yield Constraint(name, bound, text.format(bound), bound_by(test, bound))
+    for name in _OF_PYDANTIC:
+        if (bound := getattr(one, name, None)) is not None:
+            bound = getattr(bound, "pattern", bound)
+            yield Constraint(name, bound, f"with {name}={bound}", _by_pydantic(one))
+
+
+def _by_pydantic(part: object) -> Callable[[Any], object]:
+    """Return a test that lets pydantic check one of its own constraints. Its expressions run in linear time."""
+
+    @cache
+    def adapter(kind: Any) -> Any:
+        from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it
+
+        return TypeAdapter(Annotated[Any if hasattr(part, "func") else kind, part])
+
+    def holds(value: object) -> bool:
+        adapter(type(value)).validate_python(value)
+        return True
+
+    return holds
+
+
+def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> Validator:
+    """Return ``plain`` with the checks of ``constraints``, in the directions in which ``form`` has checks."""
+    allowed = f"{plain.allowed} {' and '.join(one.text for one in constraints)}"
+
+    def check(value: object) -> None:
+        if value is None:
+            return
+        for one in constraints:
+            reason = ""
+            try:
+                if one.holds(value):
+                    continue
+            except Exception as error:  # noqa: BLE001 - a predicate of the program refuses with any error
+                reason = f": {error.errors()[0]['msg']}" if hasattr(error, "errors") else ""
+            except BaseException as error:
+                check_exit(error, value, allowed)
+                raise
+            violation = Violation(show(value), f"{plain.allowed} {one.text}{reason}")
+            violation.marks = frozenset({(one.text, repr(value))})
+            report(violation)
+
+    def load(value: object) -> object:
+        made = plain.load(value)
+        check(made)
+        return made
+
+    def dump(value: object) -> object:
+        wire = plain.dump(value)
+        check(value)
+        return wire
+
+    is_result = form.trusted and not form.stored
+    return replace(
+        plain, allowed=allowed, load=plain.load if form.trusted else load, dump=plain.dump if is_result else dump
+    )
+
+
+# ------------------------------------------------------------------------------- stored values that break a newer rule
+
+_tolerate: Final[ContextVar[Callable[[frozenset[object]], object] | None]] = ContextVar("tolerate", default=None)
+
+
+@contextmanager
+def tolerating(decide: Callable[[frozenset[object]], object]) -> Iterator[None]:
+    """Ignore a `Violation` in this block if ``decide`` is true for its marks.
+
+    A state that was stored before a constraint became stricter has to open, move and take changes of its other fields.
+    So what it breaks when it is opened is tolerated when it is written, and nothing else.
+    """
+    token = _tolerate.set(decide)
+    try:
+        yield
+    finally:
+        _tolerate.reset(token)
+
+
+def broken_rules(validator: Validator, value: object) -> frozenset[object]:
+    """Return the marks of all violations in ``value``."""
+    found: set[object] = set()
+
+    def note(marks: frozenset[object]) -> bool:
+        found.update(marks)
+        return True
+
+    with tolerating(note), suppress(ShapeError):  # another error shows when the value is written
+        validator.dump(value)
+    return frozenset(found)
+
+
+def report(violation: Violation) -> None:
+    """Raise ``violation``, unless it is tolerated."""
+    decide = _tolerate.get()
+    if decide is None or not decide(violation.marks):
+        raise violation
