@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 APP = """
 from collections.abc import AsyncIterator
+from datetime import datetime
+from decimal import Decimal
 import trio
 from swimring import Channel, Request, Service
 
@@ -69,6 +71,18 @@ async def add(channel: Channel[int, str]) -> int:
         total += number
         await channel.send(f"so far {total}")
     return total
+
+@app.on("bid")
+async def bid(request: Request, zip: str, price: Decimal, at: datetime, ratio: float) -> tuple[str, float]:
+    return f"{zip!r} {price!r} {at.hour}", ratio
+
+@app.on("prices")
+async def prices(channel: Channel[Decimal, str]) -> Decimal:
+    return sum([price async for price in channel])
+
+@app.on("fail")
+async def fail(request: Request) -> None:
+    raise RuntimeError("the order failed") from ZeroDivisionError()
 
 @app.on("size")
 async def size(request: Request) -> int:
@@ -139,6 +153,30 @@ async def test_lines_of_json_are_items_for_a_handler_with_a_channel(node: Runnin
     status, _out, err = await call(node, "greet", "name=x", "--file", "-", stdin=b"1\n")
     assert status == 1
     assert "it returns one value" in err
+
+
+async def test_arguments_are_read_by_the_schema_also_of_another_node(node: Running, tmp_path: Path) -> None:
+    arguments = ("bid", "zip=8001", "price=19.990", "at=2026-12-25T10:00:00Z", "ratio=NaN")
+    expected = (0, """["'8001' Decimal('19.990') 10", "NaN"]\n""", "")
+    assert await call(node, *arguments) == expected
+    (tmp_path / "other_app.py").write_text("import swimring\napp = swimring.Service('other')")
+    cluster = (await node.wait_said(" in cluster ")).partition(" in cluster ")[2].split()[0]
+    options = ("--cluster", cluster, "--name", "b", "--expect", "2", "--join", await node.wait_address())
+    async with running("other_app.py:app", *options, cwd=tmp_path) as other:
+        assert await call(other, *arguments) == expected
+
+
+async def test_an_error_names_the_line_and_the_cause(node: Running) -> None:
+    assert await call(node, "prices", "--file", "-", stdin=b'\xef\xbb\xbf0.1\r\n"0.2"\r\n') == (0, '"0.3"\n', "")
+    for lines, text in [
+        (b'1\n{"a": 1 2}', "line 2: Expecting ',' delimiter at column 9"),
+        (b'1\n"cheap"', "line 2: found str 'cheap', allowed is a decimal number"),
+        (b"\n1\n\n\ntrue\n\n", "line 5: found bool True, allowed is Decimal"),
+    ]:
+        status, _out, err = await call(node, "prices", "--file", "-", stdin=lines)
+        assert status != 0
+        assert text in err
+    assert "RuntimeError: the order failed" in (await call(node, "fail"))[2]
 
 
 async def test_files_are_sent_as_named_streams(node: Running, tmp_path: Path) -> None:

@@ -4,6 +4,9 @@ Only the node knows whether a handler returns a value, yields items or uses a ch
 handler returned a value. If the node refuses it, nothing has run, and the refusal names the right kind. Up to 1 MiB of
 standard input is kept for that second attempt.
 
+Arguments and items are JSON, which has no Decimal, UUID, datetime or bytes. So a node that offers the service is asked
+for the schema of the handler first. If its release has none, JSON is sent as it is.
+
 A call without files whose handler returns a value is an ordinary request, which is repeated if its answer is lost. An
 open call, which has streams or items, is not.
 """
@@ -16,6 +19,7 @@ import re
 import sys
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from contextlib import suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -23,7 +27,9 @@ import anyio
 import anyio.lowlevel
 from cyclopts import Parameter
 
-from swimring.errors import CallError, ConfigError, InvalidRequest
+from swimring.builtin import NAMESPACE
+from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
+from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NotJoined
 from swimring.service import (
     Channel,
     ChannelCall,
@@ -35,7 +41,7 @@ from swimring.service import (
     original_error,
 )
 
-from .client import run_with_client
+from .client import open_client, run_with_client
 from .client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from .completers import ServiceName
 from .output import print_json, print_text
@@ -55,6 +61,8 @@ _KEPT: Final = 1024 * 1024
 _UNDECODED: Final = re.compile(r"[\udc80-\udcff]")
 """What Python reads for bytes of the command line that are no text in the encoding of the locale."""
 
+_ITEM_NUMBER: Final = re.compile(r"an item that was received: (.*); it is item (\d+)")
+
 _FILE: Final = (
     "NAME=PATH sends a file as the byte stream NAME. PATH alone sends its lines, each of JSON, as items to a handler "
     "with a channel. A path of - is stdin. May be repeated."
@@ -66,7 +74,7 @@ def call(
     cmd: Annotated[str, Parameter(help="The handler, such as greet.")],
     /,
     *fields: Annotated[
-        str, Parameter(help="Arguments as NAME=VALUE. A VALUE that is valid JSON is read as JSON, else as text.")
+        str, Parameter(help="Arguments as NAME=VALUE. A VALUE is JSON or text, and is read as its annotation says.")
     ],
     key: Annotated[
         str | None,
@@ -85,12 +93,15 @@ def call(
     as_json: AsJson = False,
 ) -> None:
     """Call a handler and print its result or its items: text unchanged, anything else as JSON."""
-    arguments, files = parse_arguments(fields), InputFiles(file)
+    plain, files = parse_arguments(fields), InputFiles(file)
 
     async def run(mesh: Mesh) -> None:
         stubs = _HandlerStubs(service, cmd, idempotent=idempotent, once=once)
         try:
-            await _call_and_print(mesh, stubs, key, arguments, files, as_json=as_json)
+            if plain or files.items is not None:
+                message = {**plain, "ns": service, "cmd": cmd, **({} if key is None else {"key": key})}
+                files.schema = await _fetch_schema(mesh, client, message)
+            await _call_and_print(mesh, stubs, key, parse_arguments(fields, files.schema), files, as_json=as_json)
         except ConfigError:
             raise
         except Exception as error:  # noqa: BLE001 - any error of the handler becomes one line on stderr
@@ -98,17 +109,33 @@ def call(
             # The others are of our files: errors of the handler have other types.
             if isinstance(original, OSError) and not is_of_stdout(original):
                 raise ConfigError("file", original.filename, original.strerror or str(original)) from None
-            raise original from None
+            raise files.with_line(original) from None
 
     run_with_client(run, client, service=service)
 
 
-def parse_arguments(fields: Sequence[str]) -> dict[str, Any]:
-    """Return the arguments of a call from texts of the form NAME=VALUE.
+async def _fetch_schema(mesh: Mesh, options: ClientOptions, message: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return what `describe` of the handler of ``message`` returns, with ``$defs``; nothing if no node tells."""
+    question = {"ns": NAMESPACE, "cmd": "statistics", "about": ["schema"], "of": {"message": message}}
+    found = None
+    with suppress(CallError, LocalProtocolError, NotJoined):  # the call itself will show what is wrong
+        answer = await mesh.request(question, idempotent=True)
+        found = answer.get("schema")
+        if found is None and message["ns"] in mesh.services:  # the node that this client has joined does not offer it
+            owner = mesh.lookup(message.get("key", ""), message["ns"])
+            async with open_client(options, owner, cluster=mesh.cluster) as direct:
+                found = (await direct.request(question, idempotent=True)).get("schema")
+    schema: Mapping[str, Any] = json.loads(found or "{}")
+    return schema
+
+
+def parse_arguments(fields: Sequence[str], schema: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the arguments of a call from texts of the form NAME=VALUE, read by the ``schema`` of its handler.
 
     Raises:
-        ConfigError: a text has another form, a name is repeated, or a name has its own option.
+        ConfigError: a text has another form or does not fit, a name is repeated, or a name has its own option.
     """
+    parameters, definitions = (schema or {}).get("parameters", {}), (schema or {}).get("$defs", {})
     arguments: dict[str, Any] = {}
     for field in fields:
         name, equals, text = field.partition("=")
@@ -120,11 +147,28 @@ def parse_arguments(fields: Sequence[str]) -> dict[str, Any]:
             raise ConfigError("argument", field, f"{name} is repeated")
         if _UNDECODED.search(field):
             raise ConfigError("argument", field, "text in UTF-8, or in the encoding of the locale (LANG)")
+        part = parameters.get("properties", {}).get(name, parameters.get("additionalProperties"))
         try:
-            arguments[name] = json.loads(text)
-        except ValueError:
-            arguments[name] = text
+            arguments[name] = _read_value(text, part if isinstance(part, dict) else {}, definitions)
+        except ShapeError as error:
+            error.add_path(name)
+            raise ConfigError(f"argument {error.where}", text, f"allowed is {error.allowed}") from None
     return arguments
+
+
+def _read_value(text: str, schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> object:
+    """Return the wire value of a text: that of its JSON, unless it is none or the handler takes it only as text."""
+    try:
+        value = json.loads(text, parse_float=Decimal)
+    except json.JSONDecodeError as error:
+        if schema and text.lstrip().startswith(("{", "[")) and not takes_only_as_text({}, schema, definitions):
+            raise ShapeError(text, f"JSON: {error.msg} at column {error.colno}") from None
+        value = text
+    except (ValueError, ArithmeticError, RecursionError):  # a number or a nesting beyond Python's limits
+        value = text
+    if not isinstance(value, str) and takes_only_as_text(value, schema, definitions):
+        value = text
+    return from_json(value, schema, definitions)
 
 
 class StandardInput:
@@ -157,6 +201,16 @@ class StandardInput:
         return chunk
 
 
+class _LineError(ConfigError):
+    """A line of the items is wrong."""
+
+    def __init__(self, number: int, cause: str) -> None:
+        super().__init__("file", f"line {number}", cause)
+
+    def __str__(self) -> str:
+        return f"{self.setting}: {self.found}: {self.allowed}"
+
+
 class InputFiles:
     """The files of the ``--file`` options."""
 
@@ -168,6 +222,9 @@ class InputFiles:
         """
         self.streams: dict[str, StreamSource] = {}
         self.items: StreamSource = None
+        self.schema: Mapping[str, Any] = {}
+        """That of the handler, by which the items are read."""
+        self._blank_lines: list[int] = []
         self._stdin_used = False
         for option in options:
             name, equals, path = option.partition("=")
@@ -180,6 +237,44 @@ class InputFiles:
                 self.streams[name] = source
             else:
                 self.items = source
+
+    async def read_items(self) -> AsyncIterator[Any]:
+        """Yield the wire value of each line.
+
+        Raises:
+            ConfigError: a line is not valid JSON, or does not fit the schema.
+        """
+        number, rest = 0, b""
+        async for chunk in _chunks(self.items):
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in [*lines, rest] if not chunk else lines:
+                number += 1
+                if line.strip():
+                    yield self._read_line(line, number)
+                else:
+                    self._blank_lines.append(number)
+
+    def _read_line(self, line: bytes, number: int) -> object:
+        try:
+            value = json.loads(line.decode("utf-8-sig"), parse_float=Decimal)
+            return from_json(value, self.schema.get("receives", {}), self.schema.get("$defs", {}))
+        except UnicodeDecodeError as error:
+            cause = f"byte {error.start + 1} is no UTF-8; convert the file"
+        except json.JSONDecodeError as error:
+            cause = f"{error.msg} at column {error.colno}; write one JSON value a line"
+        except (ValueError, ArithmeticError, RecursionError) as error:
+            cause = str(error)
+        raise _LineError(number, cause)
+
+    def with_line(self, error: Exception) -> Exception:
+        """Return ``error`` with the number of the line, if the handler has refused an item."""
+        found = _ITEM_NUMBER.search(str(error)) if isinstance(error, InvalidRequest) else None
+        if found is None or self.items is None:
+            return error
+        number = int(found[2])
+        for blank in self._blank_lines:
+            number += blank <= number
+        return InvalidRequest(f"file: line {number}: {found[1]}")
 
     def _source(self, path: str, option: str) -> StreamSource:
         if path != "-":
@@ -298,7 +393,7 @@ class _CallPrinter:
 
     async def _send_items(self) -> None:
         with suppress(CallError):  # the result has the error
-            async for item in _json_lines(self._files.items):
+            async for item in self._files.read_items():
                 await self._call.send(item)
             await self._call.send_eof()
 
@@ -307,25 +402,7 @@ def _print_value(value: object, *, as_json: bool) -> None:
     if isinstance(value, str) and not as_json:
         print_text(value)
     else:
-        print_json(value)
-
-
-async def _json_lines(source: StreamSource) -> AsyncIterator[Any]:
-    """Yield the JSON value of each line.
-
-    Raises:
-        ConfigError: a line is not valid JSON.
-    """
-    number, rest = 0, b""
-    async for chunk in _chunks(source):
-        *lines, rest = (rest + chunk).split(b"\n")
-        for line in [*lines, rest] if not chunk else lines:
-            number += 1
-            if line.strip():
-                try:
-                    yield json.loads(line)
-                except ValueError as error:
-                    raise ConfigError("file", f"line {number}: {line[:40]!r}", "one JSON value a line") from error
+        print_json(json_form(value, non_finite_as_text=True))
 
 
 async def _chunks(source: StreamSource) -> AsyncIterator[bytes]:
