@@ -8,8 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring import ConfigError, MissingExtra, Service, open_node
+from swimring._internal.passwords import hide_password
 from swimring.node import check_settings
-from swimring.storage import check_location, hide_password, open_storage
+from swimring.storage import check_location, open_storage
 from swimring.storage.postgres import PostgresStorage
 
 URL = "postgresql://ada:s3cr3t@db:5432/links?sslmode=require"
