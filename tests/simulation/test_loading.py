@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import functools
+import math
 from collections import Counter
-from typing import TYPE_CHECKING
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
 
-from swimring.errors import CallError, InvalidRequest
-from swimring.service import Request, Service
+from swimring.errors import CallError, ConfigError, InvalidRequest
+from swimring.service import NodeView, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.counter_cluster import grown
 
@@ -180,5 +182,108 @@ def test_a_load_that_calls_its_own_key_is_refused(seed: int) -> None:
             with trio.fail_after(1), pytest.raises(CallError, match="calls the key") as caught:
                 await cluster.awake[0].node.call(get, "k")
             assert isinstance(caught.value, InvalidRequest)
+
+    run_simulation(scenario, seed=seed)
+
+
+def service_with(load: Callable[..., object]) -> tuple[Service, Any]:
+    """Return a service whose keys begin with ``load``, and the handler that reads them."""
+    app = Service("pages")
+    pages = app.own_keys(str, initial=load)
+
+    @app.on("get", idempotent=True)
+    async def get(request: Request) -> str:
+        return pages.of(request).state
+
+    return app, get
+
+
+def cancelled_loads(caplog: pytest.LogCaptureFixture) -> int:
+    return [getattr(one, "event", "") for one in caplog.records].count("key.load_cancelled")
+
+
+def test_a_load_with_two_parameters_gets_the_node_and_reaches_its_resources(seed: int) -> None:
+    async def load(node: NodeView, key: str) -> str:
+        assert node.owns(key)
+        return f"{key} from {database.of(node)}"
+
+    app, get = service_with(load)
+    database = app.resource(lambda node: nullcontext(f"the pool of {node.name}"))
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            nodes = await cluster.start(2, app, Service("other"))
+            await cluster.settled()
+            assert await nodes[0].node.call(get, "k") == f"k from the pool of {cluster.owner_of('k', app).name}"
+
+    run_simulation(scenario, seed=seed)
+    with pytest.raises(ConfigError, match="the node and the key"):
+        service_with(lambda node, key, more: "")
+
+
+@pytest.mark.parametrize(("patience", "served"), [(2, 18), (math.inf, 20)])
+def test_a_load_that_hangs_is_logged_and_later_callers_begin_anew(
+    seed: int, caplog: pytest.LogCaptureFixture, patience: float, served: int
+) -> None:
+    loads, outcomes = list[str](), list[str]()
+
+    async def load(key: str) -> str:
+        loads.append(key)
+        await trio.sleep(math.inf if len(loads) == 1 else 0.1)
+        return "page"
+
+    app, get = service_with(load)
+
+    async def visit(node: Any) -> None:
+        with trio.move_on_after(patience):
+            outcomes.append(await node.call(get, "k"))
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            nodes = await cluster.start(2, app)
+            await cluster.settled()
+            async with trio.open_nursery() as nursery:
+                for number in range(20):
+                    nursery.start_soon(visit, nodes[number % 2].node)
+                    await trio.sleep(1)
+
+    run_simulation(scenario, seed=seed)
+    assert len(outcomes) >= served
+    assert (len(loads), cancelled_loads(caplog)) == (2, 1)
+
+
+@pytest.mark.parametrize("is_a_call", [False, True])
+def test_a_load_that_takes_longer_than_its_first_limit_still_ends(caplog: pytest.LogCaptureFixture, is_a_call) -> None:
+    async def load(node: NodeView, key: str) -> str:
+        return await (node.call(slow, None) if is_a_call else slow(None))
+
+    app, get = service_with(load)
+
+    @app.on("slow")
+    async def slow(request: Request) -> str:
+        await trio.sleep(45)
+        return "page"
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            (only,) = await cluster.start(1, app)
+            assert await only.node.call(get, "k") == "page"
+
+    run_simulation(scenario, seed=1)
+    assert cancelled_loads(caplog) == 1
+
+
+def test_a_load_that_needs_its_own_key_through_others_is_refused_at_once(seed: int) -> None:
+    async def load(node: NodeView, key: str) -> str:
+        return await node.call(get, {"a": "b", "b": "c", "c": "a"}[key])
+
+    app, get = service_with(load)
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            nodes = await cluster.start(3, app)
+            await cluster.settled()
+            with trio.fail_after(1), pytest.raises(InvalidRequest, match="calls the key"):
+                await nodes[0].node.call(get, "a")
 
     run_simulation(scenario, seed=seed)

@@ -6,7 +6,7 @@ import re
 import sys
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
@@ -59,9 +59,9 @@ async def fail(cluster: SimCluster, node: SimNode, fault: str, rng: random.Rando
     await grown(cluster)
 
 
-async def count_under_faults(*, faults: int = 2, work: float = 0.0, one_at_a_time: bool = True) -> list[str]:
+async def count_under_faults(*, faults: int = 2, **options: Any) -> list[str]:
     """Let nodes fail amid calls; return what is wrong in the end."""
-    counters, rng = OnceCounters(work=work, one_at_a_time=one_at_a_time), dice("faults", current_seed())
+    counters, rng = OnceCounters(**options), dice("faults", current_seed())
     async with open_sim_cluster() as cluster:
         await cluster.start(4, counters.service, profile=QUICK)
         await cluster.settled()
@@ -86,18 +86,24 @@ def test_increments_count_once_when_calls_run_side_by_side(seed: int) -> None:
     assert run_simulation(lambda: count_under_faults(work=0.01, one_at_a_time=False), seed=seed) == []
 
 
+@pytest.mark.invariant
+def test_merged_increments_count_once_under_faults(seed: int) -> None:
+    options = {"work": 0.0005 * (seed % 2), "one_at_a_time": seed % 3 > 0, "keys": 2}
+    assert run_simulation(lambda: count_under_faults(pure=True, **options), seed=seed) == []
+
+
 def find_no_answer(_answers: CallAnswers, _call: CallId, *, now: float) -> None:
     """Take each repeated call for a new one."""
 
 
-async def keep_later(key: Activation, raw: bytes) -> None:
+async def keep_later(key: Activation) -> None:
     """Let the answer leave before the checkpoint has ended."""
 
     async def keep_quietly() -> None:
         with suppress(Exception):
-            await keep(key, raw)
+            await keep(key)
 
-    key._table._nursery.start_soon(keep_quietly)
+    key._table.context.nursery.start_soon(keep_quietly)
     await trio.lowlevel.checkpoint()
 
 
@@ -111,7 +117,12 @@ def undo_after_errors(change: Change) -> None:
         undo(change)
 
 
-keep, undo = Activation.keep, Change.undo
+def confirm_nothing(_key: Activation, _seen: bytes | None) -> bool:
+    """Let an error leave although the state that it reports is not kept."""
+    return False
+
+
+keep, undo = Activation.wait_kept, Change.undo
 
 
 @pytest.mark.slow
@@ -119,9 +130,10 @@ keep, undo = Activation.keep, Change.undo
     ("rule", "mistake", "found"),
     [
         ((CallAnswers, "find"), find_no_answer, "counts 2 times"),
-        ((Activation, "keep"), keep_later, "was lost"),
+        ((Activation, "wait_kept"), keep_later, "was lost"),
         ((Change, "undo"), undo_nothing, "was refused"),
         ((Change, "undo"), undo_after_errors, "was cancelled"),
+        ((Activation, "begin_confirming"), confirm_nothing, "was taken back"),
     ],
 )
 def test_each_rule_that_is_left_out_is_missed_within_200_seeds(
@@ -129,7 +141,7 @@ def test_each_rule_that_is_left_out_is_missed_within_200_seeds(
 ) -> None:
     monkeypatch.setattr(*rule, mistake)
     for seed in range(200):
-        wrong = run_simulation(partial(count_under_faults, work=0.005 * (seed % 2)), seed=seed)
+        wrong = run_simulation(partial(count_under_faults, work=0.005 * (seed % 2), pure=seed % 4 < 2), seed=seed)
         if any(found in one for one in wrong):
             return
     raise AssertionError("200 seeds did not find it")

@@ -33,7 +33,9 @@ class NotToday(Exception):
 class OnceCounters:
     """A service with ``once=True``, and what its callers were told."""
 
-    def __init__(self, *, replicas: int = 2, work: float = 0.0, one_at_a_time: bool = True, keys: int = 6) -> None:
+    def __init__(
+        self, *, replicas: int = 2, work: float = 0.0, one_at_a_time: bool = True, keys: int = 6, pure: bool = False
+    ) -> None:
         self.service = Service("tokens", errors=[NotToday])
         self.owned = self.service.own_keys(Tokens, replicas=replicas, one_at_a_time=one_at_a_time)
         self.keys = [f"c{number}" for number in range(keys)]
@@ -41,6 +43,8 @@ class OnceCounters:
         """By key and token, the length of the list that the caller was told."""
         self.refused: set[tuple[str, int]] = set()
         """What was added by handlers that raised, and must not be in the state."""
+        self.seen: list[tuple[str, list[int]]] = []
+        """The tokens of a key that errors and shared reads have reported."""
         self.failed: list[str] = []
         """Calls with enough time that failed all the same."""
         self.ended: set[tuple[str, int]] = set()
@@ -49,15 +53,16 @@ class OnceCounters:
         """The node that makes no calls."""
         self._numbers = itertools.count(1)
 
-        @self.service.on("add", once=True)
+        @self.service.on("add", once=True, pure=pure)
         async def add(request: Request, token: int, refuse: bool = False) -> int:
-            await trio.sleep(work)
+            if work or not pure:
+                await trio.sleep(work)
             own = self.owned.of(request)
             own.state.added.append(token)
             if one_at_a_time and work:
                 await trio.sleep(work)
             if refuse:
-                raise NotToday("no")
+                raise NotToday(own.state.added[:-1])
             await own.checkpoint()
             self.ended.add((str(request.key), token))
             return len(own.state.added)
@@ -69,7 +74,11 @@ class OnceCounters:
                 await own.checkpoint()
             return own.state.added
 
-        self.add, self.read = add, read
+        @self.service.on("look", idempotent=True, shared=True)
+        async def look(request: Request) -> list[int]:
+            return self.owned.of(request).state.added
+
+        self.add, self.read, self.look = add, read, look
 
     async def add_one(self, cluster: SimCluster, key: str) -> None:
         """Add a token from some node, often from the owner itself; some callers give up, and some handlers refuse."""
@@ -86,7 +95,14 @@ class OnceCounters:
         with trio.move_on_after(patience):
             try:
                 self.answers[place] = await node.call(self.add, key, token, refuse=refuse)
-            except (NotToday, NodeClosed):
+                if token % 5 == 0:
+                    self.seen.append((key, await node.call(self.look, key)))
+                    if token not in self.seen[-1][1]:
+                        self.failed.append(f"{place} was missing in a later read")
+            except NotToday as refusal:
+                self.seen.append((key, refusal.args[0]))
+                return
+            except NodeClosed:
                 return
             except CallError as error:
                 if patience == 60 and asker.running and asker.node is node:
@@ -116,6 +132,8 @@ class OnceCounters:
             wrong += [f"{key}: {token} counts {times} times" for token, times in Counter(added).items() if times > 1]
             wrong += [f"{key}: {token} counts, but was refused" for token in added if (key, token) in self.refused]
             wrong += [f"{key}: {token} counts, but was cancelled" for token in added if (key, token) not in self.ended]
+            reported = [seen for of, seen in self.seen if of == key]
+            wrong += [f"{key}: {seen} was taken back" for seen in reported if added[: len(seen)] != seen]
             told = [(token, length) for (of, token), length in self.answers.items() if of == key]
             wrong += [f"{key}: {token} was lost" for token, _ in told if token not in added]
             wrong += [

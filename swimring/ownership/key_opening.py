@@ -1,0 +1,85 @@
+"""The calls that wait while a key is opened, and the function that makes its first state for them.
+
+A load runs once for all calls that wait. It ends when the calls that it began for have left, and not when the last of
+all has: the callers of a busy key overlap, so a load that hangs on a dead connection would never end.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import DeadlineExceeded
+from swimring.rpc import hold_turns
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
+    from swimring.identity import Key
+
+FIRST_LIMIT: Final = 30.0
+"""Seconds after which a load begins anew, for callers without a deadline. It doubles, so a slow load ends, too."""
+_EARLY: Final = 0.1
+"""Seconds by which another node may reach a deadline before this one."""
+_NOTABLE: Final = 1.0
+"""Seconds from which on a load is logged that no call waits for any more."""
+
+_log = logging.getLogger("swimring.ownership")
+
+
+class Opening:
+    """The time in which a key is claimed or its state is made."""
+
+    __slots__ = ("_begun_for", "_ended", "_limit", "load", "waiting")
+
+    def __init__(self) -> None:
+        self._ended = trio.Event()
+        self.waiting: dict[trio.lowlevel.Task, tuple[int, ...]] = {}
+        """The calls that wait, each with the turns that cannot end before it."""
+        self.load: trio.CancelScope | None = None
+        """Ends the function that makes the state, while it runs."""
+        self._begun_for: set[trio.lowlevel.Task] | None = None
+        self._limit = FIRST_LIMIT
+
+    async def wait(self, held: tuple[int, ...]) -> None:
+        """Wait until the key is open, or could not be opened."""
+        task = trio.lowlevel.current_task()
+        self.waiting[task] = held
+        try:
+            await self._ended.wait()
+        finally:
+            del self.waiting[task]
+            if self._begun_for:
+                self._begun_for.discard(task)
+                if not self._begun_for and self.load is not None:
+                    self.load.cancel()
+
+    def end(self) -> None:
+        """Let the waiting calls continue."""
+        self._ended.set()
+
+    async def run_load(self, loading: Awaitable[Any], *, turn: int, service: str, key: Key) -> list[Any]:
+        """Await ``loading``, which has the ``turn`` of the key. Return the state in a list, or none if it was ended."""
+        # A load that calls a key whose turn is among these would wait for itself, so that call is refused.
+        hold_turns((*dict.fromkeys(one for held in self.waiting.values() for one in held), turn))
+        began, self._begun_for = trio.current_time(), set(self.waiting)
+        try:
+            with trio.CancelScope(deadline=began + self._limit) as self.load:
+                return [await loading]
+        except DeadlineExceeded:
+            if trio.current_time() < began + self._limit - _EARLY:  # else a call of the load took the limit along
+                raise
+            is_over = True
+        else:
+            is_over = trio.current_time() >= began + self._limit
+        finally:
+            is_abandoned, self.load, self._begun_for = not self._begun_for, None, None
+        took = trio.current_time() - began
+        if is_over or (is_abandoned and (self.waiting or took >= _NOTABLE)):
+            text = "initial of %s was cancelled for key %r after %.1f s; %d calls wait for it to begin anew"
+            _log.warning(text, service, key, took, len(self.waiting), extra={"event": "key.load_cancelled"})
+        if is_over:
+            self._limit *= 2
+        return []

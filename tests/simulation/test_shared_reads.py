@@ -1,0 +1,163 @@
+"""A handler with ``shared=True`` takes no turn, sees the last kept state, and cannot write."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+
+from swimring import CallError, ConfigError, Request, Service
+from swimring.testing import run_simulation
+from tests.support.settled_cluster import settled_cluster
+
+
+@dataclass
+class Chat:
+    words: list[str] = field(default_factory=list)
+
+
+app = Service("chat")
+chats = app.own_keys(Chat, replicas=1)
+views: list[Chat] = []
+
+
+@app.on("answer")
+async def answer(request: Request, words: list[str]) -> AsyncIterator[str]:
+    own = chats.of(request)
+    for word in words:
+        own.state.words.append(word)
+        await trio.sleep(1)
+        yield word
+    await own.checkpoint()
+
+
+@app.on("history", shared=True)
+async def history(request: Request, work: float = 0.0) -> list[str]:
+    await trio.sleep(work)
+    return chats.of(request).state.words
+
+
+@app.on("history in turn")
+async def history_in_turn(request: Request) -> list[str]:
+    return chats.of(request).state.words
+
+
+@app.on("ask itself")
+async def ask_itself(request: Request) -> list[str]:
+    chats.of(request).state.words.append("not kept")
+    return await request.node.call(history, request.key)
+
+
+@app.on("remove")
+async def remove(request: Request) -> None:
+    await chats.of(request).delete()
+
+
+@app.on("scribble", shared=True)
+async def scribble(request: Request, how: str) -> None:
+    own = chats.of(request)
+    views.append(own.view)
+    own.state.words.append("scribbled")
+    if how == "assign":
+        own.state = Chat()
+    elif how == "turn":
+        own.turn()
+    elif how == "forget_reminder":
+        await own.forget_reminder("any")
+    elif how:
+        await getattr(own, how)()
+
+
+async def say(node, *words):
+    async with node.open(answer, "k", list(words)) as items:
+        async for _ in items:
+            pass
+
+
+def slow_turns(caplog):
+    return [one.getMessage() for one in caplog.records if getattr(one, "event", "") == "turn.slow"]
+
+
+def test_a_shared_read_does_not_wait_for_a_streamed_answer_and_sees_none_of_it(seed: int, caplog) -> None:
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (_, nodes), trio.open_nursery() as nursery:
+            node = nodes[0].node
+            assert await node.call(history, "k") == []
+            await say(node, "hello")
+            nursery.start_soon(say, node, *["a", "long", "answer", "of", "many", "words"])
+            for _ in range(2):
+                await trio.sleep(2.5)
+                with trio.fail_after(0.1):
+                    assert await node.call(history, "k") == ["hello"]
+            await trio.sleep(2)
+            assert len(await node.call(history, "k")) == 7
+
+    run_simulation(scenario, seed=seed)
+    assert slow_turns(caplog) == []
+
+
+def test_a_slow_shared_read_delays_no_write_and_keeps_its_state(seed: int) -> None:
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (_, nodes), trio.open_nursery() as nursery:
+            node = nodes[0].node
+
+            async def read() -> None:
+                assert await node.call(history, "k", 10) == []
+
+            nursery.start_soon(read)
+            await trio.sleep(1)
+            with trio.fail_after(2):
+                await say(node, "hello")
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_the_log_names_a_handler_that_keeps_others_waiting_once(seed: int, caplog) -> None:
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (_, nodes):
+            for words in ("short", "a long answer of many words", "and another one just as long"):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(say, nodes[0].node, *words.split())
+                    await trio.sleep(0.5)
+                    await nodes[0].node.call(history_in_turn, "k")
+                assert len(slow_turns(caplog)) == (words != "short")
+
+    run_simulation(scenario, seed=seed)
+    assert "chat:answer has kept other calls of key 'k' waiting" in slow_turns(caplog)[0]
+
+
+def test_a_shared_handler_cannot_write(seed: int) -> None:
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (_, nodes):
+            node = nodes[0].node
+            await say(node, "hello")
+            views.clear()
+            await node.call(scribble, "k", "")
+            for how in ("assign", "checkpoint", "delete", "forget_reminder", "turn"):
+                with pytest.raises(CallError, match="shared=True cannot write"):
+                    await node.call(scribble, "k", how)
+            assert await node.call(history, "k") == await node.call(history_in_turn, "k") == ["hello"]
+            assert all(one is views[0] for one in views), "the view is decoded once"
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_a_handler_can_call_a_shared_one_of_its_own_key_and_a_deleted_key_reads_as_new(seed: int) -> None:
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (_, nodes):
+            node = nodes[0].node
+            await say(node, "hello")
+            assert await node.call(ask_itself, "k") == ["hello"]
+            await node.call(remove, "k")
+            assert await node.call(history, "k") == []
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_a_handler_with_once_cannot_be_shared() -> None:
+    with pytest.raises(ConfigError, match="cannot write"):
+
+        @Service("chat").on("say", once=True, shared=True)
+        async def say(request: Request) -> None: ...
