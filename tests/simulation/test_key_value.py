@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
+from swimring.ownership import activations
 from swimring.recipes import Conflict, KeyValue
-from swimring.recipes.key_value import OwnEntry
 from swimring.testing import current_seed, dice, run_simulation
 from tests.support.owner_kills import kill_owners
 
@@ -102,7 +102,5 @@ def test_a_history_is_linearisable(seed: int) -> None:
 
 
 def test_a_read_that_ignores_whether_a_value_is_kept_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def keep_nothing(_entry: OwnEntry[int]) -> None: ...
-
-    monkeypatch.setattr(OwnEntry, "keep", keep_nothing)
+    monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
     assert any(run_simulation(find_disorder, seed=seed) for seed in range(200))

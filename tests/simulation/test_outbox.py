@@ -86,7 +86,7 @@ def test_a_key_has_a_thousand_reminders_within_the_size_of_its_state() -> None:
             await node.call(seats.hold, "show", {str(number): 10 + number for number in range(1_000)}, note=450)
             with pytest.raises(CallError, match="at most 1000"):
                 await node.call(seats.hold, "show", {"one more": 1})
-            with pytest.raises(CallError, match="at most 524288 bytes"):
+            with pytest.raises(CallError, match=r"reminders of .* at most 524288"):
                 await node.call(seats.hold, "show", {"999": 1}, note=100_000)
             await cluster.owner_of("show").drain()
             await trio.sleep(15)

@@ -52,7 +52,9 @@ class OnceCounters:
         self.silent = ""
         """The node that makes no calls."""
         self._numbers = itertools.count(1)
+        self._register(work=work, one_at_a_time=one_at_a_time, pure=pure)
 
+    def _register(self, *, work: float, one_at_a_time: bool, pure: bool) -> None:
         @self.service.on("add", once=True, pure=pure)
         async def add(request: Request, token: int, refuse: bool = False) -> int:
             if work or not pure:
