@@ -62,3 +62,11 @@ def test_percentiles_cover_the_calls_of_all_nodes() -> None:
     assert add["p50"] == pytest.approx(0.001, rel=0.1)
     assert add["p99"] == pytest.approx(0.001, rel=0.1)  # only one call in a hundred was slow
     assert pay["p50"] == pytest.approx(0.5, rel=0.1)
+
+
+def test_a_call_that_times_out_is_one_failure_whichever_side_reports_it() -> None:
+    handled = row("add", 1.0, 1.0, 10) | {"failed": 4, "timed_out": 3}
+    for reported_by_callers, failed in [(0, 4), (3, 4), (5, 6)]:
+        made = row("add", 0.0, 1.0, 0) | {"failed": 0, "calls_timed_out": reported_by_callers}
+        (add,) = handlers_of([{"name": "a", "traffic": [handled]}, {"name": "b", "traffic": [made]}])
+        assert (add["failed"], add["timed_out"]) == (failed, failed - 1)

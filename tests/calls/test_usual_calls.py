@@ -142,11 +142,11 @@ async def test_observers_get_the_same_events_and_times_for_usual_and_other_calls
                 await a.within(1).call(naps.nap, "k", 100.0, pad)
             found.append((list(caller.told), list(owner.told)))
         for called, handled in found:
-            assert called == [("call", "ok", 2.0), ("call", "cancelled", 1.0)]
+            assert called == [("call", "ok", 2.0), ("call", "DeadlineExceeded", 1.0)]
             (ok, (kind, outcome, seconds)) = handled
             assert ok == ("handler", "ok", 2.0)
             assert (kind, seconds) == ("handler", 1.0)
-            assert outcome in {"cancelled", "DeadlineExceeded"}, "whichever clock is first"
+            assert outcome == "DeadlineExceeded", "whichever clock is first"
         b.hurry()
 
 

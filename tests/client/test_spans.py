@@ -99,7 +99,8 @@ async def test_the_attempts_of_a_client_are_spans_and_the_call_has_the_reason_of
     assert counts.told == ["retried Overloaded", "finished ok"]
 
 
-async def test_spans_of_a_client_show_failed_and_cancelled_calls() -> None:
+@pytest.mark.parametrize("by_scope", [True, False])
+async def test_spans_of_a_client_show_calls_that_fail_or_time_out(by_scope: bool) -> None:
     async def fail(heard: Heard) -> object:
         if heard.header.key == "slow":
             await anyio.sleep_forever()
@@ -113,12 +114,13 @@ async def test_spans_of_a_client_show_failed_and_cancelled_calls() -> None:
                 await mesh.request({**ASK, "key": "k"})
             failed = collector.kinds()[SpanKind.CLIENT]
             collector.exporter.clear()
-            with anyio.move_on_after(0.05):
-                await mesh.request({**ASK, "key": "slow"})
+            with pytest.raises(TimeoutError), anyio.fail_after(0.05 if by_scope else None):
+                await mesh.request({**ASK, "key": "slow"}, **{} if by_scope else {"within": 0.05})
     assert (failed.attributes or {})["error.type"] == "NoSuchHandler"
-    cancelled = collector.kinds()[SpanKind.CLIENT]
-    assert [dict(event.attributes or {}) for event in cancelled.events] == [{"swimring.reason": "the deadline passed"}]
-    assert cancelled.status.status_code is StatusCode.UNSET
+    for late in collector.kinds().values():
+        assert (late.attributes or {})["error.type"] == "DeadlineExceeded"
+        assert late.status.status_code is StatusCode.ERROR
+    assert set(collector.kinds()) == {SpanKind.INTERNAL, SpanKind.CLIENT}
 
 
 async def test_what_a_client_does_not_sample_travels_as_not_sampled() -> None:

@@ -467,7 +467,7 @@ async def test_counters_count_calls_retries_failures_and_what_was_handled(networ
         with trio.move_on_after(0.5):
             await a.call(shop.nap, key, 5.0)
         await trio.sleep(1)
-        assert a.counters() == {"calls": 3, "retries": 0, "failed": 1, "handled": 0, "refused": 0}
+        assert a.counters() == {"calls": 3, "retries": 0, "failed": 2, "handled": 0, "refused": 0}
         assert b.counters() == {"calls": 0, "retries": 0, "failed": 0, "handled": 3, "refused": 0}
 
 

@@ -4,18 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator  # noqa: TC003 - handlers are read
-from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
 from opentelemetry import context, trace
-from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF
 from opentelemetry.trace import SpanKind, StatusCode
 
@@ -28,43 +21,18 @@ from swimring.testing import SimulatedNetwork  # noqa: TC001
 from swimring.tracing import current_trace
 from tests.support.direct_client import outsider_at
 from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
+from tests.support.span_collector import Collector, collecting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-
-class Collector:
-    """A tracing observer and the spans that it exported."""
-
-    def __init__(self, *, keys: bool = False, sampler: Any = None) -> None:
-        self.exporter, self.reader = InMemorySpanExporter(), InMemoryMetricReader()
-        self.provider = TracerProvider(sampler=sampler, resource=Resource({}))
-        self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
-        self.meters = MeterProvider(metric_readers=[self.reader], resource=Resource({}))
-        self.tracing = Tracing(tracer_provider=self.provider, meter_provider=self.meters, keys=keys)
-        self.tracer = self.provider.get_tracer("program")
-
-    def spans(self, name: str = "", kind: SpanKind | None = None) -> list[ReadableSpan]:
-        ended = self.exporter.get_finished_spans()
-        return [one for one in ended if name in (one.name, "") and kind in {one.kind, None}]
-
-    def only(self, name: str, kind: SpanKind) -> ReadableSpan:
-        (found,) = self.spans(name, kind)
-        return found
+    from opentelemetry.sdk.trace import ReadableSpan
 
 
 @pytest.fixture
 def collector() -> Iterator[Collector]:
     with collecting() as found:
         yield found
-
-
-@contextmanager
-def collecting(**how: Any) -> Iterator[Collector]:
-    found = Collector(**how)
-    yield found
-    found.provider.shutdown()
-    found.meters.shutdown()
 
 
 def parent(span: ReadableSpan) -> int | None:
@@ -176,7 +144,7 @@ async def test_a_failure_sets_status_and_error_type_of_both_spans(network: Simul
 
 @simulated
 @pytest.mark.parametrize("late", [False, True])
-async def test_both_spans_of_a_cancelled_call_have_the_reason_and_no_error(
+async def test_both_spans_of_a_cancelled_call_have_the_reason_and_an_error_only_after_the_deadline(
     network: SimulatedNetwork, late: bool
 ) -> None:
     shop = Shop()
@@ -192,12 +160,12 @@ async def test_both_spans_of_a_cancelled_call_have_the_reason_and_no_error(
     attempt, handler = collector.only("shop/nap", SpanKind.CLIENT), collector.only("shop/nap", SpanKind.SERVER)
     reason = "the deadline passed" if late else "the caller was cancelled"
     assert events(attempt) == [("swimring.cancelled", reason)]
-    assert (attempt.attributes or {})["rpc.status_code"] == "cancelled"
-    assert "error.type" not in (attempt.attributes or {})
-    assert attempt.status.status_code is StatusCode.UNSET
+    for span in (attempt, handler):
+        assert (span.attributes or {})["rpc.status_code"] == ("DeadlineExceeded" if late else "cancelled")
+        assert (span.attributes or {}).get("error.type") == ("DeadlineExceeded" if late else None)
+        assert span.status.status_code is (StatusCode.ERROR if late else StatusCode.UNSET)
     if not late:
         assert events(handler) == [("swimring.cancelled", reason)]
-        assert handler.status.status_code is StatusCode.UNSET
 
 
 @simulated
@@ -401,6 +369,7 @@ async def test_the_histograms_of_the_conventions_are_in_seconds(network: Simulat
         assert metric.unit == "s"
         assert point.attributes == {
             "rpc.system.name": "swimring", "rpc.method": "shop/nap", "rpc.status_code": "ok",
+            **({"server.address": "b", "server.port": 7979} if "client" in metric.name else {}),
         }  # fmt: skip
         assert getattr(point, "sum", 0) == pytest.approx(2.0, abs=0.1)
 
