@@ -52,7 +52,7 @@ def leftovers(node: Node) -> Iterator[str]:
     tasks = Counter(task.coro.__qualname__ for task in running if host_of(task) == node.name)
     ends = len(pool.connections) + (2 if loopback._calling else 0)
     expected = {
-        "Workers._work": len(pool._workers._idle) + len(loopback._workers._idle) + ends,  # each connection has a reader
+        "Workers._work": len(pool.workers._idle) + ends,  # each connection has a reader
         "Workers._serve_alone": 0,
         "Connection._write": ends,
         "OutboundCalls._feed": 0,
@@ -200,7 +200,7 @@ def work_of(node: Node) -> int:
     pool, loopback = connections_of(node)
     connections = _all_connections(pool, loopback)
     calls = sum(len(each.outbound) + len(each.inbound) for each in connections)
-    idle = len(pool._workers._idle) + len(loopback._workers._idle)
+    idle = len(pool.workers._idle)
     return len(connections) + calls + idle + len(list(node.ownership.open_keys()))
 
 

@@ -352,7 +352,7 @@ async def test_ten_thousand_cancelled_calls_leave_no_task_and_no_stream(clock: M
         await wait_all_tasks_blocked()
         assert running == 0
         assert a.leftovers == b.leftovers == (0, 0, 0)
-        assert len(b.pool._nursery.child_tasks) == len(b.pool._workers._idle) + 1  # one reads the connection
+        assert len(b.pool._nursery.child_tasks) == len(b.pool.workers._idle) + 1  # one reads the connection
 
 
 async def test_nothing_of_one_request_is_seen_by_the_next_on_the_same_worker(clock: MockClock) -> None:

@@ -1,0 +1,75 @@
+"""Finds a queue inside a handler, such as that of a pool of connections, and bounds it by Little's law.
+
+A queue shows as answers that were quick, then all took more than half of their time, and then a call that missed its
+deadline. A long poll, a barrier, a hanging database and a handler that is always slow do not show this pattern.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+from .admission import LATE, PATIENCE, PROOF_LASTS, Departures
+
+_RUN: Final = 16
+"""Answers that the means cover, and that have to be slow in a row."""
+_LEAST_BOUND: Final = 16
+"""A lower bound cures nothing: the handler is slow for another reason than a queue."""
+
+
+class HandlerLoad:
+    """The calls of one handler that have begun to wait in it."""
+
+    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_took", "under_way", "until")
+
+    def __init__(self) -> None:
+        """Start without calls."""
+        self.under_way = 0
+        """The caller counts each call here when it begins to wait, and when it ends."""
+        self.until = -math.inf
+        """When the proof of overload ends."""
+        # Means of the calls under way when a call began, and of its duration. The quotient is the rate of the handler.
+        self._ahead = self._took = 0.0
+        self._last: deque[float] = deque(maxlen=_RUN)
+        self._quickest = math.inf  # since the last proof
+        self._departures = Departures()
+
+    def answered(self, *, ahead: int, took: float) -> None:
+        """Take in an answer to a call that began with ``ahead`` calls under way, itself included."""
+        self._ahead += (ahead - self._ahead) / _RUN
+        self._took += (took - self._took) / _RUN
+        self._last.append(took)
+        if took < self._quickest:
+            self._quickest = took
+        self._departures.stayed()
+
+    def unanswered(self, *, ahead: int, took: float, time: float, cancelled: bool, now: float) -> bool:
+        """Take in a call that has ended without an answer; return whether it proves overload."""
+        if took < LATE * time:
+            if not (cancelled and self._departures.gave_up(waited=took, time=time, now=now)):
+                return False
+            time = took
+        if ahead * self._took < self._ahead * took:  # else steady time-outs would raise the bound
+            self._ahead += (ahead - self._ahead) / _RUN
+            self._took += (took - self._took) / _RUN
+        if self._quickest >= time / 4 or len(self._last) < _RUN or min(self._last) <= PATIENCE * time:
+            return False
+        self._quickest, self.until = math.inf, now + PROOF_LASTS
+        return True
+
+    def refuses(self, *, time: float, now: float) -> bool:
+        """Return whether a further call is refused while overload is proven.
+
+        Refusals prolong this proof, because each new one costs the answers of a whole deadline.
+        """
+        time = min(time, self._departures.patience(time, now=now))
+        bound = self._ahead / self._took * time * PATIENCE if self._took else math.inf
+        if self.under_way < max(bound, _LEAST_BOUND):
+            return False
+        if self.under_way <= _LEAST_BOUND and bound < _LEAST_BOUND:
+            self.until = now
+            return False
+        self.until = now + PROOF_LASTS
+        self._departures.prolong(now=now)
+        return True

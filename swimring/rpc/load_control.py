@@ -1,0 +1,66 @@
+"""What all connections of a node share: whether calls are refused for load, and which handlers are overloaded."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+from swimring.policies import HandlerLoad
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+    from swimring.identity import Key
+
+MAX_HANDLERS: Final = 1024
+"""Pairs of service and command whose load is measured. Callers choose the commands of a default handler."""
+_WARN_EVERY: Final = 60.0
+
+_log = logging.getLogger("swimring.rpc")
+
+
+class LoadControl:
+    """The settings and measurements by which one node refuses calls for load."""
+
+    def __init__(self, *, me: str = "", is_on: bool = True) -> None:
+        """Control the load of the node ``me``. Unless it ``is_on``, no overload is proven."""
+        self.me: Final = me
+        self.is_on: Final = is_on
+        self.built_in: Collection[str] = ()
+        """The services whose calls pass no admission queue and are never refused."""
+        self.queue_for: Mapping[str, float] = {}
+        """For some services, the seconds after which a call that still waits is refused."""
+        self.overloaded: Final[dict[tuple[str, str], HandlerLoad]] = {}
+        """The handlers with proven overload, by service and command."""
+        self._loads: dict[tuple[str, str], HandlerLoad] = {}
+        self._warned: dict[tuple[str, str], float] = {}
+
+    def load_of(self, ns: str, cmd: str) -> HandlerLoad:
+        """Return the load of a handler. Without room in the table, its measurements are not kept."""
+        load = self._loads.get((ns, cmd))
+        if load is None:
+            if len(self._loads) >= MAX_HANDLERS:
+                self._loads = {name: kept for name, kept in self._loads.items() if kept.under_way}
+            load = HandlerLoad()
+            if len(self._loads) < MAX_HANDLERS:
+                self._loads[ns, cmd] = load
+        return load
+
+    def exceeds_bound(self, ns: str, cmd: str, *, time: float, now: float) -> bool:
+        """Return whether a call with that ``time`` is refused, because too many wait inside of its handler."""
+        for name in [name for name, load in self.overloaded.items() if now >= load.until]:
+            del self.overloaded[name]
+        load = self.overloaded.get((ns, cmd))
+        return load is not None and load.refuses(time=time, now=now)
+
+    def warn(self, ns: str, cmd: str, key: Key | None, peer: str, limit: str, *, now: float) -> None:
+        """Log that calls are refused for load, at most once a minute for each service and limit."""
+        if now < self._warned.get((ns, limit), now):
+            return
+        self._warned = {name: until for name, until in self._warned.items() if now < until}
+        if len(self._warned) >= MAX_HANDLERS:
+            return
+        self._warned[ns, limit] = now + _WARN_EVERY
+        subject = {"key": f"key {key!r:.80}", "handler": f"handler {cmd!r:.80}"}.get(limit, f"caller {peer}")
+        text = "service %r gets more calls than it answers in time, and refuses some: %s"
+        _log.warning(text, ns, subject, extra={"event": "calls.refused", "peer": peer})
