@@ -70,12 +70,12 @@ def install(found: Installed, wanted: set[str]) -> None:
         found.missing["tentacoli"] = reason
 
 
-def extract_release(folder: Path) -> str | None:
-    """Make sure of the source and the tests of the oldest release that is supported; why they are not there."""
+def extract_release(folder: Path, commit: str = RELEASE) -> str | None:
+    """Make sure of the source and the tests of a release, by default the oldest one; why they are not there."""
     if not folder.exists():
         archive = folder.with_suffix(".tar")
         parts = ("swimring", "tests")
-        if (reason := _try("git", "-C", str(ROOT), "archive", "-o", str(archive), RELEASE, *parts)) is not None:
+        if (reason := _try("git", "-C", str(ROOT), "archive", "-o", str(archive), commit, *parts)) is not None:
             return reason
         shutil.unpack_archive(archive, folder, filter="data")
         archive.unlink()
