@@ -6,7 +6,7 @@ import importlib
 import importlib.util
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from swimring.errors import ConfigError
 from swimring.service import Service
@@ -22,11 +22,7 @@ def load_services(target: str) -> tuple[Service, ...]:
         ConfigError: `target` has another form, does not exist, or is not a service. An error inside the user's module
             is raised unchanged.
     """
-    module_path, colon, name = target.rpartition(":")
-    if not colon or not module_path or not name:
-        raise ConfigError("app", target, "write MODULE:NAME or FILE.py:NAME, such as hello:app")
-    module = _load_file(Path(module_path)) if module_path.endswith(".py") else _load_module(module_path)
-    value = getattr(module, name, None)
+    module_path, module, value = _load(target, setting="app", example="hello:app")
     services = tuple(value) if isinstance(value, (list, tuple)) else (value,)
     if not services or not all(isinstance(service, Service) for service in services):
         names = [known for known, value in vars(module).items() if isinstance(value, Service)]
@@ -35,7 +31,25 @@ def load_services(target: str) -> tuple[Service, ...]:
     return services
 
 
-def _load_module(name: str) -> ModuleType:
+def load_program(target: str) -> Any:
+    """Return the ASGI program that ``MODULE:NAME`` or ``FILE.py:NAME`` refers to; raises as `load_services`."""
+    _, _, program = _load(target, setting="web", example="app:web")
+    if not callable(program):
+        raise ConfigError("web", target, "name an ASGI program, such as a FastAPI")
+    return program
+
+
+def _load(target: str, *, setting: str, example: str) -> tuple[str, ModuleType, Any]:
+    module_path, colon, name = target.rpartition(":")
+    if not colon or not module_path or not name:
+        raise ConfigError(setting, target, f"write MODULE:NAME or FILE.py:NAME, such as {example}")
+    module = (
+        _load_file(Path(module_path), setting) if module_path.endswith(".py") else _load_module(module_path, setting)
+    )
+    return module_path, module, getattr(module, name, None)
+
+
+def _load_module(name: str, setting: str) -> ModuleType:
     # As with `python -m`, modules of the current folder can be imported.
     if "" not in sys.path and str(Path.cwd()) not in sys.path:
         sys.path.insert(0, str(Path.cwd()))
@@ -44,12 +58,21 @@ def _load_module(name: str) -> ModuleType:
     except ModuleNotFoundError as error:
         if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise  # the module exists, and one of its imports does not
-        raise ConfigError("app", name, f"there is no module {error.name!r} here or among the installed ones") from None
+        raise ConfigError(
+            setting, name, f"there is no module {error.name!r} here or among the installed ones"
+        ) from None
 
 
-def _load_file(path: Path) -> ModuleType:
+def _load_file(path: Path, setting: str) -> ModuleType:
     if not path.is_file():
-        raise ConfigError("app", str(path), "there is no such file")
+        raise ConfigError(setting, str(path), "there is no such file")
+    loaded = sys.modules.get(path.stem)
+    if (
+        setting == "web"
+        and loaded is not None
+        and Path(getattr(loaded, "__file__", None) or "").resolve() == path.resolve()
+    ):
+        return loaded  # the services are from the same file
     sys.path.insert(0, str(path.resolve().parent))
     # A user's `json.py` must not replace the loaded module `json`.
     name = path.stem if path.stem not in sys.modules else f"swimring_app_{path.stem}"

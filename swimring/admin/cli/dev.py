@@ -18,7 +18,7 @@ from swimring.errors import ConfigError, MissingExtra
 from swimring.node import NodeProcess
 
 from .client_options import AsJson, Target
-from .node_options import StorageFile, StorageLocation
+from .node_options import HttpAddress, StorageFile, StorageLocation, WebProgram
 from .process_output import ProcessOutput
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
@@ -45,6 +45,8 @@ def dev(
     cluster: Annotated[str | None, Parameter(help="Name of the cluster. Default: the name of the service.")] = None,
     storage: StorageLocation = None,
     storage_file: StorageFile = None,
+    http: HttpAddress = None,
+    web: WebProgram = None,
     reload: Annotated[
         bool,
         Parameter(negative="", help="Restart the nodes one after the other when a Python file of the project changes."),
@@ -66,6 +68,7 @@ def dev(
     folder = project_folder(target) if reload else None
     # In the environment, because all users of this machine can read a command line.
     given = {"SWIMRING_STORAGE": storage or "", "SWIMRING_STORAGE_FILE": storage_file or ""}
+    given |= {"SWIMRING_HTTP": http or "", "SWIMRING_WEB": web or ""}
     environment = {**clean_environment(output.environment()), **given}
     return trio.run(_develop, target, nodes, _options(cluster, log_level), environment, folder, output)
 

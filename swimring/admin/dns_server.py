@@ -1,0 +1,95 @@
+"""DNS over UDP and TCP (RFC 1035, RFC 7766) for ``swimring run --dns``."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import asynccontextmanager, suppress
+from ipaddress import ip_address
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+if TYPE_CHECKING:
+    import socket
+    from collections.abc import AsyncIterator, Sequence
+    from ipaddress import IPv4Network, IPv6Network
+
+    from .dns_zone import DnsZone
+
+MOST_AT_ONCE: Final = 128
+"""Queries over UDP that wait for an answer, and as many connections. Further ones are dropped; clients ask again."""
+IDLE_AFTER: Final = 5.0
+"""Seconds that a connection has for each query and its answer."""
+_MAX_QUERY: Final = 4096
+
+_log = logging.getLogger("swimring.dns")
+
+
+class _Server:
+    def __init__(self, zone: DnsZone, allowed: Sequence[IPv4Network | IPv6Network]) -> None:
+        self._zone = zone
+        self._allowed = allowed
+        self._queries = self._connections = 0
+
+    def _allows(self, host: str) -> bool:
+        """Return whether to answer. Others get nothing: a forged sender would have the answer sent to its victim."""
+        address = ip_address(host.partition("%")[0])
+        address = getattr(address, "ipv4_mapped", None) or address
+        return address.is_loopback or any(address in network for network in self._allowed)
+
+    async def _respond(self, query: bytes, *, is_datagram: bool) -> bytes | None:
+        try:
+            return await self._zone.respond(query, is_datagram=is_datagram)
+        except Exception:  # noqa: BLE001 - no query may end the node
+            _log.exception("a query has no answer", extra={"event": "dns.failed"})
+            return None
+
+    async def serve_datagrams(self, bound: trio.socket.SocketType) -> None:
+        async def answer(query: bytes, sender: object) -> None:
+            if (response := await self._respond(query, is_datagram=True)) is not None:
+                with suppress(OSError):
+                    await bound.sendto(response, sender)
+            self._queries -= 1
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                query, sender = await bound.recvfrom(_MAX_QUERY)
+                if self._queries < MOST_AT_ONCE and self._allows(sender[0]):
+                    self._queries += 1
+                    nursery.start_soon(answer, query, sender)
+
+    async def serve_connection(self, stream: trio.SocketStream) -> None:
+        self._connections += 1
+        with suppress(OSError, EOFError, trio.BrokenResourceError, trio.TooSlowError):
+            while self._connections <= MOST_AT_ONCE and self._allows(stream.socket.getpeername()[0]):
+                with trio.fail_after(IDLE_AFTER):
+                    size = int.from_bytes(await _receive(stream, 2))
+                    query = await _receive(stream, size) if size <= _MAX_QUERY else b""
+                    if (response := await self._respond(query, is_datagram=False)) is None:
+                        break
+                    await stream.send_all(len(response).to_bytes(2) + response)
+        self._connections -= 1
+
+
+async def _receive(stream: trio.SocketStream, size: int) -> bytes:
+    received = b""
+    while len(received) < size:
+        if not (more := await stream.receive_some(size - len(received))):
+            raise EOFError
+        received += more
+    return received
+
+
+@asynccontextmanager
+async def open_dns_server(
+    zone: DnsZone, udp: socket.socket, tcp: socket.socket, allowed: Sequence[IPv4Network | IPv6Network]
+) -> AsyncIterator[None]:
+    """Answer on two bound sockets while the block runs: clients on loopback, and those of the ``allowed`` networks."""
+    server = _Server(zone, allowed)
+    tcp.listen()
+    with trio.socket.from_stdlib_socket(udp) as datagrams, trio.socket.from_stdlib_socket(tcp) as listening:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(server.serve_datagrams, datagrams, name="swimring dns")
+            await nursery.start(trio.serve_listeners, server.serve_connection, [trio.SocketListener(listening)])
+            yield
+            nursery.cancel_scope.cancel()

@@ -1,0 +1,136 @@
+"""What DNS answers about a simulated cluster."""
+
+import random
+from contextlib import AsyncExitStack, asynccontextmanager
+from ipaddress import ip_network
+
+import pytest
+import trio
+from dns import flags, message, opcode, rcode
+
+from swimring import Service
+from swimring.admin.dns_server import _Server
+from swimring.admin.dns_zone import DnsZone
+from swimring.recipes import Registry
+from swimring.testing import allow
+from tests.support.simulated_nodes import node_at, simulated
+
+SHOP, OTHER, REGISTRY = Service("Shop"), Service("eu.billing"), Registry("registry")
+
+
+@asynccontextmanager
+async def zone_of(network):
+    """Run three nodes with the shop, one of them with a web server. The zone is that of the first."""
+    common = {"join": ["10.0.0.1:7979"], "cluster": "Prod"}
+    with allow("dnspython draws the ids of queries"):
+        async with (
+            node_at(network, "10.0.0.1", SHOP, OTHER, REGISTRY, **common) as first,
+            node_at(network, "10.0.0.2", SHOP, tags={"http": "8000"}, **common),
+            node_at(network, "10.0.0.3", SHOP, tags={"http": "junk"}, **common) as third,
+        ):
+            await first.wait_ring(SHOP, nodes=3)
+            yield DnsZone(first, ["registry"], http_tag="http"), first, third
+
+
+async def ask(zone, name, kind="A", *, is_datagram=True, **how):
+    query = message.make_query(name, kind, **how)
+    response = message.from_wire(await zone.respond(query.to_wire(), is_datagram=is_datagram))
+    assert query.is_response(response)
+    return response
+
+
+def texts(section):
+    return sorted(record.to_text() for records in section for record in records)
+
+
+@simulated
+async def test_a_service_has_the_members_that_serve_it_in_any_case_and_order(network):
+    async with zone_of(network) as (zone, _, third):
+        found = await ask(zone, "sHoP.pRoD.internal")
+        assert (texts(found.answer), found.answer[0].ttl) == (["10.0.0.1", "10.0.0.2", "10.0.0.3"], 2)
+        assert found.flags & flags.AA
+        assert len({(await ask(zone, "shop.prod.internal")).answer[0][0].address for _ in range(30)}) == 3
+        assert texts((await ask(zone, "eu.billing.prod.internal")).answer) == ["10.0.0.1"]
+        assert {one.port for one in (await ask(zone, "_swimring._tcp.shop.prod.internal", "SRV")).answer[0]} == {7979}
+        web = await ask(zone, "_http._tcp.shop.prod.internal", "SRV")
+        assert (texts(web.answer), texts(web.additional)) == (["1 1 8000 0a000002.addr.prod.internal."], ["10.0.0.2"])
+        assert texts((await ask(zone, "0a000002.addr.prod.internal")).answer) == ["10.0.0.2"]
+        await third.cordon()
+        await trio.sleep(2)
+        assert texts((await ask(zone, "shop.prod.internal")).answer) == ["10.0.0.1", "10.0.0.2"]
+
+
+@simulated
+async def test_absence_has_its_code_and_an_soa_that_bounds_its_caching(network):
+    async with zone_of(network) as (zone, *_):
+        for name, kind, code in [
+            ("shop.prod", "AAAA", rcode.NOERROR), ("shop.prod", "MX", rcode.NOERROR), ("prod", "A", rcode.NOERROR),
+            ("_tcp.shop.prod", "A", rcode.NOERROR), ("billing.prod", "A", rcode.NOERROR),
+            ("addr.prod", "A", rcode.NOERROR),
+            ("shpo.prod", "A", rcode.NXDOMAIN), ("x.shop.prod", "A", rcode.NXDOMAIN),
+            ("zz.addr.prod", "A", rcode.NXDOMAIN),
+            ("db.registry.prod", "A", rcode.NXDOMAIN), ("#.registry.prod", "A", rcode.NXDOMAIN),
+        ]:  # fmt: skip
+            found = await ask(zone, f"{name}.internal", kind)
+            assert (found.rcode(), found.answer, found.authority[0][0].minimum) == (code, [], 2), name
+        assert (await ask(zone, "prod.internal", "SOA")).answer
+        for name, kind, how in [
+            ("example.com", "A", {}),
+            ("prod.internal", "AXFR", {}),
+            ("prod.internal", "A", {"rdclass": "CH"}),
+        ]:
+            assert (await ask(zone, name, kind, **how)).rcode() == rcode.REFUSED
+        assert (await ask(zone, "shop.prod.internal", use_edns=1)).rcode() == rcode.BADVERS
+        notify = message.make_query("prod.internal", "SOA")
+        notify.set_opcode(opcode.NOTIFY)
+        assert message.from_wire(await zone.respond(notify.to_wire(), is_datagram=True)).rcode() == rcode.NOTIMP
+
+
+@simulated
+async def test_registered_addresses_of_any_form_are_found_and_many_need_tcp(network):
+    async with zone_of(network) as (zone, node, _), AsyncExitStack() as stack:
+        for address in (
+            "10.1.0.1:5432",
+            "[fd00::1]:5433",
+            "fd00::2",
+            "postgres://me@db.example:5434/x",
+            "/run/db.sock",
+            "a b:x",
+        ):
+            await stack.enter_async_context(REGISTRY.announce(node, "db", address))
+        assert texts((await ask(zone, "DB.registry.prod.internal")).answer) == ["10.1.0.1"]
+        assert texts((await ask(zone, "db.registry.prod.internal", "AAAA")).answer) == ["fd00::1", "fd00::2"]
+        records = (await ask(zone, "db.registry.prod.internal", "SRV")).answer[0]
+        assert {one.port: str(one.target)[:10] for one in records} == {
+            5432: "0a010001.a",
+            5433: "fd00000000",
+            5434: "db.example",
+        }
+        for number in range(40):
+            await stack.enter_async_context(REGISTRY.announce(node, "many", f"10.2.0.{number}:80"))
+        name = "many.registry.prod.internal"
+        assert (await ask(zone, name)).flags & flags.TC
+        assert len((await ask(zone, name, payload=4096)).answer[0]) == 40
+        assert (await ask(zone, name, "SRV", payload=4096)).flags & flags.TC
+        assert len((await ask(zone, name, "SRV", is_datagram=False)).answer[0]) == 40
+
+
+@simulated
+async def test_damaged_queries_get_a_short_answer_or_none(network):
+    rng = random.Random(1)
+    async with zone_of(network) as (zone, *_):
+        whole = message.make_query("_http._tcp.shop.prod.internal", "SRV", use_edns=0, id=7).to_wire()
+        assert await zone.respond(await zone.respond(whole, is_datagram=True), is_datagram=True) is None
+        for _ in range(1500):
+            damaged = bytearray(whole[: rng.choice([len(whole), rng.randrange(1, len(whole))])])
+            for _ in range(rng.randrange(3)):
+                damaged[rng.randrange(len(damaged))] = rng.randrange(256)
+            response = await zone.respond(bytes(damaged), is_datagram=True)
+            assert response is None or (response[:2] == damaged[:2] and response[2] & 0x80 and len(response) <= 512)
+
+
+@pytest.mark.parametrize(
+    ("host", "is_answered"), [("127.0.0.2", True), ("::1", True), ("::ffff:10.1.2.3", True), ("192.0.2.1", False)]
+)
+def test_only_loopback_and_the_allowed_networks_are_answered(host, is_answered):
+    assert _Server(None, [ip_network("10.0.0.0/8")])._allows(host) is is_answered
