@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
 from datetime import timedelta
-from typing import SupportsFloat, TypeAlias, overload
+from typing import Any, SupportsFloat, TypeAlias, overload
 
 from .errors import ConfigError
 
@@ -28,3 +29,10 @@ def to_seconds(duration: Duration | None, setting: str = "duration") -> float | 
     if isinstance(given, SupportsFloat):
         return float(given)
     raise ConfigError(setting, given, "a number of seconds, or a timedelta")
+
+
+def convert_fields(settings: Any) -> None:
+    """Replace each timedelta in the fields of type float of a frozen dataclass by its seconds."""
+    for field in fields(settings):
+        if field.type == "float" and isinstance(value := getattr(settings, field.name), timedelta):
+            object.__setattr__(settings, field.name, value.total_seconds())

@@ -103,10 +103,11 @@ def _by_pydantic(part: object) -> Callable[[Any], object]:
     def adapter(kind: Any) -> Any:
         from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it
 
-        return TypeAdapter(Annotated[Any if hasattr(part, "func") else kind, part])
+        annotation: Any = Annotated[Any if hasattr(part, "func") else kind, part]
+        return TypeAdapter(annotation)
 
-    def holds(value: object) -> bool:
-        adapter(type(value)).validate_python(value)
+    def holds(value: Any) -> bool:
+        adapter(value.__class__).validate_python(value)
         return True
 
     return holds

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from uuid import UUID
 
 from swimring.errors import ConfigError
 
@@ -11,11 +12,11 @@ from .endpoint import KeyResult
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from swimring.identity import Key
+    from swimring.identity import KeyLike
 
     from .endpoint import Caller, Endpoint
 
-K = TypeVar("K", bound="Key")
+K = TypeVar("K", bound="KeyLike")
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -60,7 +61,7 @@ class ManyCalls:
             ConfigError: ``keys`` is one key.
             Exception: the first one that ``function`` has raised. The other calls are cancelled.
         """
-        if isinstance(keys, str | bytes):
+        if isinstance(keys, str | bytes | int | UUID):
             raise ConfigError("keys", keys, "give a list of keys, even if it is one")
         results: dict[K, R] = {}
         failures: list[Exception] = []

@@ -11,6 +11,7 @@ import math
 from dataclasses import dataclass, fields
 from typing import Final
 
+from swimring.durations import convert_fields
 from swimring.errors import ConfigError
 
 DATAGRAM_BUDGET: Final = 1400  # fits an Ethernet frame with room for IPv6, UDP and a tunnel
@@ -122,6 +123,7 @@ class Profile:
         Raises:
             ConfigError: a number is not positive, a count is negative, or two values contradict each other.
         """
+        convert_fields(self)
         for field in fields(self):
             value = getattr(self, field.name)
             if field.type == "float" and not (0 < value < math.inf):

@@ -12,7 +12,8 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from swimring.identity import Key
+    from swimring.durations import Duration
+    from swimring.identity import KeyLike
     from swimring.service import Middleware, ResourceReplacement, Service
     from swimring.swim import Profile
 
@@ -59,11 +60,11 @@ class Cluster(Protocol):
         """Start ``count`` more nodes; return when all have joined."""
         ...
 
-    def owner_of(self, key: Key, service: Service | str | None = None) -> ClusterNode:
+    def owner_of(self, key: KeyLike, service: Service | str | None = None) -> ClusterNode:
         """Return the owner of ``key``, on which all `awake` nodes have to agree."""
         ...
 
-    def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         ...
 
@@ -72,7 +73,7 @@ class Cluster(Protocol):
         ...
 
     def load(
-        self, action: Action[T], *, rate: float, check: Check[T] | None = None, patience: float = 60.0
+        self, action: Action[T], *, rate: float, check: Check[T] | None = None, patience: Duration = 60.0
     ) -> AbstractAsyncContextManager[Load[T]]:
         """Make calls at random moments while the block runs."""
         ...
@@ -81,7 +82,7 @@ class Cluster(Protocol):
         """Check ``invariants`` at every event."""
         ...
 
-    async def power_cut(self, seconds: float = 1.0) -> None:
+    async def power_cut(self, seconds: Duration = 1.0) -> None:
         """End all running nodes at once, and start them after ``seconds``; return when all have joined."""
         ...
 
@@ -89,7 +90,7 @@ class Cluster(Protocol):
         """Cut ``nodes`` from the database of durable keys."""
         ...
 
-    def slow_storage(self, low: float = 0.1, high: float = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+    def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
         """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
         ...
 
@@ -109,6 +110,6 @@ class Cluster(Protocol):
         """Lose datagrams with this probability, and delay segments and handshakes."""
         ...
 
-    def latency(self, low: float, high: float, nodes: Nodes | None = None) -> FaultBlock:
+    def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
         """Let packets travel ``low`` to ``high`` seconds."""
         ...

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 import trio
 
+from swimring.durations import Duration, to_seconds
+
 from .database import SimulatedDatabase, StorageTrouble
 from .disk import DiskFault, Disks, DiskTrouble, DiskVerdict
 from .packet_faults import Fault, Latency, chance
@@ -101,8 +103,9 @@ class Faults:
         return self._named(self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
 
     @contextlib.asynccontextmanager
-    async def flapping(self, one: Nodes, other: Nodes, *, interval: float) -> AsyncIterator[None]:
+    async def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AsyncIterator[None]:
         """Alternate between a partition and a whole network every ``interval`` seconds."""
+        interval = to_seconds(interval, "interval")
         a, b = names_of(one), names_of(other)
 
         async def flap() -> None:
@@ -140,8 +143,9 @@ class Faults:
         hosts = _hosts(nodes)
         return self._named(self.network.corruption(probability, hosts), f"corruption {probability:g}", hosts)
 
-    def latency(self, low: float, high: float, nodes: Nodes | None = None, *, tail: float = 0.0) -> FaultBlock:
+    def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None, *, tail: Duration = 0.0) -> FaultBlock:
         """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
+        low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
         text = f"latency {low:g} to {high:g} s" + (f" and {tail:g} s on average" if tail else "")
         hosts = _hosts(nodes)
         return self._named(self.network.latency(low, high, hosts, tail=tail), text, hosts)
@@ -166,8 +170,9 @@ class Faults:
 
     # ------------------------------------------------------------------------------------------------------ clocks
 
-    def clock_skew(self, seconds: float, nodes: NodesWithClocks) -> FaultBlock:
+    def clock_skew(self, seconds: Duration, nodes: NodesWithClocks) -> FaultBlock:
         """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
+        seconds = to_seconds(seconds, "seconds")
         chosen = _each(nodes)
         clocks = [node.clock for node in chosen]
         return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", [node.name for node in chosen])
@@ -189,8 +194,9 @@ class Faults:
         verdict = DiskVerdict(failing=chance(probability, "failing_disk"))
         return self._disk(verdict, f"disk fails {probability:g}", nodes)
 
-    def slow_disk(self, low: float, high: float, nodes: Nodes | None = None) -> FaultBlock:
+    def slow_disk(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
         """Let operations take ``low`` to ``high`` seconds."""
+        low, high = to_seconds(low, "low"), to_seconds(high, "high")
         return self._disk(DiskVerdict(latency=Latency(low=low, high=high)), f"disk takes {low:g} to {high:g} s", nodes)
 
     def torn_writes(self, nodes: Nodes | None = None) -> FaultBlock:
@@ -212,8 +218,9 @@ class Faults:
         """Cut ``nodes`` from the database of durable keys. Requests that are under way lose their answers."""
         return self._storage(StorageTrouble(away=True), "storage away", nodes)
 
-    def slow_storage(self, low: float = 0.1, high: float = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+    def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
         """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+        low, high = to_seconds(low, "low"), to_seconds(high, "high")
         trouble = StorageTrouble(latency=Latency(low=low, high=high))
         return self._storage(trouble, f"storage takes {low:g} to {high:g} s", nodes)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeAlias, TypeVar
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from swimring.identity import Key
+    from swimring.identity import KeyLike
     from swimring.node import Node
     from swimring.service import Service
 
@@ -81,7 +81,7 @@ class BaseCluster(Generic[N]):
 
     _nodes: dict[str, N]
 
-    def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         raise NotImplementedError
 
@@ -100,7 +100,7 @@ class BaseCluster(Generic[N]):
         """The nodes whose process runs and is not paused."""
         return tuple(node for node in self.running if not node.paused)
 
-    def owner_of(self, key: Key, service: Service | str | None = None) -> N:
+    def owner_of(self, key: KeyLike, service: Service | str | None = None) -> N:
         """Return the owner of ``key``, on which all `awake` nodes have to agree.
 
         Raises:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
+from swimring.durations import Duration, to_seconds
 from swimring.errors import NodeClosed
 from swimring.swim import Status
 
@@ -45,11 +46,12 @@ def incarnations_come_from_their_owner(cluster: SimCluster) -> Iterator[str]:
 # ------------------------------------------------------------------------------------------- invariants with settings
 
 
-def views_converge(*, within: float = 60.0) -> Invariant:
+def views_converge(*, within: Duration = 60.0) -> Invariant:
     """Return the invariant that all nodes have the same members and rings after ``within`` quiet virtual seconds.
 
     The cluster is quiet (`SimCluster.quiet_for`) while no fault is in force, no node is paused, starts or ends.
     """
+    within = to_seconds(within, "within")
 
     def views_converge(cluster: SimCluster) -> Iterable[str]:
         return cluster.disagreements() if cluster.quiet_for >= within else ()
@@ -57,7 +59,9 @@ def views_converge(*, within: float = 60.0) -> Invariant:
     return views_converge
 
 
-def acknowledged_survive(load: Load[T], survives: Callable[[Record[T]], bool], *, quiet_for: float = 0.0) -> Invariant:
+def acknowledged_survive(
+    load: Load[T], survives: Callable[[Record[T]], bool], *, quiet_for: Duration = 0.0
+) -> Invariant:
     """Return the invariant that the effect of each acknowledged call of ``load`` lasts.
 
     ``survives(record)`` is called for every acknowledged call at every event, and must not wait. It can read what the
@@ -68,6 +72,7 @@ def acknowledged_survive(load: Load[T], survives: Callable[[Record[T]], bool], *
         survives: returns whether the effect of a call is still there.
         quiet_for: check only after that many quiet seconds, for effects that may be out of reach for a while.
     """
+    quiet_for = to_seconds(quiet_for, "quiet_for")
 
     def acknowledged_survive(cluster: SimCluster) -> Iterator[str]:
         if cluster.quiet_for < quiet_for:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.net import Binding, Network
@@ -111,11 +112,12 @@ class SimulatedNetwork:
                 self.core.resume_stalled()
         return HostNetwork(self, life)
 
-    def host(self, name: str, *, skew: float = 0.0, drift: float = 0.0) -> SimulatedHost:
+    def host(self, name: str, *, skew: Duration = 0.0, drift: float = 0.0) -> SimulatedHost:
         """Return the machine of the current life of ``name``.
 
         Its wall clock is ``skew`` seconds ahead, and its boot clock gains ``drift`` seconds a second.
         """
+        skew = to_seconds(skew, "skew")
         number = self.at(name).life.number
         return SimulatedHost(name, seed=self.seed, life=number, skew=skew, drift=drift)
 
@@ -183,9 +185,10 @@ class SimulatedNetwork:
         return self._affect(Verdict(duplicate=chance(probability, "duplication")), hosts)
 
     def latency(
-        self, low: float, high: float, hosts: Hosts | None = None, *, tail: float = 0.0
+        self, low: Duration, high: Duration, hosts: Hosts | None = None, *, tail: Duration = 0.0
     ) -> AbstractContextManager[None]:
         """Draw travel times as `Latency` describes, which reorders datagrams."""
+        low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
         return self._affect(Verdict(latency=Latency(low=low, high=high, tail=tail)), hosts)
 
     def refuse(self, hosts: Hosts) -> AbstractContextManager[None]:

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import trio
 
+from swimring.durations import Duration, to_seconds
 from swimring.errors import CallError, ConfigError
 from swimring.node import Node, NodeProcess, open_node
 from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from swimring.identity import Key
+    from swimring.identity import KeyLike
     from swimring.swim import Profile
 
     from .cluster_faults import FaultBlock
@@ -386,7 +387,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         profile: Profile | str = "lan",
         weight: int = 1,
         zone: str = "",
-        skew: float = 0.0,
+        skew: Duration = 0.0,
         drift: float = 0.0,
         middleware: Sequence[Middleware] = (),
         resources: Sequence[ResourceReplacement] = (),
@@ -397,6 +398,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         They import ``services``, ``beside``, ``middleware``, and the ``resources`` with their openers. The test is
         skipped if one of them cannot be imported, or if one of the further ``settings`` of `open_node` is an object.
         """
+        skew = to_seconds(skew, "skew")
         for name, value in (("skew", skew), ("drift", drift)):
             if value:
                 _skip(name)
@@ -445,8 +447,9 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         """Start one life of ``node``."""
         await self._nursery.start(node.live)
 
-    async def power_cut(self, seconds: float = 1.0) -> None:
+    async def power_cut(self, seconds: Duration = 1.0) -> None:
         """Kill all running processes at once, and start them after ``seconds``; return when all have joined."""
+        seconds = to_seconds(seconds, "seconds")
         nodes = self.running
         for node in nodes:
             node.crash()
@@ -457,7 +460,7 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
 
     # ------------------------------------------------------------------------------------------------ agreement
 
-    def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node.
 
         Raises:
@@ -526,13 +529,14 @@ class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
         *,
         rate: float,
         check: Check[T] | None = None,
-        patience: float = 60.0,
+        patience: Duration = 60.0,
     ) -> AbstractAsyncContextManager[Load[T]]:
         """Make calls as `SimCluster.load` does, in real seconds and all from the process of the test.
 
         Raises:
             ConfigError: rate or patience is not above 0.
         """
+        patience = to_seconds(patience, "patience")
         return open_load(self, action, rate=rate, check=check, patience=patience)
 
 

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
+from swimring.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
 from swimring.node import NodeSettings, open_node
@@ -43,8 +44,9 @@ from .task_gate import TaskGate, belonging_to
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
+    from datetime import timedelta
 
-    from swimring.identity import Key
+    from swimring.identity import KeyLike
     from swimring.node import Node, NodeEvent
     from swimring.rpc.connection import Connection
     from swimring.service import Middleware, ResourceReplacement, Service
@@ -125,7 +127,7 @@ class NodeSetup:
     skew: float = 0.0
     drift: float = 0.0
     gradual: bool | None = None
-    restart_hold: int = 0
+    restart_hold: int | timedelta = 0
     state_memory: int = DEFAULT_CAPACITY
     middleware: Sequence[Middleware] = ()
     resources: Sequence[ResourceReplacement] = ()
@@ -225,12 +227,13 @@ class SimNode:
             self._cluster.history.note_fault(f"resume {self.name}")
 
     @contextlib.contextmanager
-    def slow(self, seconds: float) -> Iterator[None]:
+    def slow(self, seconds: Duration) -> Iterator[None]:
         """Delay each step of each task of this node by ``seconds`` within the block.
 
         Raises:
             ConfigError: the node is slow already.
         """
+        seconds = to_seconds(seconds, "seconds")
         delay = self._cluster.gate.delay(self.name, seconds)
         with self._cluster.history.during(f"{self.name} is {seconds:g} s slow"), delay:
             yield
@@ -430,10 +433,10 @@ class SimCluster(BaseCluster[SimNode], Faults):
         profile: Profile | str = "lan",
         weight: int = 1,
         zone: str = "",
-        skew: float = 0.0,
+        skew: Duration = 0.0,
         drift: float = 0.0,
         gradual: bool | None = None,
-        restart_hold: int = 0,
+        restart_hold: int | timedelta = 0,
         state_memory: int = DEFAULT_CAPACITY,
         middleware: Sequence[Middleware] = (),
         resources: Sequence[ResourceReplacement] = (),
@@ -448,6 +451,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         Raises:
             ConfigError: a setting is wrong, or is the name or the address of a node, which the cluster chooses.
         """
+        skew = to_seconds(skew, "skew")
         for name, value in settings.items():
             if name not in _SETTINGS:
                 raise ConfigError(name, value, f"simulated nodes are n1, n2 and so on, and take {', '.join(_SETTINGS)}")
@@ -477,11 +481,12 @@ class SimCluster(BaseCluster[SimNode], Faults):
         with belonging_to(node.name):
             await self._nursery.start(node.live, name=f"simulated {node.name}")
 
-    async def power_cut(self, seconds: float = 1.0) -> None:
+    async def power_cut(self, seconds: Duration = 1.0) -> None:
         """Lose all running machines at once, and start them after ``seconds``, each at a random moment of a second.
 
         Returns when all have joined. Keys in memory are gone then, and so are writes to disks that were not synced.
         """
+        seconds = to_seconds(seconds, "seconds")
         nodes, rng = self.running, dice("power cut", self.seed, trio.current_time())
         for node in nodes:
             node.freeze()
@@ -501,7 +506,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
 
     # ------------------------------------------------------------------------------------------------ agreement
 
-    def owners_of(self, key: Key, service: Service | str | None = None) -> dict[str, str]:
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
         """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
         return {node.name: node.node.lookup(key, service=service).name for node in self.awake}
 
@@ -540,7 +545,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         *,
         rate: float,
         check: Check[T] | None = None,
-        patience: float = 60.0,
+        patience: Duration = 60.0,
     ) -> AbstractAsyncContextManager[Load[T]]:
         """Make calls at random moments from random nodes while the block runs; the block ends when all have ended.
 
@@ -557,6 +562,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         Raises:
             ConfigError: rate or patience is not above 0.
         """
+        patience = to_seconds(patience, "patience")
         return open_load(self, action, rate=rate, check=check, patience=patience, ended=self.changed)
 
     def check(self, *invariants: Invariant) -> None:
@@ -587,12 +593,13 @@ class SimCluster(BaseCluster[SimNode], Faults):
 
     stop_asking, ask_for_the_last_time = stop_checks, check_once  # their names in the first release
 
-    async def nothing_left(self, *, after: float = 2.0) -> None:
+    async def nothing_left(self, *, after: Duration = 2.0) -> None:
         """Wait until the cluster is settled, then ``after`` virtual seconds, and check that no node has work left.
 
         Raises:
             AssertionError: calls, streams, tasks, connections or credit are left; or the cluster did not settle.
         """
+        after = to_seconds(after, "after")
         await self.settled()
         await trio.sleep(after)
         await self.settled()
@@ -699,7 +706,7 @@ _TASKS_PER_WORK: Final = 10
 _SHOWN: Final = 5
 
 
-def nothing_leaks(*, grace: float = 5.0, tasks: int = 1000) -> Invariant:
+def nothing_leaks(*, grace: Duration = 5.0, tasks: int = 1000) -> Invariant:
     """Return the invariant that no task, listener, connection or stream outlives its node or call.
 
     Every simulated cluster has this rule from the start, unless `open_sim_cluster(rules=...)` replaces it. It means:
@@ -717,6 +724,7 @@ def nothing_leaks(*, grace: float = 5.0, tasks: int = 1000) -> Invariant:
         grace: virtual seconds within which leftovers may still disappear.
         tasks: how many tasks a node may have beside ten for each of its connections, calls and open keys.
     """
+    grace = to_seconds(grace, "grace")
     check = _LeakCheck(grace, tasks)
 
     def nothing_leaks(cluster: SimCluster) -> Iterator[str]:

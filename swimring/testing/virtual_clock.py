@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from swimring.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 
 from .trio_internals import scheduler
@@ -91,12 +92,13 @@ class VirtualClock(trio.abc.Clock):
         """Return the virtual time in seconds."""
         return self._now
 
-    def jump(self, seconds: float) -> None:
+    def jump(self, seconds: Duration) -> None:
         """Move the clock forward by ``seconds``; timers that were due meanwhile fire late.
 
         Raises:
             ConfigError: time does not go back.
         """
+        seconds = to_seconds(seconds, "seconds")
         if seconds < 0:
             raise ConfigError("seconds", seconds, "time does not go back")
         self._now += seconds

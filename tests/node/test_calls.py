@@ -252,8 +252,8 @@ async def test_arguments_that_do_not_fit_are_named_on_either_side(network: Simul
             with pytest.raises(InvalidRequest, match=r"shop:add: .*a") as caught:
                 await a.request({"cmd": "add", "key": key_of(a, owner), "a": "one"})
             assert caught.value.owner == owner
-        with pytest.raises(InvalidRequest, match="the key of a message is str or bytes, not int"):
-            await a.request({"cmd": "add", "key": 7, "a": 1})
+        with pytest.raises(InvalidRequest, match="the key of a message is str or bytes, an int or a UUID, not float"):
+            await a.request({"cmd": "add", "key": 7.5, "a": 1})
 
 
 @simulated

@@ -40,7 +40,7 @@ async def wrong_uses(mesh: Mesh) -> None:
     await mesh.call(greet, "k1", 5)  # type: ignore[arg-type]
     await mesh.call_many(greet, ["k1"], 5)  # type: ignore[arg-type]
     await mesh.request("greet")  # type: ignore[arg-type]
-    mesh.lookup(5)  # type: ignore[arg-type]
+    mesh.lookup(0.5)  # type: ignore[arg-type]
     async with connect(5):  # type: ignore[arg-type]
         pass
 

@@ -109,7 +109,7 @@ async def a_node_streams_wrongly(node: swimring.Node) -> None:
     await node.call(live, "k", 5)  # type: ignore[arg-type]
     await node.call(chat, "k", "tea")  # type: ignore[arg-type]
     node.open(live, "k", "5")  # type: ignore[call-overload]
-    node.open(live, 5)  # type: ignore[call-overload]
+    node.open(live, 0.5)  # type: ignore[call-overload]
     node.open(chat, "k")  # type: ignore[call-overload]
     async with node.open(chat, "k", "tea") as call:
         await call.send("text")  # type: ignore[arg-type]
@@ -164,10 +164,10 @@ async def a_node_tells_and_asks_everybody(node: swimring.Node) -> None:
 async def a_node_is_asked_wrongly(node: swimring.Node) -> None:
     await node.call(greet, "k1")  # type: ignore[call-arg]
     await node.call(greet, "k1", 5)  # type: ignore[arg-type]
-    await node.call(greet, 5, "World")  # type: ignore[arg-type]
+    await node.call(greet, 0.5, "World")  # type: ignore[arg-type]
     await node.request("greet")  # type: ignore[arg-type]
     node.lookup("k1", 5)  # type: ignore[arg-type]
-    node.lookup(5)  # type: ignore[arg-type]
+    node.lookup(0.5)  # type: ignore[arg-type]
 
 
 async def a_node_is_opened(settings: NodeSettings) -> None:
@@ -210,5 +210,5 @@ async def track(node: swimring.Node) -> None:
                 case _:
                     pass
     assert_type(await node.wait_owned("k"), None)
-    node.track(1)  # type: ignore[arg-type]
+    node.track(0.5)  # type: ignore[arg-type]
     node.track("k", replicas="1")  # type: ignore[arg-type]

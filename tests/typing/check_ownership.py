@@ -68,7 +68,7 @@ async def follow(node: Node, mesh: Mesh, request: Request) -> None:
 users = app.own_keys(str, keys=re.compile("^user:"))
 totals = app.own_keys(int, keys="total")
 binary = app.own_keys(int, keys=lambda key: isinstance(key, bytes))
-app.own_keys(int, keys=5)  # type: ignore[arg-type]
+app.own_keys(int, keys=0.5)  # type: ignore[arg-type]
 
 
 @app.on("rename")

@@ -86,7 +86,7 @@ async def channels(node: Caller) -> None:
 async def wrong_calls(node: Caller) -> None:
     await node.call(greet, "k1")  # type: ignore[call-arg]
     await node.call(greet, "k1", 5)  # type: ignore[arg-type]
-    await node.call(greet, 5, "World")  # type: ignore[arg-type]
+    await node.call(greet, 0.5, "World")  # type: ignore[arg-type]
     await node.call(greet, "k1", "World", True)  # type: ignore[call-arg]
     await node.call(greet, "k1", "World", loud=True)  # type: ignore[call-arg]
     await node.call(greet, "k1", "World", excited=1)  # type: ignore[arg-type]
