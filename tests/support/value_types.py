@@ -159,11 +159,17 @@ class Comment(BaseModel):
     replies: list[Comment] = []
 
 
+class Tree(BaseModel, Generic[T]):
+    value: T
+    children: list[Tree[T]] | None = None
+
+
 class Mixed(BaseModel, use_enum_values=True):
     paid: Annotated[Card | Cash, Field(discriminator="method")] | None = None
     untagged: Comment | Open | None = None
     meeting: Meeting | None = None
     size: Size = "s"
+    small: Literal[Size.SMALL] | None = None
     at: pydantic.AwareDatetime | None = None
     local: pydantic.NaiveDatetime | None = None
     blob: pydantic.Base64Bytes | None = None
@@ -246,6 +252,8 @@ VALUES: list[tuple[Any, Any]] = [
     (Comment, Comment(text="a", replies=[Comment(text="b", replies=[Comment(text="c")])])),
     (Mixed, Mixed()),
     (Mixed, Mixed(paid=Card(number="1"), untagged=Open(known=1), meeting=Meeting(NINE), size=Size.LARGE, at=NINE)),
+    (Mixed, Mixed(small=Size.SMALL)),
+    (Tree[date], Tree[date](value=date.min, children=[Tree[date](value=date.max)])),
     (Mixed, Mixed(local=datetime(2026, 1, 2), blob=b"/w==", parsed="[1]", anything={"a": [1]}, one="x")),
     (Mixed, Mixed(blob=b"WVdKag==", file="/a", host="10.0.0.1", options={"colour": "red"}, by_id={7: 1})),
     (Pathed, Pathed(names=["Ada"], day=date(2026, 1, 2))),
