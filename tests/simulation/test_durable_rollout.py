@@ -1,0 +1,111 @@
+"""Turning ``durable`` on is one roll, and loses nothing."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+
+import pytest
+import trio
+
+from swimring.ownership.durable.rollout import Rollout
+from swimring.testing import Outcome, current_seed, dice, open_sim_cluster, run_simulation
+from tests.support.durable_counters import DurableCounters
+from tests.support.quick_profile import QUICK
+
+
+async def roll():
+    """Replace the nodes of a program by those of a durable one under load, cut the power, and return what is wrong."""
+    rng = dice("roll", current_seed())
+    old = DurableCounters(durable=False, replicas=2, idle=3)
+    new = DurableCounters(replicas=2, idle=3, runs=old.runs)
+    quiet = [f"quiet{number}" for number in range(40)]
+    async with open_sim_cluster() as cluster:
+        nodes = await cluster.start(3, old.service, profile=QUICK)
+        await cluster.settled()
+        for key in (*quiet, "deleted"):
+            await nodes[0].node.call(old.add, key)
+        await nodes[0].node.call(old.remind, "reminded", 150)
+
+        async def add(node, number):
+            await node.call(old.add, f"k{number % 60}")
+
+        with cluster.slow_storage(0.001, 0.3):
+            async with cluster.load(add, rate=10) as load:
+                for number, node in enumerate(nodes):
+                    await cluster.start(1, new.service, profile=QUICK)
+                    await trio.sleep(rng.uniform(0, 4))
+                    if number == 1:
+                        await cluster.nodes[-1].node.call(old.delete, "deleted")
+                    node.crash() if rng.random() < 0.3 else await node.drain()
+                    await trio.sleep(rng.uniform(0, 4))
+        await trio.sleep(15)
+        assert not any(one.node.ownership_statistics().storage.keys_in_memory for one in cluster.running)
+        await cluster.power_cut()
+        await trio.sleep(150)
+        wrong = [one async for one in wrong_counts(cluster.running[0].node, new, load, quiet)]
+        return wrong + ([] if len(old.runs) == 1 else [f"the reminder ran {len(old.runs)} times"])
+
+
+async def wrong_counts(node, counters, load, quiet):
+    made = Counter(f"k{one.number % 60}" for one in load.records) + Counter(quiet)
+    acknowledged = Counter(f"k{one.number % 60}" for one in load.records if one.outcome is Outcome.ACKNOWLEDGED)
+    for key in (*made, "deleted"):
+        count = await node.call(counters.read, key)
+        if not acknowledged[key] + (key in quiet) <= count <= made[key]:
+            yield f"{key} counts {count}"
+    if load.failed:
+        yield f"{load.failed} calls failed"
+
+
+@pytest.mark.invariant
+def test_a_roll_to_durable_keys_loses_nothing(seed, caplog):
+    caplog.set_level(logging.INFO, "swimring.storage")
+    assert run_simulation(roll, seed=seed) == []
+    assert "none is left in its memory" in caplog.text
+
+
+@pytest.mark.slow
+def test_an_opening_that_skips_the_memory_too_early_is_found(monkeypatch):
+    monkeypatch.setattr(Rollout, "claims_memory", lambda rollout, owned, _key: owned in rollout.differing)
+
+    def is_found(seed):
+        try:
+            return bool(run_simulation(roll, seed=seed))
+        except* AssertionError:
+            pass
+        return True
+
+    assert any(map(is_found, range(200)))
+
+
+def test_a_stream_outlasts_the_move_of_its_key_into_the_storage():
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=1), DurableCounters(replicas=1)
+        async with open_sim_cluster() as cluster:
+            (first,) = await cluster.start(1, old.service, profile=QUICK)
+            (second,) = await cluster.start(1, new.service, profile=QUICK, gradual=False)
+            await cluster.settled()
+            key = next(f"k{number}" for number in range(99) if cluster.owner_of(f"k{number}", "counter") is second)
+            await second.node.call(new.add, key)
+            await second.node.call(new.remind, key, 20)
+            async with second.node.open(new.watch, key) as values:
+                assert await anext(values) == 1
+                await first.drain()
+                await trio.sleep(30)
+                assert second.node.ownership_statistics().storage.keys_in_memory == 0
+                await second.node.call(new.add, key)
+                assert await anext(values) == 2
+            assert len(new.runs) == 1
+
+    run_simulation(main, seed=0)
+
+
+def test_a_program_without_durable_keys_logs_an_error_among_durable_members(caplog):
+    async def main():
+        async with open_sim_cluster() as cluster:
+            await cluster.start(1, DurableCounters().service)
+            await cluster.start(1, DurableCounters(durable=False).service)
+
+    run_simulation(main, seed=0)
+    assert [one.levelname for one in caplog.records if "finds them empty" in one.getMessage()] == ["ERROR"]
