@@ -169,7 +169,7 @@ class Mixed(BaseModel, use_enum_values=True):
     untagged: Comment | Open | None = None
     meeting: Meeting | None = None
     size: Size = "s"
-    small: Literal[Size.SMALL] | None = None
+    low: Literal[Rank.LOW] | None = None
     at: pydantic.AwareDatetime | None = None
     local: pydantic.NaiveDatetime | None = None
     blob: pydantic.Base64Bytes | None = None
@@ -233,6 +233,7 @@ VALUES: list[tuple[Any, Any]] = [
     (dict[date, int], {date(2026, 1, 2): 1}),
     (pydantic.PositiveInt, 1),
     (pydantic.SecretBytes, pydantic.SecretBytes(b"x")),
+    (pydantic.Secret[date], pydantic.Secret(date.min)),
     (pydantic.HttpUrl, pydantic.HttpUrl("https://example.org/a")),
     (Cents, Cents(5)),
     (Tally, Tally(recent=deque([1], maxlen=7))),
@@ -252,7 +253,7 @@ VALUES: list[tuple[Any, Any]] = [
     (Comment, Comment(text="a", replies=[Comment(text="b", replies=[Comment(text="c")])])),
     (Mixed, Mixed()),
     (Mixed, Mixed(paid=Card(number="1"), untagged=Open(known=1), meeting=Meeting(NINE), size=Size.LARGE, at=NINE)),
-    (Mixed, Mixed(small=Size.SMALL)),
+    (Mixed, Mixed(low=Rank.LOW)),
     (Tree[date], Tree[date](value=date.min, children=[Tree[date](value=date.max)])),
     (Mixed, Mixed(local=datetime(2026, 1, 2), blob=b"/w==", parsed="[1]", anything={"a": [1]}, one="x")),
     (Mixed, Mixed(blob=b"WVdKag==", file="/a", host="10.0.0.1", options={"colour": "red"}, by_id={7: 1})),
