@@ -1,20 +1,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator  # noqa: TC003 - handlers are read
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
 
-from swimring import NodeView, Service
+from swimring import NodeView, Request, Service
 from swimring.admin.http import AdminRoutes, HttpRequest, Stage, open_admin
 from swimring.observe.metrics import Metrics
+from swimring.recipes import Run, Schedule
 from tests.support.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
-
     from swimring.admin.http import HttpResponse
     from swimring.testing import SimulatedNetwork
 
@@ -201,3 +201,38 @@ async def test_an_invalid_query_is_a_client_error(network: SimulatedNetwork) -> 
         for path in ("/api/ring", "/api/lookup"):
             response = await get(site, path, service="shpo", key="k1")
             assert "no member offers service 'shpo'; offered: shop" in content(response)["error"]
+
+
+@simulated
+async def test_jobs_have_rows_by_name_and_neither_they_nor_streams_are_the_percentile_of_all_calls(
+    network: SimulatedNetwork,
+) -> None:
+    site, shop, jobs = AdminRoutes(), Shop(), Schedule("jobs")
+
+    @jobs.run("report", every=3600)
+    async def report(run: Run) -> None:
+        await trio.sleep(25)
+
+    @jobs.run("import", every=3600)
+    async def fail(run: Run) -> None:
+        raise ValueError
+
+    @shop.service.on("news")
+    async def news(request: Request) -> AsyncIterator[int]:
+        await trio.sleep(9)
+        yield 1
+
+    async with node_at(network, "a", shop.service, jobs, instruments=site.instruments) as node:
+        site.attach(node)
+        for name in ("report", "import"):
+            await jobs.start(node, name)
+        async with node.open(news, "k") as items:
+            assert [item async for item in items] == [1]
+        await node.call(shop.nap, "k", 0.5)
+        await trio.sleep(20)
+        cluster = content(await get(site, "/api/cluster"))
+    rows = {row["cmd"]: row for row in cluster["handlers"]}
+    assert "reminder run" not in rows
+    assert (rows["job report"]["p99"], rows["job report"]["failed"]) == (pytest.approx(25, rel=0.1), 0)
+    assert rows["job import"]["failed"] == 1
+    assert cluster["p99"] == pytest.approx(0.5, rel=0.1)

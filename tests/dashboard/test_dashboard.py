@@ -234,3 +234,30 @@ async def test_hostile_names_are_shown_as_text(tmp_path: Path) -> None:
         await browser.until("return document.getElementById('found').textContent.includes('owns it')")
         assert await browser.run("return document.querySelectorAll('main img').length") == 0
         assert "hit" not in await browser.run("return document.title")
+
+
+CROWDED = """
+const name = "auction-7d9c5b6f4-x2k9p", keys = [["auction", "lot-1"]], on = { [name]: 1 };
+const ownership = {
+  scopes: 123456, copies: 234567, copy_bytes: 123456789, memory: [{ size: 1e8, bound: 2e8 }], keys_left: 1234,
+  deleted: 20, missing: [name], reminded_keys: 282, open: keys, tracking: keys, tracked: 1,
+};
+return import("/panels.js").then((panels) => {
+  panels.showOwnership({ nodes: [{ name, ownership }] }, []);
+  panels.showGauges({ gauges: { jobs: { copies: on, jobs: on, running: on } } });
+  const lines = (element) => element.getBoundingClientRect().height / parseFloat(getComputedStyle(element).lineHeight);
+  return {
+    too_wide: [...document.querySelectorAll("#held-card, #held td, #gauges-card")]
+      .filter((each) => each.scrollWidth > each.clientWidth + 1).map((each) => each.id || each.dataset.label),
+    lines_of_the_name: Math.round(lines(document.querySelector("#held .who"))),
+  };
+});
+"""
+
+
+async def test_the_table_of_keys_keeps_long_names_whole_and_its_columns_apart(tmp_path: Path) -> None:
+    async with opened(tmp_path, "a") as (_, _, browser):
+        for width in (400, 800, 1010, 1400):
+            await browser.show(width=width)
+            await browser.until(SETTLED, width, "light")
+            assert await browser.run(CROWDED) == {"too_wide": [], "lines_of_the_name": 1}, width

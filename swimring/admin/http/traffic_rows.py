@@ -1,0 +1,49 @@
+"""The rows of `swimring top` and the dashboard: one for each handler, and one for each job of a schedule."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from swimring.observe import Traffic
+from swimring.service import REMINDER_COMMAND, Endpoint
+
+if TYPE_CHECKING:
+    from swimring.identity import Key
+    from swimring.node import Node
+    from swimring.recipes import Schedule
+
+_RUN: Final = f"{REMINDER_COMMAND}run"
+"""The reminder that runs a job. Its key is the name of the job."""
+
+
+class TrafficRows(Traffic):
+    """Statistics of the handlers of `node`, with the runs of a job under its name."""
+
+    node: Node | None = None
+    """Set when the node has opened."""
+
+    def handler_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
+        """Count a call that this node handled. A job that raises has failed, although its reminder has not."""
+        if cmd == _RUN and (schedule := self._schedule(ns)) is not None:
+            cmd = f"job {key!s}"
+            if outcome == "ok" and key in schedule.failing:
+                outcome = "HandlerFailed"
+        super().handler_finished(ns, cmd, key, outcome, seconds)
+
+    def call_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
+        """Count a call that this node made, unless it only runs one of its own reminders."""
+        if not cmd.startswith(REMINDER_COMMAND):
+            super().call_finished(ns, cmd, key, outcome, seconds)
+
+    def is_awaited(self, ns: str, cmd: str) -> bool:
+        """Return whether a caller waits for the one answer of this row. Jobs, reminders and streams last by design."""
+        if cmd.startswith((REMINDER_COMMAND, "job ")):
+            return False
+        service = None if self.node is None else self.node.service(ns)
+        return service is None or all(isinstance(one, Endpoint) for one in service.endpoints if one.cmd == cmd)
+
+    def _schedule(self, ns: str) -> Schedule | None:
+        from swimring.recipes import Schedule  # noqa: PLC0415 - a program without recipes does not load them
+
+        service = None if self.node is None else self.node.service(ns)
+        return service if isinstance(service, Schedule) else None
