@@ -136,6 +136,26 @@ async def test_a_deadline_holds_while_the_server_hangs(postgres, database):
         assert await storage.save([SAVE]) == [True]
 
 
+async def test_statements_that_were_given_up_do_not_pile_up_behind_a_lock(postgres, database):
+    def wait_for_a_new_waiter(known):
+        query = "SELECT pid FROM pg_locks WHERE NOT granted"
+        while not (found := set(postgres.execute(query))) - known:
+            pass
+        return found
+
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        with psycopg.connect(postgres.url(database)) as administrator:
+            administrator.execute("LOCK swimring_states")
+            waiting = set()
+            for _ in range(3):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(storage.save, [SAVE])
+                    waiting = await trio.to_thread.run_sync(wait_for_a_new_waiter, waiting)
+                    nursery.cancel_scope.cancel()
+            assert len(waiting) < 3
+        assert await storage.save([SAVE]) == [True]
+
+
 async def test_a_save_that_waits_for_a_purge_does_not_bring_the_row_back(postgres, database):
     async with open_storage(postgres.url(database), cluster="c") as storage, AsyncExitStack() as stack:
         await storage.save([SAVE])
