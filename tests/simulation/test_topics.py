@@ -208,6 +208,23 @@ def test_a_partition_loses_nothing_without_a_word(seed: int) -> None:
     assert run_simulation(lambda: run(cut_off), seed=seed).wrong() == []
 
 
+async def pause_in_turn(cluster: SimCluster, nodes: list[SimNode]) -> None:
+    """Stop an owner, and then a node with subscribers, until the others have declared it dead."""
+    await trio.sleep(1)
+    for node in (next(one for one in [*owners(cluster, TOPICS[2]), *nodes] if one in nodes), cluster.nodes[0]):
+        node.pause()
+        await trio.sleep(10)
+        node.resume()
+        await cluster.settled()
+        await trio.sleep(1)
+
+
+@pytest.mark.costly
+def test_a_long_pause_is_no_gap(seed: int) -> None:
+    readers = run_simulation(lambda: run(pause_in_turn), seed=seed)
+    assert (readers.wrong(), readers.gaps) == ([], 0)
+
+
 class ChangesInMemory:
     """The states of a key as soon as a handler has changed them, whether they are kept or not."""
 

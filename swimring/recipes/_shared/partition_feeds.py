@@ -1,4 +1,4 @@
-"""Feeds from partitions to one node: a stream from each partition that its readers need, opened again when it breaks.
+"""Feeds from partitions to one node: streams from each partition that its readers need, opened again when they break.
 
 However many readers a node has, each item reaches it once. Readers with the same filters share a `FeedLog`.
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from types import TracebackType
 
     from .topic_log import FeedItem, Line
+
+_FEW: Final = 8
 
 
 class HubItem(NamedTuple):
@@ -45,6 +47,8 @@ class FeedLog:
     def __init__(self, filters: frozenset[str], *, levels: int) -> None:
         self.filters: Final = filters
         self.partitions: Final = sorted(partitions_of(filters, levels=levels))
+        self.feeds: Final[dict[int, Feed[Any]]] = {}
+        """The feed from each of them."""
         self.unconfirmed: Final = set(self.partitions)
         """Partitions that do not send their items yet."""
         self.ready: Final = trio.Event()
@@ -103,16 +107,29 @@ class Feed(Generic[L]):
         self.known: set[str] | None = None
         """The filters of the stream, when it has brought everything that was published before it began."""
 
+    @property
+    def has_room(self) -> bool:
+        """Whether the feed takes another log. A change of the filters costs as much as the feed has of them."""
+        return len(self.filters) < _FEW
+
+    def wanted(self) -> set[str]:
+        """Return the filters that the stream should have."""
+        return set(self.filters)
+
+    def covers(self, log: L) -> bool:
+        """Return whether the stream brings all items that ``log`` needs of this partition."""
+        return self.known is not None and self.known.issuperset(log.filters & self.filters.keys())
+
     def update(self) -> None:
         """Begin with the logs whose filters the partition knows, and open another stream if it needs other filters."""
         if self.known is None:
             return  # the stream will do so when it is ready
         for log in list(self.waiting):
-            if self.known.issuperset(log.filters & self.filters.keys()):
+            if self.covers(log):
                 del self.waiting[log]
                 self.logs[log] = None
                 log.confirm(self.partition)
-        if self.known != self.filters.keys():
+        if self.known != self.wanted():
             self.session.cancel()
 
 
@@ -136,7 +153,8 @@ class FeedHub(Generic[L]):
         self._nursery = nursery
         self._logs: dict[frozenset[str], L] = {}
         self._tree: FilterTree[L] = FilterTree()
-        self._feeds: dict[int, Feed[L]] = {}
+        self._feeds: dict[int, list[Feed[L]]] = {}
+        """By partition."""
         self._is_closed = False
 
     @property
@@ -170,15 +188,20 @@ class FeedHub(Generic[L]):
         for filter_ in sorted(filters):
             self._tree.add(filter_, log)
             for partition in partitions_of([filter_], levels=self._levels):
-                feed = self._feeds.get(partition)
-                if feed is None:
-                    feed = self._feeds[partition] = self._make_feed(partition)
-                    self._nursery.start_soon(self._run, feed)
+                feed = log.feeds[partition] = log.feeds.get(partition) or self._feed_with_room(partition)
                 feed.filters[filter_] += 1
                 feed.waiting[log] = None
-        for partition in log.partitions:
-            self._feeds[partition].update()
+        for feed in log.feeds.values():
+            feed.update()
         return log
+
+    def _feed_with_room(self, partition: int) -> Feed[L]:
+        feeds = self._feeds.setdefault(partition, [])
+        feed = next((one for one in feeds if one.has_room), None)
+        if feed is None:
+            feeds.append(feed := self._make_feed(partition))
+            self._nursery.start_soon(self._run, feed)
+        return feed
 
     def _make_feed(self, partition: int) -> Feed[L]:
         return Feed(partition)
@@ -188,12 +211,14 @@ class FeedHub(Generic[L]):
         for filter_ in log.filters:
             self._tree.remove(filter_, log)
             for partition in partitions_of([filter_], levels=self._levels):
-                feed = self._feeds[partition]
-                feed.filters -= Counter([filter_])
+                feed = log.feeds[partition]
+                feed.filters[filter_] -= 1
+                if not feed.filters[filter_]:
+                    del feed.filters[filter_]
                 feed.waiting.pop(log, None)
                 feed.logs.pop(log, None)
-        for partition in log.partitions:
-            self._feeds[partition].update()
+        for feed in log.feeds.values():
+            feed.update()
 
     def close(self) -> None:
         """End all reading, because the node has left."""
@@ -223,17 +248,22 @@ class FeedHub(Generic[L]):
                 feed.known = None
                 await trio.sleep(backoff.next_pause())
             feed.known = None
-        del self._feeds[feed.partition]
+        self._feeds[feed.partition].remove(feed)
+        if not self._feeds[feed.partition]:
+            del self._feeds[feed.partition]
 
     async def _read(self, feed: Feed[L]) -> None:
         """Read one stream, until it breaks or other filters are needed."""
-        filters = set(feed.filters)
+        filters = feed.wanted()
         async with self._open_feed(feed.partition, sorted(filters), feed.seen) as items:
             async for item in items:
-                self._take(feed, item)
+                await self._receive(feed, item)
                 if feed.known is None and not item.topic and not item.is_gap:
                     feed.known = filters
                     feed.update()
+
+    async def _receive(self, feed: Feed[L], item: FeedItem) -> None:
+        self._take(feed, item)
 
     def _take(self, feed: Feed[L], item: FeedItem) -> None:
         """Give an item to the logs that need it."""

@@ -8,12 +8,16 @@ an owner like any other.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
+from uuid import UUID
+
+from swimring import to_key
 
 if TYPE_CHECKING:
     from collections.abc import Hashable, Iterable, KeysView
 
 V = TypeVar("V", bound="Hashable")
+Name: TypeAlias = str | int | UUID
 
 PARTITIONS: Final = 256
 MAX_LENGTH: Final = 1_024
@@ -27,7 +31,7 @@ def check_topic(topic: str) -> None:
         ValueError: it is empty or too long, or has a wildcard as a level.
     """
     check_length("topic", topic)
-    if not {"+", "#"}.isdisjoint(topic.split("/")):
+    if has_wildcard(topic):
         raise ValueError(f"a message has one topic, without the wildcards + and #: {topic:.100}")
 
 
@@ -40,6 +44,16 @@ def check_filter(filter_: str) -> None:
     check_length("filter", filter_)
     if "#" in filter_.split("/")[:-1]:
         raise ValueError(f"# stands for all further levels, so it is the last one of a filter: {filter_:.100}")
+
+
+def has_wildcard(filter_: str) -> bool:
+    """Return whether ``filter_`` can match more than one topic."""
+    return not {"+", "#"}.isdisjoint(filter_.split("/"))
+
+
+def to_text(name: Name) -> str:
+    """Return a topic, a place or a name in one as text: an int or a UUID stands for its text, as in a key."""
+    return str(to_key(name)) if isinstance(name, int | UUID) and not isinstance(name, bool) else name  # type: ignore[return-value] # `check_length` refuses other types
 
 
 def check_length(what: str, text: str) -> None:
