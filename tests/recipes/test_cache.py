@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
 import math
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
 import trio
 
-from swimring import ConfigError, HandlerFailed, InvalidRequest
+from swimring import ConfigError, HandlerFailed, InvalidRequest, Service
 from swimring.recipes import Cache, KeyValue
 from swimring.recipes.cache.near_copies import NearCopies
 from swimring.testing import dice, open_sim_cluster, run_simulation
@@ -362,3 +364,82 @@ async def test_a_caller_that_changes_a_near_copy_changes_its_own(network: Simula
 def test_the_times_of_a_cache_are_checked() -> None:
     with pytest.raises(ConfigError, match="fresh_for"):
         Cache("pages", str, load=Source().load, fresh_for=0)  # type: ignore[arg-type]
+
+
+async def visit_each_second(node, pages, *, limit, times):
+    """Return whether each caller was served within ``limit`` seconds."""
+    served = [False] * times
+
+    async def visit(number):
+        with trio.move_on_after(limit):
+            served[number] = await pages.get(node, "/") == "page"
+
+    async with trio.open_nursery() as nursery:
+        for number in range(times):
+            nursery.start_soon(visit, number)
+            await trio.sleep(1)
+    return served
+
+
+@simulated
+@pytest.mark.parametrize("can_be_cancelled", [True, False])
+@pytest.mark.parametrize(("limit", "unserved"), [(2.5, 1), (math.inf, 0)])
+async def test_a_load_that_hangs_does_not_keep_later_callers_waiting(
+    network, caplog, can_be_cancelled, limit, unserved
+):
+    loads = itertools.count()
+
+    async def load(key):
+        if not next(loads):
+            with trio.CancelScope(shield=not can_be_cancelled):
+                await trio.sleep(100)
+        return "page"
+
+    pages = Cache("pages", str, load=load, fresh_for=timedelta(minutes=10))
+    async with node_at(network, "a", pages) as node:
+        began = trio.current_time()
+        assert (await visit_each_second(node, pages, limit=limit, times=5)).count(False) == unserved
+        assert trio.current_time() - began < 61
+        await trio.sleep(100)
+    assert "the load of '/' in pages was cancelled" in caplog.text
+
+
+@simulated
+async def test_a_load_that_is_slower_than_each_caller_still_ends(network):
+    async def load(key):
+        await trio.sleep(5)
+        return "page"
+
+    pages = Cache("pages", str, load=load, fresh_for=600)
+    async with node_at(network, "a", pages) as node:
+        assert all((await visit_each_second(node, pages, limit=2.5, times=20))[15:])
+
+
+@simulated
+async def test_a_load_fails_after_its_own_limit(network):
+    pages = Cache("pages", list[int], load=Source(takes=math.inf).load, fresh_for=60, load_within=timedelta(seconds=3))
+    async with node_at(network, "a", pages) as node:
+        with trio.fail_after(4), pytest.raises((TimeoutError, HandlerFailed), match="took more than 3 s"):
+            await pages.get(node, "/")
+
+
+@simulated
+@pytest.mark.parametrize("circle", [1, 2, 5])
+async def test_a_load_that_needs_its_own_key_is_refused_at_once(network, circle):
+    app = Service("app")
+
+    @app.on("relay")
+    async def relay(request) -> str | None:
+        return await pages.get(request.node, request.key)
+
+    async def load(node, key):
+        return await node.call(relay, (int(key) + 1) % circle)
+
+    pages = Cache("pages", str, load=load, fresh_for=60, near_for=1)
+    async with (
+        node_at(network, "a", pages, app, cluster="test") as a,
+        node_at(network, "b", pages, app, join=[f"a:{PORT}"]) as b,
+    ):
+        await b.wait_ring("pages", nodes=2)
+        with trio.fail_after(0.5), pytest.raises(InvalidRequest, match="would wait for itself"):
+            await pages.get(a, 0)

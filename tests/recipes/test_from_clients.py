@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
+from functools import partial
 
 import anyio
 import anyio.lowlevel
@@ -170,3 +172,21 @@ async def start_a_job(address: str) -> None:
         assert (found["copy"].last or found["copy"].running) is not None
         with pytest.raises(LookupError):
             await jobs.start(mesh, "paste")
+
+
+@pytest.mark.parametrize("anyio_backend", ["asyncio"])
+async def test_a_task_of_asyncio_that_is_cancelled_during_a_release_frees_the_lock() -> None:
+    async def hold(mesh: Mesh, name: str, turns: int) -> None:
+        async with locks.hold(mesh, name):
+            task = asyncio.current_task()
+
+            def cancel_after(left: int) -> None:
+                asyncio.get_running_loop().call_soon(partial(cancel_after, left - 1) if left else task.cancel)
+
+            cancel_after(turns)
+
+    with open_in_thread(lambda: open_node(locks, listen="127.0.0.1:0")) as node:
+        async with connect(str(node.me.address)) as mesh:
+            for turns in range(12):
+                await asyncio.wait([asyncio.create_task(hold(mesh, f"lock {turns}", turns))])
+                assert await locks.holder(mesh, f"lock {turns}") is None

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 import pytest
 import trio
 
-from swimring import ConfigError
+from swimring import ConfigError, InvalidRequest
 from swimring.recipes import Locked, LockLost, Locks
 from swimring.testing import open_sim_cluster
 from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
@@ -217,3 +219,94 @@ async def test_the_work_for_each_caller_does_not_grow_with_the_queue(network: Si
 def test_a_lease_is_a_second_at_least() -> None:
     with pytest.raises(ConfigError, match="lease"):
         Locks("locks", lease=0.5)
+
+
+@simulated
+@pytest.mark.parametrize(("callers", "places"), [(4, 4), (6, 4), (3, 1)])
+async def test_callers_that_try_at_once_fill_all_places(network, callers, places):
+    got = []
+
+    async def attempt(node):
+        with suppress(Locked):
+            async with locks.hold(node, "printers", limit=places, wait=False):
+                got.append(node)
+                await trio.sleep(1)
+
+    async with node_at(network, "a", locks, cluster="test") as a, node_at(network, "b", locks, join=[f"a:{PORT}"]) as b:
+        await b.wait_ring("locks", nodes=2)
+        async with trio.open_nursery() as nursery:
+            for _ in range(callers):
+                nursery.start_soon(attempt, a)
+    assert len(got) == places
+
+
+@simulated
+async def test_a_task_that_would_wait_for_its_own_lock_is_refused(network):
+    async def wait_beside(node):
+        async with locks.hold(node, 7):
+            pass
+
+    async with node_at(network, "a", locks) as node, trio.open_nursery() as nursery:
+        async with locks.hold(node, 7) as lock:
+            assert lock.name == "7"
+            nursery.start_soon(wait_beside, node)  # another task may wait
+            with pytest.raises(InvalidRequest, match="holds the lock 7 already"):
+                await locks.hold(node, "7").__aenter__()
+            with pytest.raises(Locked):
+                await locks.hold(node, 7, wait=False).__aenter__()
+        async with locks.hold(node, "pool", limit=2), locks.hold(node, "pool", limit=2):
+            with pytest.raises(InvalidRequest):
+                await locks.hold(node, "pool", limit=2).__aenter__()
+    assert not locks._places
+
+
+@in_virtual_time
+async def test_a_release_outlasts_a_pause_of_the_owner():
+    async with open_sim_cluster() as cluster:
+        nodes = await cluster.start(3, locks)
+        await cluster.settled()
+        owner = cluster.owner_of("x")
+        holder = next(one for one in nodes if one is not owner)
+        async with locks.hold(holder.node, "x"):
+            owner.pause()
+            began = trio.current_time()
+        assert trio.current_time() - began < 2.1
+        await trio.sleep(1)
+        owner.resume()
+        await trio.sleep(1)
+        assert await locks.holder(holder.node, "x") is None
+
+
+@in_virtual_time
+async def test_a_holder_whose_lease_was_seen_to_end_does_not_return_after_a_crash():
+    async with open_sim_cluster() as cluster:
+        await cluster.start(3, locks)
+        asker, holder = await cluster.start(2)
+        await cluster.settled()
+        async with locks.hold(holder.node, "x"):
+            holder.crash()
+        await trio.sleep(locks.lease - 1)
+        assert await locks.holder(asker.node, "x") is not None
+        await trio.sleep(2)
+        assert await locks.holder(asker.node, "x") is None
+        cluster.owner_of("x", locks).crash()
+        assert await locks.holder(asker.node, "x") is None
+
+
+@in_virtual_time
+async def test_fences_rise_after_a_clock_was_corrected_and_the_lock_forgotten():
+    brief, fences = Locks("brief", lease=timedelta(seconds=2)), []
+
+    async def take(node):
+        for _ in range(5):
+            async with brief.hold(node, "x") as lock:
+                fences.append(lock.fence.number)
+
+    async with open_sim_cluster() as cluster:
+        (machine,) = await cluster.start(1, brief)
+        with cluster.clock_skew(8 * 3600, machine):
+            await take(machine.node)
+        for _ in range(2):
+            await trio.sleep(400)
+            await take(machine.node)
+    assert fences == sorted(set(fences))

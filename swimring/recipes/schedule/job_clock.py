@@ -27,6 +27,8 @@ MAX_NAME: Final = 128
 """Characters of the name of a job."""
 REST: Final = timedelta(hours=1)
 """A run that ended with its node may begin again after this time, however often that has happened."""
+CLOCKS_DIFFER: Final = timedelta(seconds=30)
+"""A clock that is behind by up to this much runs no job again that has run by another clock."""
 
 _START: Final = datetime.fromtimestamp(0, UTC)
 _FIELDS: Final = 5
@@ -205,6 +207,15 @@ class JobRecord:
             return False
         self.look(now=now)  # what was due until now stays due
         self.times, self.next = times, times.after(now)
+        return True
+
+    def rewind(self, *, now: datetime) -> bool:
+        """Plan anew if a clock that was ahead has planned the next time; return whether it has."""
+        if self.times is None or self.next <= self.times.after(now + CLOCKS_DIFFER):
+            return False
+        self.next = self.times.after(now)
+        if self.running is not None:
+            self.running = replace(self.running, began=min(self.running.began, now))
         return True
 
     def look(self, *, now: datetime) -> None:
