@@ -66,10 +66,14 @@ async def test_the_block_keeps_its_own_errors_and_a_caller_that_gives_up_leaves_
         with pytest.raises(ZeroDivisionError):
             async with locks.hold(node, "x"):
                 _ = 1 / 0
-        async with locks.hold(node, "x"):
+
+        async def give_up() -> None:
             with trio.move_on_after(1):
                 async with locks.hold(node, "x"):
                     raise AssertionError("this never runs")
+
+        async with locks.hold(node, "x"), trio.open_nursery() as nursery:
+            nursery.start_soon(give_up)
         with trio.fail_after(1):
             async with locks.hold(node, "x"):
                 pass

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from swimring import InvalidRequest
+
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -233,3 +235,29 @@ async def test_plain_messages_reach_the_same_sets(network: SimulatedNetwork) -> 
             ["b", 2],
             ["a", 1],
         ]
+
+
+@simulated
+async def test_a_score_is_set_only_if_it_is_greater_or_less(network):
+    best = SortedSets("best", str)
+    async with node_at(network, "a", best) as node:
+        await best.add(node, 7, {"ada": 5, "bob": 5, "cy": 5})
+        assert await best.add(node, 7, {"ada": 4, "bob": 6, "dan": 1}, only="greater") == 1
+        assert await best.add(node, 7, {"ada": 5, "bob": 9, "dan": 0}, only="less") == 0
+        assert await best.range(node, "7") == [("dan", 0), ("ada", 5), ("cy", 5), ("bob", 6)]
+        with pytest.raises(InvalidRequest, match="greater"):
+            await best.add(node, 7, {"ada": 9}, only="gt")
+
+
+@simulated
+async def test_a_range_is_removed_in_one_step(network):
+    best = SortedSets("best", int)
+    async with node_at(network, "a", best) as node:
+        await best.add(node, "game", {number: number for number in range(10)})
+        assert await best.remove_range(node, "game", 8, descending=True) == 2
+        assert await best.remove_range(node, "game", -2, -1) == 1
+        assert await best.remove_range_by_score(node, "game", 3, 5) == 3
+        assert [member for member, _ in await best.range(node, "game")] == [2, 6, 7, 9]
+        assert await best.remove_range_by_score(node, "game") == 4
+        assert await best.remove_range(node, "nothing", 0) == 0
+        assert [name async for name in best.keys(node)] == []

@@ -10,6 +10,7 @@ from swimring.recipes._shared.topic_filters import check_length
 from .roster import Roster
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from collections.abc import Set as AbstractSet
 
 LEVELS: Final = 1_000
@@ -77,8 +78,9 @@ def hub_of(entry_id: str) -> str:
 class AttendanceTable:
     """The entries of a partition, and the roster of each place that follows from them."""
 
-    def __init__(self, entries: dict[str, Entry]) -> None:
-        """Use ``entries``, and change it."""
+    def __init__(self, entries: dict[str, Entry], is_preferred: Callable[[bytes], bool] = lambda _: True) -> None:
+        """Use ``entries``, and change it. Of several with one name, one whose payload ``is_preferred`` is shown."""
+        self._is_preferred = is_preferred
         self.entries: Final = entries
         self.rosters: Final[dict[str, Roster]] = {}
         """The places with people."""
@@ -108,7 +110,11 @@ class AttendanceTable:
         """Show the last entry of a person. Remove the person when all blocks with this name have ended."""
         blocks = self._blocks[place, name]
         roster = self.rosters.setdefault(place, Roster())
-        has_changed = roster.put(name, self.entries[next(reversed(blocks))].payload if blocks else None)
+        payloads = (self.entries[id_].payload or b"" for id_ in reversed(blocks))
+        last = next(payloads, None)
+        if last is not None and len(blocks) > 1 and not self._is_preferred(last):
+            last = next(filter(self._is_preferred, payloads), last)
+        has_changed = roster.put(name, last)
         if not blocks:
             del self._blocks[place, name]
         if not roster.people:
