@@ -5,7 +5,7 @@ on one:
 
     python examples/job_runner.py jobs.toml
 
-The file is the same everywhere, except for ``[node]``, which has the arguments of `swimring.open_node`:
+The file is the same everywhere, except for ``[node]``, which has settings as in ``swimring.toml``:
 
     time_zone = "Europe/Zurich"
 
@@ -15,7 +15,7 @@ The file is the same everywhere, except for ``[node]``, which has the arguments 
     lock = "disk"                       # jobs with the same lock wait for each other
 
     [jobs.feeds]
-    every = 300
+    every = "5m"
     steps = ["python -m shop.read_feeds"]
 
     [node]                              # not needed on one machine
@@ -35,20 +35,36 @@ import os
 import signal
 import subprocess
 import sys
-import tomllib
 from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import trio
+from trio_util import wait_any
 
 from swimring import ConfigError, open_node
+from swimring.admin.config import ConfigFile, Kind, Option, read_file, resolve
 from swimring.recipes import Locks, Run, Schedule
 
 log = logging.getLogger("jobs")
 locks = Locks("locks", lease=10)
-JOB_KEYS = {"at", "every", "steps", "lock", "missed", "late"}
+
+TOP = dict.fromkeys(["time-zone", "jobs", "node"], Kind.TEXT)
+JOB = dict.fromkeys(["at", "lock", "missed"], Kind.TEXT) | {
+    "steps": Kind.TEXTS,
+    "every": Kind.DURATION,
+    "late": Kind.DURATION,
+}
+NODE = {
+    **dict.fromkeys(["cluster", "name", "listen", "advertise", "profile", "zone", "version", "unix-socket"], Kind.TEXT),
+    **dict.fromkeys(["secret", "secret-file", "seal", "state", "storage", "storage-file"], Kind.TEXT),
+    **dict.fromkeys(["drain-within", "hand-over-within", "restart-hold"], Kind.DURATION),
+    **dict.fromkeys(["hand-over-bandwidth", "state-memory"], Kind.SIZE),
+    **dict.fromkeys(["expect", "weight", "points"], Kind.INTEGER),
+    **dict.fromkeys(["insecure", "gradual"], Kind.BOOLEAN),
+    "join": Kind.TEXTS,
+}
 
 # A command must not go on when this process is killed and another machine repeats it. So a second shell waits for the
 # end of a pipe from this process, and then ends them all.
@@ -84,23 +100,31 @@ async def run_steps(steps: list[str], lock: str, run: Run) -> None:
             await run.save(number + 1)
 
 
-async def main(settings: dict[str, Any]) -> None:
-    jobs = Schedule("jobs", time_zone=settings.get("time_zone", "UTC"))
-    if not settings.get("jobs"):
+def read_table(where: str, table: object, kinds: dict[str, Kind]) -> dict[str, Any]:
+    """Return a table of the file as keyword arguments. An unknown name is refused with the nearest known one."""
+    if not isinstance(table, dict):
+        raise ConfigError(where, table, "a table, which begins with its name in brackets")
+    options = [Option(name=name, kind=kind) for name, kind in kinds.items()]
+    found = resolve(options, environment={}, file=ConfigFile(where=where, keys=table))
+    return {name.replace("-", "_"): setting.value for name, setting in found.items()}
+
+
+async def main(file: dict[str, Any]) -> None:
+    tables, settings = file.pop("jobs", None), read_table("node", file.pop("node", {}), NODE)
+    jobs = Schedule("jobs", **read_table("top level", file, TOP))
+    if not tables or not isinstance(tables, dict):
         raise ConfigError("jobs", None, "a table for each job, such as [jobs.backup]")
-    for name, job in settings["jobs"].items():
-        if unknown := job.keys() - JOB_KEYS:
-            raise ConfigError(f"job {name}", ", ".join(sorted(unknown)), f"a job has {', '.join(sorted(JOB_KEYS))}")
-        steps = job.pop("steps", None)
-        if not isinstance(steps, list):  # the characters of a text would run as commands
-            raise ConfigError(f"job {name}: steps", steps, 'a list of commands, such as ["make backup"]')
-        work = partial(run_steps, steps, job.pop("lock", ""))
+    for name, table in tables.items():
+        job = read_table(f"job {name}", table, JOB)
+        if "steps" not in job:
+            raise ConfigError(f"job {name}: steps", None, 'a list of commands, such as ["make backup"]')
+        work = partial(run_steps, job.pop("steps"), job.pop("lock", ""))
         jobs.run(name, job.pop("at", ""), **job)(work)  # what is left: every, missed, late
 
-    async with open_node(jobs, locks, **{"cluster": "jobs"} | settings.get("node", {})) as node:
-        log.info("%s at %s, jobs: %s", node.name, node.me.address, ", ".join(settings["jobs"]))
+    async with open_node(jobs, locks, **{"cluster": "jobs"} | settings) as node:
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            await anext(signals)
+            log.info("%s at %s, jobs: %s", node.name, node.me.address, ", ".join(tables))
+            await wait_any(signals.__anext__, node.wait_drain_asked)
 
 
 if __name__ == "__main__":
@@ -108,6 +132,6 @@ if __name__ == "__main__":
         sys.exit(f"usage: python {sys.argv[0]} jobs.toml")
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     try:
-        trio.run(main, tomllib.loads(Path(sys.argv[1]).read_text(encoding="utf-8-sig")))  # Notepad saves a mark
-    except (ConfigError, OSError, UnicodeDecodeError, tomllib.TOMLDecodeError) as error:
+        trio.run(main, dict(read_file(Path(sys.argv[1])).keys))
+    except (ConfigError, OSError) as error:
         sys.exit(f"{sys.argv[1]}: {error}")

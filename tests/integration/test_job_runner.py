@@ -110,10 +110,19 @@ async def test_a_wrong_file_is_refused_with_what_is_allowed(tmp_path: Path) -> N
     program = str(EXAMPLES / "job_runner.py")
     for text, says in (
         ("", "jobs: not set; a table for each job"),
-        ('[jobs.x]\nsteps = ["echo one"]\nevry = 5', "job x: found 'evry'; a job has at, every, "),
-        ('[jobs.x]\nsteps = "echo one"', "job x: steps: found 'echo one'; a list of commands"),
-        ('[jobs.x]\nsteps = ["echo one"]\nevery = "5m"', "job x: every: found '5m'; seconds"),
-        ("[jobs.x]\nsteps =", "Invalid value"),
+        (
+            '[jobs.x]\nsteps = ["echo one"]\nevry = 5',
+            "job x: found 'evry'; there is no such setting; the nearest is every",
+        ),
+        ('[jobs.x]\nsteps = "echo one"', "steps: found 'echo one'; in job x it takes a list"),
+        ('[jobs.x]\nsteps = ["echo one"]\nevery = "soon"', "every: found 'soon'; in job x it takes a time"),
+        (
+            'timezone = "Europe/Zurich"',
+            "top level: found 'timezone'; there is no such setting; the nearest is time-zone",
+        ),
+        ('[Node]\nsecret_file = "x"', "top level: found 'Node'; there is no such setting; the nearest is node"),
+        ('[node]\nsecretfile = "x"', "node: found 'secretfile'; there is no such setting; the nearest is secret-file"),
+        ("[jobs.x]\nsteps =", f"config: found '{file}"[:40]),
     ):
         file.write_text(f"{text}\n")
         ended = await trio.run_process([sys.executable, program, str(file)], check=False, capture_stderr=True)
@@ -127,3 +136,14 @@ async def until_failed(node: Running, others: trio.CancelScope) -> None:
     """Wait until a job has failed there; then end the waiting for the others."""
     await node.wait_said("RuntimeError: step 1 ended with status 3: exit 3")
     others.cancel()
+
+
+async def test_a_file_of_windows_is_read_and_a_drain_ends_the_program(tmp_path: Path) -> None:
+    file = tmp_path / "jobs.toml"
+    text = 'time-zone = "Europe/Zurich"\n' + JOBS.replace("86400", '"1d"') + 'name = "a"\ndrain_within = "500ms"\n'
+    file.write_text(text, encoding="utf-16", newline="\r\n")
+    async with started(str(file), command=(sys.executable, str(EXAMPLES / "job_runner.py")), cwd=tmp_path) as node:
+        address = address_in(await node.wait_said("a at "))
+        await trio.run_process([sys.executable, "-m", "swimring", "drain", "a", "--join", address], capture_stdout=True)
+        with trio.fail_after(HANGS):
+            assert await node.process.wait() == 0

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from swimring import InvalidRequest
-
 import math
 from dataclasses import dataclass
 from typing import TYPE_CHECKING

@@ -17,7 +17,7 @@ _BOOLEANS: Final = {
     **dict.fromkeys(("1", "true", "yes", "on", "t", "y"), True),
     **dict.fromkeys(("0", "false", "no", "off", "f", "n"), False),
 }
-_SECONDS: Final = {"": 1, "ms": 0.001, "s": 1, "m": 60, "h": 3600}
+_SECONDS: Final = {"": 1, "ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 _BYTES: Final = {
     "": 1,
     "b": 1,
