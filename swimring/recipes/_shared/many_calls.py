@@ -9,12 +9,13 @@ from swimring import ManyCalls
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
-    from swimring import Caller
+    from swimring import Caller, KeyLike
 
+K = TypeVar("K", bound="KeyLike")
 T = TypeVar("T")
 
 
-async def call_for_each(caller: Caller, keys: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def call_for_each(caller: Caller, keys: Iterable[K], call: Callable[[K], Awaitable[T]]) -> dict[K, T]:
     """Return the result of ``call`` for each key, in the order of ``keys``.
 
     Raises:
