@@ -259,3 +259,16 @@ async def test_a_range_is_removed_in_one_step(network):
         assert await best.remove_range_by_score(node, "game") == 4
         assert await best.remove_range(node, "nothing", 0) == 0
         assert [name async for name in best.keys(node)] == []
+
+
+@simulated
+async def test_a_look_up_neither_encodes_nor_decodes_the_set(network, monkeypatch):
+    best = SortedSets("best", int)
+    async with node_at(network, "a", best) as node:
+        await best.add(node, "game", dict.fromkeys(range(1000), 1.5))
+        await best.size(node, "game")
+        monkeypatch.setattr(best.records, "load", None)
+        monkeypatch.setattr(best.records, "dump", None)
+        assert await best.contains(node, "game", 7)
+        assert (await best.size(node, "game"), await best.score(node, "game", 7)) == (1000, 1.5)
+        monkeypatch.undo()

@@ -226,7 +226,7 @@ def test_a_follower_does_not_keep_its_key_alive_and_sees_its_end(seed: int) -> N
                 following.start_soon(marks.follow, node, "m")
                 await trio.sleep(55)
                 assert marks.seen[node.name, "m"] == [first]
-                await trio.sleep(5 + 3 * 10)  # the grace period is 10 s
+                await trio.sleep(5 + 10 + 0.2)  # the grace period is 10 s
                 assert marks.seen[node.name, "m"] == [first, None]
                 second = await node.node.call(marks.write, "m")
                 await trio.sleep(1)

@@ -9,14 +9,15 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
-from swimring.recipes import Sets, sets
+from swimring.ownership import activations
+from swimring.recipes import Sets
 from swimring.testing import current_seed, dice, run_simulation
 from tests.support.owner_kills import kill_owners
 
 if TYPE_CHECKING:
     import random
 
-    from swimring import KeyState, Node
+    from swimring import Node
 
 NAME = "s"
 
@@ -101,9 +102,7 @@ def test_members_come_and_go_once(seed: int) -> None:
 
 
 def test_a_read_that_ignores_whether_the_set_is_kept_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def keep_nothing(_own: KeyState[Any], *, exists: bool) -> None: ...
-
-    monkeypatch.setattr(sets, "keep", keep_nothing)
+    monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
     assert any(run_simulation(find_disorder, Sets("sets", int), seed=seed) for seed in range(200))
 
 
@@ -111,7 +110,7 @@ class HastySets(Sets[int]):
     """Sets whose writes are answered before they are kept."""
 
     def on(self, *args: Any, once: bool = False, idempotent: bool = False, **options: Any) -> Any:
-        return super().on(*args, idempotent=once or idempotent, **options)
+        return super().on(*args, idempotent=once or idempotent, **options | {"pure": False})
 
 
 def test_writes_that_are_answered_before_they_are_kept_are_found() -> None:
