@@ -204,7 +204,7 @@ async def test_members_order_and_scores_survive_a_crash_and_a_move() -> None:
 
 
 @in_virtual_time
-async def test_a_read_completes_a_deletion_that_was_given_up_half_way() -> None:
+async def test_a_read_does_not_see_a_deletion_before_it_is_kept() -> None:
     async with open_sim_cluster(seed=1) as cluster:
         await cluster.start(3, tags)
         await cluster.settled()
@@ -216,10 +216,11 @@ async def test_a_read_completes_a_deletion_that_was_given_up_half_way() -> None:
         with trio.move_on_after(0.1) as patience:  # no replica can record it
             await tags.delete(owner.node, "x")
         assert patience.cancelled_caught
+        assert await tags.members(owner.node, "x") == {"a"}
         for one in others:
             one.resume()
-        # If the deletion is repeated because of a lost connection, its answer is that the set is gone.
-        assert await tags.members(owner.node, "x") == set()
+        await tags.add(owner.node, "x", "b")
+        assert await tags.members(owner.node, "x") == {"b"}
 
 
 @simulated
