@@ -331,7 +331,7 @@ def test_a_near_copy_that_is_stored_after_its_invalidation_is_found(monkeypatch:
 async def test_a_wrong_key_gets_the_same_error_with_and_without_near_copies(network: SimulatedNetwork) -> None:
     near, far = (Cache(f"for{time}", list[int], load=Source().load, fresh_for=60, near_for=time) for time in (5, 0))
     async with node_at(network, "a", near, far) as node:
-        for key in (7, "\udce9"):
+        for key in (7.5, "\udce9"):
             for pages in (near, far):
                 with pytest.raises(InvalidRequest, match="key"):
                     await pages.get(node, key)  # type: ignore[arg-type]

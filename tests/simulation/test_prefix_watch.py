@@ -46,7 +46,7 @@ async def test_too_many_keys_are_refused(cluster, monkeypatch, before):
 async def test_numbers_are_keys_and_one_text_is_not_many_keys(cluster):
     node = (await cluster.start(1, store))[0].node
     await store.put_many(node, {1: 10, "2": 20})
-    with pytest.raises(ConfigError, match="several keys"):
+    with pytest.raises(ConfigError, match="a list of keys"):
         await store.delete_many(node, "12")
     assert await store.get_many(node, ["1", 2, 3]) == {"1": 10, 2: 20}
 
