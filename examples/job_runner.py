@@ -22,6 +22,9 @@ The file is the same everywhere, except for ``[node]``, which has settings as in
     listen = "10.0.0.1:7979"
     join = ["10.0.0.2:7979", "10.0.0.3:7979"]
     secret_file = "/etc/jobs.secret"
+    storage = "postgresql://jobs@db/jobs"    # or the path of an SQLite file on one machine
+
+With ``storage``, jobs go on after all machines were off, and run on one side of a broken network.
 
 The steps of a job are commands for the shell. When a machine dies, another one begins with the step that had not ended,
 so a step may run twice. Look at a job, or start it now:
@@ -48,7 +51,6 @@ from swimring.admin.config import ConfigFile, Kind, Option, read_file, resolve
 from swimring.recipes import Locks, Run, Schedule
 
 log = logging.getLogger("jobs")
-locks = Locks("locks", lease=10)
 
 TOP = dict.fromkeys(["time-zone", "jobs", "node"], Kind.TEXT)
 JOB = dict.fromkeys(["at", "lock", "missed"], Kind.TEXT) | {
@@ -88,7 +90,7 @@ async def run_command(command: str, **environment: str) -> int:
             return await process.wait()
 
 
-async def run_steps(steps: list[str], lock: str, run: Run) -> None:
+async def run_steps(locks: Locks, steps: list[str], lock: str, run: Run) -> None:
     async with AsyncExitStack() as stack:
         if lock:
             await stack.enter_async_context(locks.hold(run.node, lock))
@@ -111,14 +113,16 @@ def read_table(where: str, table: object, kinds: dict[str, Kind]) -> dict[str, A
 
 async def main(file: dict[str, Any]) -> None:
     tables, settings = file.pop("jobs", None), read_table("node", file.pop("node", {}), NODE)
-    jobs = Schedule("jobs", **read_table("top level", file, TOP))
+    durable = "storage" in settings or "storage_file" in settings
+    locks = Locks("locks", lease=10, durable=durable)
+    jobs = Schedule("jobs", durable=durable, **read_table("top level", file, TOP))
     if not tables or not isinstance(tables, dict):
         raise ConfigError("jobs", None, "a table for each job, such as [jobs.backup]")
     for name, table in tables.items():
         job = read_table(f"job {name}", table, JOB)
         if "steps" not in job:
             raise ConfigError(f"job {name}: steps", None, 'a list of commands, such as ["make backup"]')
-        work = partial(run_steps, job.pop("steps"), job.pop("lock", ""))
+        work = partial(run_steps, locks, job.pop("steps"), job.pop("lock", ""))
         jobs.run(name, job.pop("at", ""), **job)(work)  # what is left: every, missed, late
 
     async with open_node(jobs, locks, **{"cluster": "jobs"} | settings) as node:

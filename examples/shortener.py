@@ -1,6 +1,6 @@
-"""A URL shortener without a database. Each process is a web server and a node, and one of them may die without a loss.
+"""A URL shortener. Each process is a web server and a node, and any of them may die without a loss.
 
-Install ``pip install "swimring[examples]"``, and start it on as many ports as you like, on one machine or on several:
+Install ``pip install "swimring[examples]"``, and start it on as many ports as you like:
 
     hypercorn -k trio -b 127.0.0.1:8001 examples.shortener:web
 
@@ -8,8 +8,8 @@ Install ``pip install "swimring[examples]"``, and start it on as many ports as y
     curl -i localhost:8001/py
     curl localhost:8001/api/links/py
 
-If SHORTENER_PASSWORD is set, it is needed to make links: ``curl -u me:PASSWORD ...``. Each link is in the memory of two
-processes, so restart one after the other. If all stop, the links are gone: ``GET /api/links`` has them, for a backup.
+If SHORTENER_PASSWORD is set, it is needed to make links: ``curl -u me:PASSWORD ...``. The links are in the SQLite file
+.swimring/links.sqlite. For several machines, set SWIMRING_STORAGE to the URL of a PostgreSQL.
 """
 
 import os
@@ -24,13 +24,15 @@ from pydantic import BaseModel, Field, HttpUrl
 from swimring import Caller, CallError, InvalidRequest, asgi
 from swimring.recipes import Cache, Conflict, KeyValue
 
-links = KeyValue("links", str)
-visits = KeyValue("visits", int)
+links = KeyValue("links", str, durable=True)
+visits = KeyValue("visits", int, durable=True)
 targets = Cache("targets", str, load=links.get, fresh_for=3600, near_for=60)  # most visits need no call to find a link
 
 web = FastAPI(
     title="Short links",
-    lifespan=asgi.lifespan(links, visits, targets),
+    lifespan=asgi.lifespan(
+        links, visits, targets, storage=os.environ.get("SWIMRING_STORAGE", ".swimring/links.sqlite")
+    ),
     docs_url="/api/docs",
     openapi_url="/api/openapi.json",
     redoc_url=None,

@@ -1,4 +1,4 @@
-"""The URL shortener of the examples: three web servers, of which one is killed."""
+"""The URL shortener of the examples: three web servers, of which one is killed, and then all."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ async def ask(port: int, method: str, path: str, body: object = None) -> tuple[i
     return int(status.split()[1]), dict(line.lower().split(": ", 1) for line in headers), json.loads(text or "null")
 
 
-async def test_each_link_and_each_visit_outlives_a_killed_server() -> None:
+async def test_each_link_and_each_visit_outlives_a_killed_server(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("SWIMRING_STORAGE", str(tmp_path / "links.sqlite"))
     visits = dict.fromkeys(LINKS, 0)
 
     async def follow(port: int, name: str) -> None:
@@ -60,3 +61,6 @@ async def test_each_link_and_each_visit_outlives_a_killed_server() -> None:
             assert (await ask(second, "GET", f"/{'x' * 3000}"))[0] == 404
             _, _, links = await ask(third, "GET", "/api/links")
             assert {link["name"]: link["visits"] for link in links} == visits == dict.fromkeys(LINKS, 3)
+        async with web_server("examples.shortener:web") as server:  # all servers were killed
+            ((_, port),) = await wait_workers(server, 1)
+            assert (await ask(port, "GET", "/api/links"))[2] == links
