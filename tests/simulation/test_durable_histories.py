@@ -39,7 +39,8 @@ class Call:
 class Counters:
     """A durable service with a handler of each kind, and the history of its calls."""
 
-    def __init__(self):
+    def __init__(self, *, new_keys):
+        self.new_keys = new_keys
         self.service = app = Service("counter", errors=[Counted])
         counters = app.own_keys(int, durable=True)
         self.history = defaultdict(list)
@@ -72,7 +73,7 @@ class Counters:
 
     async def call(self, node, number):
         rng = dice("call", current_seed(), number)
-        key = f"k{rng.randrange(3)}" if rng.random() < 0.5 else f"new{trio.current_time() // 3}"
+        key = f"new{trio.current_time() // 3}" if rng.random() < self.new_keys else f"k{rng.randrange(3)}"
         await self.make(node, key, rng.choice(self.writes if rng.random() < 0.35 else self.reads), number)
 
     async def make(self, node, key, handler, number):
@@ -115,7 +116,7 @@ async def inject(cluster, fault, rng):
     if fault == "partition":
         order = rng.sample(cluster.nodes, len(cluster.nodes))
         with cluster.partition(order[:2], order[2:]):
-            await trio.sleep(rng.uniform(3, 12))
+            await trio.sleep(rng.uniform(3, 16))
     elif fault == "pause":
         node.pause()
         await trio.sleep(rng.uniform(0.5, 8))
@@ -134,8 +135,8 @@ async def inject(cluster, fault, rng):
         await node.restart(data=False)
 
 
-async def count_under_faults(faults=FAULTS):
-    counters, rng = Counters(), dice("faults", current_seed())
+async def count_under_faults(faults=FAULTS, new_keys=0.5):
+    counters, rng = Counters(new_keys=new_keys), dice("faults", current_seed())
     async with open_sim_cluster() as cluster:
         for skew in (0, 0, rng.uniform(-60, 60), rng.uniform(-3, 3)):
             await cluster.start(1, counters.service, profile=QUICK, skew=skew)
@@ -193,4 +194,7 @@ PLANTED = {
 def test_each_rule_that_is_left_out_is_missed_within_200_seeds(bug, monkeypatch):
     for change in PLANTED[bug]:
         monkeypatch.setattr(*change)
-    assert any(run_simulation(count_under_faults, ("partition",), seed=seed) for seed in range(200))
+    assert any(
+        run_simulation(count_under_faults, ("partition",), 1.0 if "appears" in bug else 0.0, seed=seed)
+        for seed in range(200)
+    )

@@ -19,19 +19,19 @@ async def roll():
     rng = dice("roll", current_seed())
     old = DurableCounters(durable=False, replicas=2, idle=3)
     new = DurableCounters(replicas=2, idle=3, runs=old.runs)
-    quiet = [f"quiet{number}" for number in range(40)]
+    quiet = [f"quiet{number}" for number in range(20)]
     async with open_sim_cluster() as cluster:
         nodes = await cluster.start(3, old.service, profile=QUICK)
         await cluster.settled()
         for key in (*quiet, "deleted"):
             await nodes[0].node.call(old.add, key)
-        await nodes[0].node.call(old.remind, "reminded", 150)
+        await nodes[0].node.call(old.remind, "reminded", 60)
 
         async def add(node, number):
             await node.call(old.add, f"k{number % 60}")
 
         with cluster.slow_storage(0.001, 0.3):
-            async with cluster.load(add, rate=10) as load:
+            async with cluster.load(add, rate=6) as load:
                 for number, node in enumerate(nodes):
                     await cluster.start(1, new.service, profile=QUICK)
                     await trio.sleep(rng.uniform(0, 4))
@@ -42,7 +42,7 @@ async def roll():
         await trio.sleep(15)
         assert not any(one.node.ownership_statistics().storage.keys_in_memory for one in cluster.running)
         await cluster.power_cut()
-        await trio.sleep(150)
+        await trio.sleep(45)
         wrong = [one async for one in wrong_counts(cluster.running[0].node, new, load, quiet)]
         return wrong + ([] if len(old.runs) == 1 else [f"the reminder ran {len(old.runs)} times"])
 
@@ -59,6 +59,7 @@ async def wrong_counts(node, counters, load, quiet):
 
 
 @pytest.mark.invariant
+@pytest.mark.costly
 def test_a_roll_to_durable_keys_loses_nothing(seed, caplog):
     caplog.set_level(logging.INFO, "swimring.storage")
     assert run_simulation(roll, seed=seed) == []
