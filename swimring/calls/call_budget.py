@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from swimring.policies import PROOF_LASTS
@@ -49,10 +50,11 @@ class CallBudget:
         self._take()
         return True
 
-    async def take(self, *, is_repeated: bool) -> None:
+    async def take(self, *, is_repeated: bool, deadline: float = math.inf) -> None:
         """Wait until an attempt may be sent, or the budget ends. `end_attempt` has to follow, unless this is cancelled.
 
-        A call that ``is_repeated`` is older than those that wait for their first attempt.
+        A call that ``is_repeated`` is older than those that wait for their first attempt. ``deadline`` is when
+        the call is cancelled.
         """
         event_loop, granted = self._event_loop, self._event_loop.event()
         self._waiting[granted] = None
@@ -60,7 +62,8 @@ class CallBudget:
         self._grant()
         try:
             while granted in self._waiting and event_loop.now() < self.until:
-                with event_loop.scope(deadline=self.until):
+                # Under overload most calls end here, and a scope would be a third of their cost.
+                with event_loop.scope(deadline=self.until) if self.until < deadline else nullcontext():
                     await granted.wait()
             if self._granted.get(granted) == 0:
                 await event_loop.sleep_until(self._free_at)

@@ -4,7 +4,7 @@ Each observer implements `swimring.Instrument`. `swimring.observe.metrics` needs
 `swimring.observe.tracing` the extra ``tracing``, so these two modules are imported by their own names.
 """
 
-from .handler_stats import HandlerTraffic, Traffic, percentile
+from .handler_stats import HandlerTraffic, LoadCount, Traffic, percentile
 from .log_setup import HumanFormatter, JsonFormatter, RepeatFilter, check_logging, set_up_logging
 from .round_trips import Trips
 from .timeline import Entry, Timeline
@@ -14,6 +14,7 @@ __all__ = [
     "HandlerTraffic",
     "HumanFormatter",
     "JsonFormatter",
+    "LoadCount",
     "RepeatFilter",
     "Timeline",
     "Traffic",

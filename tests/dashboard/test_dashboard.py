@@ -11,8 +11,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
+from swimring import Blocked
 from tests.support.dashboard_cluster import TOKEN, customers, shops
-from tests.support.dashboard_service import read
+from tests.support.dashboard_service import closed, read
 from tests.support.hanging import HANGS
 from tests.support.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
 
@@ -119,6 +120,16 @@ async def test_the_page_shows_a_killed_node_as_dead_and_moves_its_keys(tmp_path:
 async def test_the_page_adds_up_what_services_report(tmp_path: Path) -> None:
     async with opened(tmp_path, "ab") as (_, _, browser):
         await browser.until("return document.querySelector('#gauges tbody tr')?.textContent === 'shop4 open baskets'")
+
+
+async def test_the_page_shows_why_calls_are_refused(tmp_path: Path) -> None:
+    async with opened(tmp_path, "ab") as (_, node, browser):
+        assert await browser.run("return document.getElementById('load-card').hidden")
+        with pytest.raises(Blocked):
+            await node.call(closed, "k")
+        row = f"shop1refusedblockedcaller {node.name}{node.lookup('k', 'shop').name}"
+        await browser.until(f"return document.querySelector('#load tbody tr')?.textContent === '{row}'")
+        assert await browser.run(AUDIT) == []
 
 
 async def test_the_page_shows_a_lost_connection(tmp_path: Path) -> None:

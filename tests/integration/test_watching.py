@@ -6,8 +6,11 @@ import json
 import re
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
+from swimring import Blocked
+from swimring.client import connect
 from tests.support.hanging import HANGS
 from tests.support.processes import HELLO, in_terminal, running, started, swimring, swimring_json
 
@@ -88,6 +91,27 @@ async def test_ring_and_top_show_what_a_node_does(cluster: str) -> None:
                 await top.press("\x03")
                 assert await top.wait_ended() == 130
                 assert "Traceback" not in top.said
+
+
+async def test_top_shows_why_calls_are_refused(cluster: str) -> None:
+    with trio.fail_after(HANGS):
+        async with running(
+            "tests.support.dashboard_service:app",
+            "--cluster",
+            cluster,
+            "--name",
+            "a",
+            "--join",
+            "127.0.0.1:1",
+            "--admin",
+            "127.0.0.1:0",
+        ) as a:
+            address = await a.wait_address()
+            async with connect(address, name="web") as mesh:
+                with pytest.raises(Blocked):
+                    await mesh.request({"ns": "shop", "cmd": "closed"})
+            _, out, _ = await swimring("top", "--once", "--join", address)
+            assert re.search(r"shop +1 +refused +blocked +caller web-\w+ +a", out)
 
 
 async def test_top_shows_the_keys_with_state_and_the_memory_of_the_fullest_node(cluster: str) -> None:

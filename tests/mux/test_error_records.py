@@ -9,7 +9,9 @@ import pytest
 
 from swimring.codec import decode, encode
 from swimring.errors import (
+    Blocked,
     CallError,
+    CircuitOpen,
     ConnectionLost,
     DeadlineExceeded,
     HandlerFailed,
@@ -286,3 +288,20 @@ def test_a_lost_connection_names_the_node_that_was_lost() -> None:
     read = travelled(error)
     assert isinstance(read, ConnectionLost)
     assert read.lost_node == ("n1", 7, True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "limit"),
+    [
+        *((Overloaded, one) for one in ("load", "key", "handler", "rate")),
+        (Blocked, "blocked"),
+        (CircuitOpen, "breaker"),
+    ],
+)
+def test_a_limit_travels_as_the_cause_of_overloaded_which_older_callers_know(kind, limit) -> None:
+    error = kind("too much", retry_after=0.5)
+    error.limit = limit
+    record = encode_failure(error, executed=False)
+    assert decode(record) == [2, "too much", False, 500, [limit]]
+    arrived = decode_failure(record)
+    assert (type(arrived), arrived.limit, arrived.retry_after) == (kind, limit, 0.5)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 import trio
 
-from swimring.errors import CallError, DeadlineExceeded, InvalidRequest, Moved, Unreachable
+from swimring import Request, Service
+from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, InvalidRequest, Moved, Unreachable
 from swimring.mux import (
     CallHeader,
     CallKind,
@@ -130,3 +132,26 @@ async def test_a_forwarded_call_whose_owner_is_unreachable_was_not_executed(netw
                     connection.close("a test")  # the one by which a watches b
             await outsider.ask(header, b"\xa0")
         assert not caught.value.maybe_executed
+
+
+@simulated
+async def test_forwarded_calls_without_a_key_avoid_a_node_that_fails(network: SimulatedNetwork) -> None:
+    service, begun = Service("shop"), []
+
+    @service.on("where")
+    async def where(request: Request) -> None:
+        begun.append(request.node.name)
+        if request.node.name == "b":
+            raise ConnectionRefusedError("the database is away")
+
+    async with (
+        node_at(network, "a") as a,
+        node_at(network, "b", service, join=["a"]),
+        node_at(network, "c", service, join=["a"]),
+        outsider_at(network, "a") as outsider,
+    ):
+        await a.wait_ring(service, nodes=2)
+        for _ in range(20):
+            with suppress(HandlerFailed):
+                await outsider.ask(CallHeader(ns="shop", cmd="where"), encode_fields({}))
+    assert (begun.count("b"), begun.count("c")) == (1, 19)

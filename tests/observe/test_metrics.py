@@ -240,3 +240,15 @@ async def test_the_lag_gauge_shows_short_blocks_of_the_event_loop(network: Simul
         assert 0.25 <= count(metrics, "loop_lag_seconds") <= 0.5
         await trio.sleep(20)
         assert count(metrics, "loop_lag_seconds") == 0
+
+
+def test_refused_held_and_diverted_calls_are_counted_without_keys_and_names() -> None:
+    metrics = Metrics()
+    metrics.call_refused("kv", "put", "secret-key", "web-1", "key")
+    metrics.call_held("kv", "put", "node-7", 0.25)
+    metrics.node_avoided("kv", "node-7", "slow")
+    assert count(metrics, "requests_refused_total", service="kv", limit="key") == 1
+    assert count(metrics, "requests_held_total", service="kv") == 1
+    assert count(metrics, "requests_held_seconds_total", service="kv") == 0.25
+    assert count(metrics, "requests_diverted_total", service="kv", reason="slow") == 1
+    assert not [name for name in (b"secret-key", b"web-1", b"node-7") if name in metrics.text()]

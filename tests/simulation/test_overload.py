@@ -11,8 +11,10 @@ import pytest
 import trio
 
 from swimring import Overloaded, Request
+from swimring.mux import CallHeader, encode_fields
 from swimring.recipes import Locks
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.direct_client import outsider_at
 from tests.support.overload import CAPACITY, STEP, Seen, Work, compute, offer, outcome_of, together
 
 COMPUTES, WAITS, POOLED = {"before": STEP}, {"wait": STEP}, {"wait": 4 * STEP, "pooled": True}
@@ -115,6 +117,24 @@ def test_a_hot_key_takes_only_what_other_keys_and_callers_leave(seed, fields):
             assert same_caller.goodput() == other_caller.goodput() == 1
             assert max(same_caller.median, other_caller.median) < 0.15
             assert hot.goodput(CAPACITY) > 0.65
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_a_caller_that_connects_during_a_flood_is_answered_at_once(seed):
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            (server,) = await cluster.start(1, Work().service)
+            (caller,) = await cluster.start(1, weight=0)
+            await cluster.settled()
+
+            async def connect_and_call():
+                await trio.sleep(1)
+                with trio.fail_after(0.2):
+                    async with outsider_at(cluster.network, server.name) as outsider:
+                        await outsider.ask(CallHeader(ns="work", cmd="work"), encode_fields({}))
+
+            await together(partial(offer, caller.node, COMPUTES, 3 * CAPACITY, warm=1, seconds=0.3), connect_and_call)
 
     run_simulation(scenario, seed=seed)
 
@@ -272,12 +292,12 @@ def test_a_flood_refuses_no_cast_no_direct_call_and_no_call_without_a_deadline(s
 
             async def beside(number):
                 await trio.sleep(2 + number / 20)
-                with trio.fail_after(1.5):
+                with trio.fail_after(0.9):
                     await caller.cast({"ns": "work", "cmd": "note", "key": f"c{number}", "kind": "cast"})
                 await together(
-                    partial(caller.peer(server.name).within(1.5).call, note, f"d{number}", kind="direct"),
+                    partial(caller.peer(server.name).within(0.9).call, note, f"d{number}", kind="direct"),
                     partial(caller.call, note, f"p{number}", kind="patient"),
-                    partial(server.within(1.5).call, note, None, kind="local"),
+                    partial(server.within(0.9).call, note, None, kind="local"),
                 )
 
             class Refused(Seen):

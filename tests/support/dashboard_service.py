@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 import trio
 
-from swimring import NodeView, Request, Service
+from swimring import NodeView, Rate, Request, Service
 
 if TYPE_CHECKING:
     from swimring import Node
@@ -42,6 +42,11 @@ async def pay(request: Request) -> None:
     await trio.sleep(0.03)
     if dice.random() < 0.2:
         raise ValueError("no money")
+
+
+@app.on("closed", rate=Rate(0))
+async def closed(request: Request) -> None:
+    """It is blocked."""
 
 
 @app.on("read")

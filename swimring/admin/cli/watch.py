@@ -32,6 +32,7 @@ if TYPE_CHECKING:
 SORTS: Final = {"rate": "rate", "p99": "p99", "errors": "failed"}
 _PIPED_WIDTH: Final = 78
 _TOP: Final = ("handler", "calls/s", "p50", "p99", "failed", "cancelled", "retried", "nodes")
+_LOAD: Final = ("service", "calls", "were", "because of", "about", "by")
 _GAUGES: Final = ("service", "has on all nodes")
 
 
@@ -107,8 +108,10 @@ def top(
                 await reports.refresh()
                 handlers = sorted(reports.handlers, key=lambda row: -(row[SORTS[sort]] or 0.0))
                 document = {"handlers": handlers, "silent": reports.silent, "state": reports.state}
-                document |= {"withdrawn": reports.withdrawn, "gauges": reports.gauges}
+                document |= {"withdrawn": reports.withdrawn, "gauges": reports.gauges, "load": reports.load}
                 tables = [TableView(_TOP, _top_rows(handlers), reports.title)]
+                if reports.load:
+                    tables.append(TableView(_LOAD, _load_rows(reports.load), "under load, in the last minute"))
                 if reports.gauges:
                     tables.append(TableView(_GAUGES, _gauge_rows(reports.gauges), ""))
                 update(tables, document)
@@ -141,6 +144,8 @@ class _HandlerReports:
         """By service, the nodes that have withdrawn it because its health check fails."""
         self.gauges: dict[str, dict[str, dict[str, float]]] = {}
         """By service and gauge, the number of each node."""
+        self.load: list[dict[str, Any]] = []
+        """The calls that were refused, held back or diverted, by reason."""
         self._mesh = mesh
         self._client = client
 
@@ -157,7 +162,7 @@ class _HandlerReports:
     async def refresh(self) -> None:
         """Query all nodes."""
         # Loaded here, because `ring` and `tail` do not need Trio.
-        from swimring.admin.http import gauges_of, handlers_of  # noqa: PLC0415
+        from swimring.admin.http import gauges_of, handlers_of, load_of  # noqa: PLC0415
 
         members = [member for member in self._mesh.members if member.status.active]
         reports: dict[str, dict[str, Any]] = {}
@@ -168,6 +173,7 @@ class _HandlerReports:
         self.silent = [member.name for member in members if member.name not in reports]
         self.handlers = handlers_of(reports.values())
         self.gauges = gauges_of(reports.values())
+        self.load = load_of(reports.values())
         self.withdrawn = {}
         for member in members:
             for service in withdrawn_services(member.metadata):
@@ -179,7 +185,7 @@ class _HandlerReports:
         }
 
     async def _query(self, member: Member, reports: dict[str, dict[str, Any]]) -> None:
-        message = {"ns": NAMESPACE, "cmd": "statistics", "about": ["traffic", "ownership"]}
+        message = {"ns": NAMESPACE, "cmd": "statistics", "about": ["traffic", "load", "ownership"]}
         try:
             async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
                 reports[member.name] = await mesh.request(message, idempotent=True)
@@ -207,6 +213,20 @@ def _describe_state(state: Mapping[str, Mapping[str, Any]]) -> str:
     if delay >= _LATE:
         text += f", a reminder on {late} has been due for {delay:.0f} s"
     return text
+
+
+def _load_rows(load: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    return [
+        (
+            row["service"],
+            f"{row['calls']:,}",
+            row["action"],
+            row["reason"],
+            row["subject"],
+            ", ".join(sorted(row["on"])),
+        )
+        for row in load
+    ]
 
 
 def _gauge_rows(gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list[tuple[str, ...]]:
