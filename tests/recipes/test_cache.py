@@ -419,7 +419,7 @@ async def test_a_load_that_is_slower_than_each_caller_still_ends(network):
 async def test_a_load_fails_after_its_own_limit(network):
     pages = Cache("pages", list[int], load=Source(takes=math.inf).load, fresh_for=60, load_within=timedelta(seconds=3))
     async with node_at(network, "a", pages) as node:
-        with trio.fail_after(4), pytest.raises((TimeoutError, HandlerFailed), match="took more than 3 s"):
+        with trio.fail_after(4), pytest.raises(TimeoutError, match="took more than 3 s"):
             await pages.get(node, "/")
 
 

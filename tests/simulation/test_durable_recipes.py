@@ -98,6 +98,28 @@ def test_a_lock_in_memory_has_two_holders_in_a_partition():
     assert run_simulation(lambda: hold_in_a_partition(durable=False), seed=0)[0]
 
 
+async def test_the_lock_of_a_crashed_holder_is_granted_while_both_sides_take_its_key(cluster):
+    locks, granted = Locks("locks", lease=5, durable=True), trio.Event()
+
+    async def hold(node):
+        async with locks.hold(node, "x"):
+            granted.set()
+
+    nodes = await cluster.start(4, locks, profile=QUICK)
+    (holder,) = await cluster.start(1, profile=QUICK)
+    await cluster.settled()
+    with cluster.partition(nodes[:2], [*nodes[2:], holder]):
+        await trio.sleep(10)
+        async with locks.hold(holder.node, "x"):
+            holder.crash()
+        async with trio.open_nursery() as nursery:
+            for one in (nodes[0], nodes[3]):
+                nursery.start_soon(hold, one.node)
+                await trio.sleep(1)
+            with trio.fail_after(2 * locks.lease):
+                await granted.wait()
+
+
 async def run_in_a_partition(*, durable):
     """Return the time and the attempt of each run of a job."""
     jobs, runs = Schedule("jobs", durable=durable), []
