@@ -1,0 +1,73 @@
+"""Nodes of 4d231db5 and of today serve all recipes, and call each other, while the cluster is rolled there and back."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from swimring import open_node
+from tests.compatibility import recipe_load
+from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.support.processes import Running, environment
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+    from pathlib import Path
+
+
+@asynccontextmanager
+async def loaded_node(version: Path, name: str, seed: str) -> AsyncIterator[Running]:
+    """Run `recipe_load` with the code in ``version``, and wait until it has called every recipe."""
+    run = partial(
+        trio.run_process,
+        [sys.executable, "-P", recipe_load.__file__, name, seed],
+        env={**environment(), "PYTHONPATH": str(version)},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        check=False,
+    )
+    async with trio.open_nursery() as nursery:
+        node = Running(await nursery.start(run))
+        nursery.start_soon(node.listen)
+        try:
+            await node.wait_said("has used all recipes")
+            yield node
+        finally:
+            node.process.kill()
+
+
+async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(tmp_path: Path) -> None:
+    release = extract(RELEASES[1], tmp_path, "swimring")
+    async with AsyncExitStack() as stack:
+        caller = await stack.enter_async_context(open_node(name="caller", cluster="rolled", listen="127.0.0.1:0"))
+
+        async def start(owner: AsyncExitStack, version: Path, name: str) -> Running:
+            return await owner.enter_async_context(loaded_node(version, name, str(caller.me.address)))
+
+        async def stop(node: Running) -> None:
+            node.signal(signal.SIGTERM)
+            assert await node.wait_ended() == 0, node.said
+            assert "lost what" not in node.said
+            assert "not handed over" not in node.said
+
+        nodes = [await start(stack, release, f"old{number}") for number in range(2)]
+        await caller.wait_ring("counts", nodes=2)
+        load, ticks = recipe_load.Load(caller), 0
+        async with trio.open_nursery() as nursery, AsyncExitStack() as later:
+            nursery.start_soon(load.run)
+            for version, name in ((ROOT, "new0"), (ROOT, "new1"), (release, "back0"), (release, "back1")):
+                nodes.append(await start(later, version, name))
+                await stop(nodes.pop(0))
+                before, ticks = ticks, await recipe_load.counts.get(caller, "ticks") or 0
+                assert ticks >= before
+            assert [node.process.poll() for node in nodes] == [None, None], [node.said for node in nodes]
+            load.stop()
+            await load.ended.wait()
+        assert ticks > 2, "the job has run"
+        assert load.rounds > 4 * recipe_load.KEYS
