@@ -1,4 +1,4 @@
-"""Reserved tags with the names of services that a member cannot fully offer.
+"""Reserved tags: the services that a member cannot fully offer, and the checksum of its settings for all nodes.
 
 A service in the tag `UNWELL_TAG` that the member still offers is *unwell*: its health check fails, and the member takes
 its calls. One that the member does not offer is *withdrawn*. A service in the tag `HANDOVER_TAG` was removed from the
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 UNWELL_TAG: Final = "swimring.unwell"
 HANDOVER_TAG: Final = "swimring.handover"
+SETTINGS_TAG: Final = "swimring.settings"
 _TAGS: Final = (UNWELL_TAG, HANDOVER_TAG)
 
 
@@ -52,4 +53,4 @@ def with_services(tags: Mapping[str, str], tag: str, names: Iterable[str]) -> di
 
 def with_reserved_tags(tags: Mapping[str, str], metadata: Metadata) -> dict[str, str]:
     """Return ``tags`` with the reserved tags of ``metadata``."""
-    return {**tags, **{tag: metadata.tags[tag] for tag in _TAGS if tag in metadata.tags}}
+    return {**tags, **{tag: metadata.tags[tag] for tag in (*_TAGS, SETTINGS_TAG) if tag in metadata.tags}}

@@ -106,6 +106,7 @@ def test_a_call_that_would_fail_is_found(old: dict[str, str], new: dict[str, str
 
 
 SAME_MEANING = {
+    "swimring.service.service.Service.own_keys(budget): Parameter default was changed": "None is 1 s, as before",
     "swimring.asgi.node.lifespan(workers): Parameter default was changed": "None is 1, unless settings are read",
 }
 """Changes after which each call works as before, although griffe cannot tell; each with its reason."""

@@ -87,3 +87,23 @@ async def test_an_evicted_frozen_process_stops_when_it_continues(cluster: str) -
             assert "Traceback" not in nodes["b"].said
             status, _out, err = await swimring("evict", "b", *via)
             assert (status, "name one that takes part" in err) == (2, True)
+
+
+async def test_a_setting_for_all_is_set_listed_and_unset(cluster: str) -> None:
+    with trio.fail_after(HANGS):
+        async with three(cluster) as nodes:
+            via, other = [("--join", await nodes[name].wait_address()) for name in "ac"]
+            told = await swimring("config", "set", "rate/hello/*", "0", "--for", "10m", *via)
+            undo = "Undo it with: swimring config unset 'rate/hello/*'"
+            assert told == (0, f"rate/hello/* is 0 on all nodes for 10 min. {undo}\n", "")
+            for node in nodes.values():
+                await node.wait_said("rate/hello/*: set to 0 for all nodes (from a)")
+            status, _, error = await swimring("call", "hello", "visit", "--key", "k1", *other)
+            assert (status, "blocked" in error) == (1, True)
+            [(name, found)] = (await swimring_json("config", "list", *other)).items()
+            assert (name, found["value"], found["origin"], bool(found["end"])) == ("rate/hello/*", 0, "a", True)
+            assert re.search(r"rate/hello/\*\W+0\W+a\W.*in 10 min", (await swimring("config", "list", *via))[1])
+            status, _, error = await swimring("config", "set", "log_level", "debug", *via)
+            assert (status, "use log-level, rate/SERVICE" in error) == (1, True)
+            assert (await swimring_json("config", "unset", "rate/hello/*", *other))["ignored_by"] == []
+            assert (await swimring("call", "hello", "visit", "--key", "k1", *via))[0] == 0

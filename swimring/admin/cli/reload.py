@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring.errors import ConfigError
+from swimring.node import set_log_level
 from swimring.observe import check_logging
 
 if TYPE_CHECKING:
@@ -70,7 +71,7 @@ class ReloadOnSighup:
             await node.update(**updates)
         self._sources.store(now)  # only after all checks: a file with one wrong setting changes nothing
         if level is not None:
-            logging.getLogger().setLevel(level.upper())
+            set_log_level(level)
             _log.warning("the log level is %s now", level, extra=_CHANGED)
         if updates:
             text = ", ".join(f"{name} is {value} now" for name, value in updates.items())

@@ -1,0 +1,247 @@
+"""Settings for all nodes: which can be set, how they reach every member, and how a node applies them.
+
+A node with a table announces its checksum in a tag. A node that sees another checksum than its own exchanges tables
+with that member. That one rule covers changes, newcomers and healed partitions.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.builtin import NAMESPACE
+from swimring.errors import CallError, ConfigError, NodeClosed, NoSuchHandler, RemoteProtocolError
+from swimring.service import read_limit_overrides
+from swimring.state import ClusterSettings
+from swimring.swim import SETTINGS_TAG
+
+from .log_level import override_log_level
+from .settings import replaced_metadata
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from swimring.gossip import Gossiper
+    from swimring.identity import NodeId
+    from swimring.net import Host
+    from swimring.placement import Rebalancer
+    from swimring.state import ClusterSetting, SettingValue
+    from swimring.swim import Metadata
+
+    from .offered_services import OfferedServices
+
+LOG_LEVEL: Final = "log-level"
+LOG_LEVELS: Final = ("debug", "info", "warning", "error")
+WITHIN: Final = 1.0
+"""Seconds that a node waits for tables when it joins, and for other members to take a change of its own."""
+_EXCHANGE_WITHIN: Final = 5.0
+_RETRY_AFTER: Final = 1.0
+_GIVEN_TO: Final = 2
+"""Members that get a change at once, so that it outlives a node that sets it and leaves."""
+_READ_CLOCK_EVERY: Final = 60.0
+
+_log = logging.getLogger("swimring.node")
+
+
+def check_setting(name: str, value: object) -> SettingValue:
+    """Return ``value`` in the form in which it is stored.
+
+    Raises:
+        ConfigError: ``name`` cannot be set for all nodes, or ``value`` does not fit it.
+    """
+    if name == LOG_LEVEL:
+        level = "warning" if str(value).lower() == "warn" else str(value).lower()
+        if level not in LOG_LEVELS:
+            raise ConfigError(name, value, f"use one of: {', '.join(LOG_LEVELS)}")
+        return level
+    if str(name).partition("/")[0] not in {"rate", "at_once", "queue_for"}:
+        names = "log-level, rate/SERVICE[/PEERS], at_once/SERVICE[/COMMAND] or queue_for/SERVICE"
+        raise ConfigError("setting for all", name, f"use {names}")
+    read_limit_overrides({name: value})
+    assert isinstance(value, int | float)
+    return value
+
+
+class SettingsForAll:
+    """The table of one node, and the tasks that exchange it and let its entries end."""
+
+    def __init__(
+        self,
+        gossiper: Gossiper,
+        rings: Rebalancer,
+        host: Host,
+        *,
+        offered: OfferedServices,
+        ask_member: Callable[[str, dict[str, Any]], Awaitable[Any]],
+        override_limits: Callable[[Mapping[str, object]], None],
+    ) -> None:
+        """Start without settings."""
+        self._gossiper = gossiper
+        self._rings = rings
+        self._wall_ms = host.wall_ms
+        self._rng = host.rng
+        self._offered = offered
+        self._ask_member = ask_member
+        self._override_limits = override_limits
+        self._table = ClusterSettings()
+        self._applied: dict[str, ClusterSetting] = {}
+        self._compared: set[object] = set()
+        """What this table is known to contain: checksums, and members with the checksum that they showed."""
+        self._changed = trio.Event()
+
+    @property
+    def values(self) -> dict[str, SettingValue]:
+        """The values that are in force, by name."""
+        return {name: entry.value for name, entry in self._applied.items() if entry.value is not None}
+
+    async def set(self, name: str, value: object, *, lasts: float) -> None:
+        """Change one setting: see `Node.set_for_all`."""
+        if not lasts > 0:
+            raise ConfigError("lasts", lasts, "seconds, above 0")
+        if value is None and name not in self._table.entries:  # one of a later release can be unset, too
+            check_setting(name, LOG_LEVELS[0] if name == LOG_LEVEL else 1)
+        checked = None if value is None else check_setting(name, value)
+        await trio.lowlevel.checkpoint()
+        self._table.set(name, checked, origin=self._gossiper.me.name, now_ms=self._wall_ms(), lasts=lasts)
+        self._on_change()
+        others = [other for other in self._rings.snapshot.members if other != self._gossiper.me.name]
+        with trio.move_on_after(WITHIN):
+            async with trio.open_nursery() as nursery:
+                for other in self._rng.sample(others, min(_GIVEN_TO, len(others))):
+                    nursery.start_soon(self._exchange, other)
+
+    def answer(self, table: object) -> dict[str, Any]:
+        """Merge the table of another node; return the result, and the checksum from before.
+
+        Raises:
+            RemoteProtocolError: it is malformed.
+        """
+        had = self._table.checksum
+        self._merge(table)
+        return {"table": self._table.to_wire(), "had": had}
+
+    def _merge(self, table: object) -> None:
+        before = self._table.checksum
+        self._table.merge(table)
+        if self._table.checksum != before:
+            self._on_change()
+
+    def _on_change(self) -> None:
+        self._compared.clear()
+        self._changed.set()
+        self._apply()
+
+    # ------------------------------------------------------------------------------------------------------ exchanging
+
+    async def catch_up(self) -> None:
+        """Fetch the tables of other members before this node answers calls. It takes at most a second."""
+        with trio.move_on_after(WITHIN):
+            await self._exchange_with_all()
+
+    async def run(self) -> None:
+        """Exchange tables and apply them, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._announce_and_end, name="swimring ends of settings")
+            while True:
+                sequence = self._rings.sequence
+                await self._exchange_with_all()
+                await self._rings.wait_changed(sequence)
+
+    def close(self) -> None:
+        """Take back what the settings have changed in this process."""
+        override_log_level(self, None)
+
+    async def _exchange_with_all(self) -> None:
+        """Exchange tables with one member of each other checksum, one at a time."""
+        while partners := self._partners():
+            partner, mine = self._rng.choice(partners), self._table.checksum
+            if not await self._exchange(partner[0].name):
+                await trio.sleep(_RETRY_AFTER * self._rng.uniform(0.25, 1))
+            elif self._table.checksum == mine:
+                self._compared.add(partner)
+
+    def _partners(self) -> list[tuple[NodeId, str]]:
+        """Return the members to exchange with, each with the checksum that it shows."""
+        me, mine = self._gossiper.me, self._table.checksum
+        others = (one for one in self._rings.snapshot.members.values() if one.name != me.name and me.status.active)
+        shown = {one.id: one.metadata.tags.get(SETTINGS_TAG, "") for one in others}
+        # Without the tag, no member can see that this node has something new. So it gives until one shows its table.
+        settled = {mine} if self._lacks_room and mine not in shown.values() else {mine, ""}
+        return [each for each in shown.items() if each[1] not in settled and self._compared.isdisjoint((each, each[1]))]
+
+    @property
+    def _lacks_room(self) -> bool:
+        return bool(self._table.checksum) and SETTINGS_TAG not in self._with_checksum(self._gossiper.me.metadata).tags
+
+    async def _exchange(self, name: str) -> bool:
+        """Exchange tables with a member; return False if that has to be repeated."""
+        message = {"ns": NAMESPACE, "cmd": "settings", "table": self._table.to_wire()}
+        with trio.move_on_after(_EXCHANGE_WITHIN), suppress(CallError, NodeClosed):
+            with suppress(NoSuchHandler, RemoteProtocolError):  # it runs an earlier release, or is broken
+                match await self._ask_member(name, message):
+                    case {"table": table, "had": str(had)}:
+                        self._merge(table)
+                        if had:  # not the checksum in its tag, which may be that of an earlier life
+                            self._compared.add(had)
+            return True
+        return False
+
+    def _with_checksum(self, metadata: Metadata) -> Metadata:
+        """Return ``metadata`` with the tag, unless that takes the room of something else."""
+        with suppress(ConfigError):
+            tags = {**metadata.tags, SETTINGS_TAG: self._table.checksum}
+            if SETTINGS_TAG in metadata.tags:
+                return replace(metadata, tags=tags)
+            tagged = replaced_metadata(metadata, checked=self._offered.checked, tags=tags)
+            if tagged.serving_state == metadata.serving_state:
+                return tagged
+        return metadata
+
+    # -------------------------------------------------------------------------------------------------------- applying
+
+    async def _announce_and_end(self) -> None:
+        """Announce each change of the table, and apply it again whenever an entry ends."""
+        while True:
+            self._changed = trio.Event()
+            metadata = self._gossiper.me.metadata
+            if self._table.checksum and self._with_checksum(metadata) != metadata:
+                with suppress(NodeClosed):
+                    await self._gossiper.update_metadata(self._with_checksum)
+            self._apply()
+            end = min((entry.end for entry in self._applied.values() if entry.end is not None), default=None)
+            # The wall clock may be set meanwhile.
+            pause = math.inf if end is None else min(_READ_CLOCK_EVERY, max(1, end - self._wall_ms()) / 1000)
+            with trio.move_on_after(pause):
+                await self._changed.wait()
+
+    def _apply(self) -> None:
+        before, self._applied = self._applied, self._table.in_force(self._wall_ms())
+        if before == self._applied:
+            return
+        for name in sorted(before.keys() | self._applied.keys()):
+            if before.get(name) != self._applied.get(name):
+                self._log_change(name, before.get(name))
+        known: dict[str, SettingValue] = {}
+        for name, value in self.values.items():
+            with suppress(ConfigError):  # a later release has set it; it is kept and passed on
+                known[name] = check_setting(name, value)
+        level = known.pop(LOG_LEVEL, None)
+        override_log_level(self, None if level is None else str(level))
+        self._override_limits(known)
+
+    def _log_change(self, name: str, before: ClusterSetting | None) -> None:
+        entry = self._table.entries.get(name)
+        if entry is None:
+            entry, change = before, "dropped for lack of room"
+        elif name in self._applied:
+            change = f"set to {entry.value}"
+        else:
+            change = "unset" if before is None or entry.time != before.time else "ended"
+        assert entry is not None
+        facts = {"event": "setting.for_all", "peer": entry.origin}
+        _log.warning("%s: %s for all nodes (from %s)", name, change, entry.origin, extra=facts)

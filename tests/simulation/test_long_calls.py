@@ -1,0 +1,105 @@
+"""Calls and streams that take seconds survive a deploy if they have a budget, and else fail with its name."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from typing import Any
+
+import pytest
+import trio
+
+from swimring import CallError, Request, Service
+from swimring.testing import open_sim_cluster, run_simulation
+
+KEYS = [f"k{number}" for number in range(12)]
+
+
+def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **settings: Any) -> list[str]:
+    """Make calls of 4 s while a node drains and returns. Without ``options`` the service has no state."""
+    app, errors = Service("agent"), []
+    if options is not None:
+        app.own_keys(int, replicas=1, **options)
+
+    @app.on("stream")
+    async def stream(request: Request) -> AsyncIterator[int]:
+        for number in range(8):
+            await trio.sleep(0.5)
+            yield number
+
+    @app.on("call")
+    async def call(request: Request) -> None:
+        await trio.sleep(4)
+
+    async def scenario() -> None:
+        async def ask(key: str) -> None:
+            for _ in range(4):
+                try:
+                    if kind == "call":
+                        await caller.node.call(call, key)
+                        continue
+                    async with caller.node.open(stream, key) as items:
+                        assert [item async for item in items] == list(range(8))
+                except CallError as error:
+                    errors.append(str(error))
+
+        async with open_sim_cluster() as cluster:
+            caller, rolled = await cluster.start(2, app, **settings)
+            await cluster.settled()
+            async with trio.open_nursery() as nursery:
+                for key in KEYS:
+                    nursery.start_soon(ask, key)
+                await trio.sleep(0.5)
+                await rolled.drain()
+                await rolled.restart()
+
+    run_simulation(scenario, seed=seed)
+    return errors
+
+
+@pytest.mark.parametrize("kind", ["call", "stream"])
+def test_calls_and_streams_within_their_budget_survive_a_drain_and_a_join(kind: str, seed: int) -> None:
+    assert errors_in_a_roll(kind, seed=seed, options={"budget": 10}) == []
+
+
+@pytest.mark.parametrize("kind", ["call", "stream"])
+@pytest.mark.parametrize(
+    ("options", "settings", "named"),
+    [
+        ({}, {}, "unless own_keys is given a budget"),
+        ({"budget": 2}, {}, "budget of 2 s"),
+        ({"budget": 10}, {"hand_over_within": 1}, "hand_over_within"),
+        (None, {}, "drain_within of 2 s"),
+    ],
+)
+def test_a_call_that_is_cut_names_the_limit(
+    kind: str, options: dict[str, Any] | None, settings: dict[str, Any], named: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors = errors_in_a_roll(kind, seed=1, options=options, **settings)
+    assert errors
+    assert all(named in error for error in errors), errors
+    assert ("raise hand_over_within" in caplog.text) == bool(settings), "the start warns of a limit below the budget"
+
+
+@pytest.mark.parametrize("shared", [False, True])
+def test_a_follower_does_not_use_the_budget_even_if_it_is_busy(shared: bool) -> None:
+    app = Service("s")
+    counts = app.own_keys(int, budget=20)
+
+    @app.on("live", idempotent=True, shared=shared)
+    async def live(request: Request) -> AsyncIterator[int]:
+        async for count in counts.of(request).changes():
+            yield count or 0
+            await trio.sleep_forever()  # as behind a reader that has stopped
+
+    async def scenario() -> float:
+        async with open_sim_cluster() as cluster:
+            await cluster.start(2, app)
+            [caller] = await cluster.start(1)
+            await cluster.settled()
+            async with caller.node.open(live, "k") as items:
+                await anext(items)
+                began = trio.current_time()
+                await cluster.owner_of("k").drain()
+                return trio.current_time() - began
+
+    assert run_simulation(scenario, seed=1) < 5
