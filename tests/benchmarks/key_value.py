@@ -45,8 +45,8 @@ async def answer() -> None:
 
 
 @contextmanager
-def redis_server() -> Iterator[str]:
-    """Run a Redis that keeps nothing on disk; yield its port."""
+def redis_server(*more: str, pids: list[int] | None = None) -> Iterator[str]:
+    """Run a Redis that keeps nothing on disk, with ``more`` options; add it to ``pids``, and yield its port."""
     program = shutil.which("redis-server")
     if program is None:
         raise SystemExit("no redis-server: apt install redis-server")
@@ -54,8 +54,10 @@ def redis_server() -> Iterator[str]:
         free.bind(("127.0.0.1", 0))
         port = str(free.getsockname()[1])
     options = ["--port", port, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--maxclients", "12000"]
-    with subprocess.Popen([program, *options], stdout=subprocess.PIPE, text=True) as server:
+    with subprocess.Popen([program, *options, *more], stdout=subprocess.PIPE, text=True) as server:
         assert server.stdout is not None
+        if pids is not None:
+            pids.append(server.pid)
         while "eady to accept" not in server.stdout.readline():
             pass
         try:
@@ -102,10 +104,15 @@ async def measure(caller: str, server: str) -> None:
     print(json.dumps(figures))
 
 
-def compare(name: str, callers: Sequence[str], *, rounds: int, unit: str, digits: int = 0) -> None:
-    """Run the benchmark ``name`` for each caller in turns, beside Redis, and print the medians."""
+def install_redis_client() -> None:
+    """Install redis-py, unless it is there."""
     if subprocess.run([sys.executable, "-c", "import redis"], capture_output=True, check=False).returncode:
         subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "redis>=6"], check=True)
+
+
+def compare(name: str, callers: Sequence[str], *, rounds: int, unit: str, digits: int = 0) -> None:
+    """Run the benchmark ``name`` for each caller in turns, beside Redis, and print the medians."""
+    install_redis_client()
     found: dict[str, list[dict[str, float]]] = {caller: [] for caller in callers}
     with other_side(name, "answer") as node, redis_server() as port:
         for _ in range(rounds):
