@@ -1,7 +1,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
-from swimring.identity import Key
+from swimring.identity import CallId, Key
 
 from .usual_frames import PackedMessage, ReadReply, ReadRequest
 
@@ -23,4 +23,6 @@ def small_request(
     *,
     idempotent: bool,
     traceparent: str | None = None,
+    hops: int = 0,
+    once: CallId | None = None,
 ) -> bytes: ...

@@ -54,8 +54,12 @@ class Process:
     def __init__(self, stack: ExitStack, folder: Path, *arguments: str) -> None:
         self._process = subprocess.Popen(
             [sys.executable, str(SIDES), *arguments],
-            env=environment(folder), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True,
-        )  # fmt: skip
+            env=environment(folder),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
+            text=True,
+        )
         stack.enter_context(self._process)
         stack.callback(self._process.kill)
         self.pid = self._process.pid
