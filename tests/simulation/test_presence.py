@@ -9,7 +9,8 @@ import pytest
 import trio
 
 from swimring.errors import CallError, NodeClosed
-from swimring.recipes import Presence, presence_hub
+from swimring.recipes import Presence
+from swimring.recipes.presence import presence_hub
 from swimring.recipes.presence.attendance import Attendance, AttendanceTable, Entry
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.simulated_nodes import left_on
