@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import re
 import signal
+from collections import Counter
+from contextlib import asynccontextmanager
 
 import trio
 
 from swimring.admin.cli.workers import worker_addresses, worker_flags
+from swimring.client import connect
 from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, started, swimring_json
+from tests.support.processes import HELLO, running, started, swimring_json
 
 
 def test_each_worker_has_its_own_name_ports_and_paths() -> None:
@@ -66,3 +69,116 @@ async def test_killed_workers_are_restarted_and_all_are_drained_together(cluster
             owner.signal(signal.SIGTERM)
             assert await owner.wait_ended() == 0
             assert "Traceback" not in owner.said
+
+
+PROGRAM = """
+from contextlib import asynccontextmanager
+import trio
+from swimring import NodeView, Request, Service
+
+app = Service("counter")
+counters = app.own_keys(int, replicas=1)
+
+@app.resource
+@asynccontextmanager
+async def database(node: NodeView):
+    {opening}
+    yield
+
+@app.on("add")
+async def add(request: Request) -> tuple[int, str]:
+    own = counters.of(request)
+    own.state += 1  # without a checkpoint: only a hand-off in good order keeps it
+    return own.state, "{version}"
+"""
+
+
+class Deployment:
+    """Two workers whose program can be changed, with a client that counts on 40 keys."""
+
+    def __init__(self, file) -> None:
+        self.file = file
+        self.counts = Counter()
+
+    def write(self, version: str, opening: str = "pass") -> None:
+        self.file.write_text(PROGRAM.format(version=version, opening=opening))
+
+    async def deploy(self, version: str, opening: str = "pass", *, until: str) -> str:
+        self.write(version, opening)
+        self.parent.said = ""
+        self.parent.signal(signal.SIGUSR2)
+        await self.parent.wait_said(until)
+        return self.parent.said
+
+    async def add(self, key: str) -> str:
+        count, version = await self.mesh.request({"ns": "counter", "cmd": "add", "key": key})
+        self.counts[key] += 1
+        assert count == self.counts[key]
+        return version
+
+    async def versions(self) -> set[str]:
+        return {await self.add(f"quiet-{number}") for number in range(32)}
+
+    async def load(self, key: str) -> None:
+        while True:
+            await self.add(key)
+            await trio.sleep(0.01)
+
+
+@asynccontextmanager
+async def deployed(folder, cluster: str):
+    deployment = Deployment(folder / "program.py")
+    deployment.write("old")
+    options = ("--workers", "2", "--listen", "127.0.0.1:0", "--cluster", cluster, "--name", "w", "--admin", "off")
+    with trio.fail_after(HANGS):
+        async with started("run", "program:app", *options, cwd=folder) as deployment.parent:
+            first = await deployment.parent.wait_said("* w-1 serves at ")
+            async with connect(re.search(r"serves at ([^ ,]+)", first)[1]) as deployment.mesh:
+                await deployment.mesh.wait_ring(nodes=2)
+                assert await deployment.versions() == {"old"}
+                async with trio.open_nursery() as nursery:
+                    for number in range(8):
+                        nursery.start_soon(deployment.load, f"busy-{number}")
+                    yield deployment
+                    nursery.cancel_scope.cancel()
+            deployment.parent.signal(signal.SIGTERM)
+            assert await deployment.parent.wait_ended() == 0
+
+
+async def test_sigusr2_replaces_the_workers_in_turn_and_no_call_fails(tmp_path, cluster: str) -> None:
+    async with deployed(tmp_path, cluster) as deployment:
+        before = deployment.counts.total()
+        said = await deployment.deploy("the new", until="all workers are replaced")
+        steps = re.findall(r"\* (worker \d has left|w-\d serves)", said)
+        assert steps == ["worker 1 has left", "w-1 serves", "worker 2 has left", "w-2 serves"]
+        assert deployment.counts.total() > before
+        assert await deployment.versions() == {"the new"}
+
+
+async def test_workers_go_on_if_the_new_program_does_not_start_until_it_is_repaired(tmp_path, cluster: str) -> None:
+    async with deployed(tmp_path, cluster) as deployment:
+        for opening, reason in [("(", "SyntaxError"), ("raise OSError('no database')", "OSError: no database")]:
+            said = await deployment.deploy("broken", opening, until="the program does not start")
+            assert reason in said
+            assert "has left" not in said
+
+        hangs = "print('waits', flush=True); await trio.sleep_forever()"
+        await deployment.deploy("hanging", hangs, until="0  | waits")
+
+        # What the trial cannot find costs one worker. Its status is that of wrong settings, and ends no other one.
+        late = "import os; node.name == 'w-1' and os._exit(2)"
+        await deployment.deploy("late", late, until="the new worker 1 has ended")
+        assert await deployment.versions() == {"old"}
+
+        await deployment.deploy("repaired", until="all workers are replaced")
+        assert await deployment.versions() == {"repaired"}
+
+
+async def test_a_single_node_survives_sigusr2(cluster: str) -> None:
+    with trio.fail_after(HANGS):
+        async with running(HELLO, "--cluster", cluster) as node:
+            await node.wait_address()
+            node.signal(signal.SIGUSR2)
+            await node.wait_said("needs --workers 2 or more")
+            node.signal(signal.SIGTERM)
+            assert await node.wait_ended() == 0

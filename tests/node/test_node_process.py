@@ -81,6 +81,28 @@ async def test_a_child_does_not_ignore_the_signals_that_its_parent_ignores() -> 
     assert lines == ["[False, False, False]"]
 
 
+async def test_a_node_that_is_drained_twice_gets_one_signal() -> None:
+    program = """
+import signal
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
+print("runs", flush=True)
+signal.sigwait({signal.SIGTERM})
+print("drains", flush=True)
+signal.sigwait({signal.SIGHUP})
+print(signal.SIGTERM in signal.sigpending())
+"""
+    send, lines = trio.open_memory_channel(3)
+    process = NodeProcess("n1", [sys.executable, "-c", program], on_line=lambda _, line: send.send_nowait(line))
+    with trio.fail_after(HANGS):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(process.run)
+            for line in ("runs", "drains"):
+                assert await lines.receive() == line
+                process.drain()
+            process.reload()
+            assert await lines.receive() == "False"
+
+
 async def test_freezing_a_process_twice_or_after_its_end_does_nothing() -> None:
     runs = trio.Event()
     process = NodeProcess("n1", [sys.executable, "-c", CHILD], on_line=lambda *_: runs.set())

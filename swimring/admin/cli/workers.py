@@ -1,4 +1,4 @@
-"""``swimring run --workers N``: run N nodes, restart those that crash, and drain them together."""
+"""``swimring run --workers N``: run N nodes, restart those that crash, replace them in turn, drain them together."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .reload import NOTHING_TO_RELOAD
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from swimring.admin.fleet import Fleet
     from swimring.node import NodeProcess
@@ -31,6 +31,10 @@ if TYPE_CHECKING:
     from .shutdown import ShutdownSignals
 
 _USAGE: Final = 2
+_TRIAL: Final = "0"
+"""The label of the process that tries whether the program starts."""
+_SLOW: Final = 10.0
+"""Seconds after which the output names the worker that a replacement waits for."""
 _PORTS: Final = {"listen": DEFAULT_PORT, "admin": PORT}
 """Default port of each address."""
 _FILES: Final = ("secret-file", "tls-cert")
@@ -135,16 +139,17 @@ def _to_flags(name: str, value: Any) -> list[str]:
 
 async def _supervise(commands: dict[str, list[str]], reloads: bool, as_json: bool) -> int:  # noqa: FBT001 - trio.run passes no keywords
     output = ProcessOutput(label_width=2, as_json=as_json)
+    with_trial = {**commands, _TRIAL: [*commands["1"], "--trial"]}
     with open_shutdown_signals() as shutdown:
         async with open_fleet(
-            commands.__getitem__, on_line=output.print_line, environment=output.environment()
+            with_trial.__getitem__, on_line=output.print_line, environment=output.environment()
         ) as fleet:
-            workers = _Workers(fleet, output, shutdown)
+            workers = _Workers(fleet, output, shutdown, commands)
             async with trio.open_nursery() as nursery:
-                for label in commands:
-                    nursery.start_soon(workers.keep_running, label, name=f"swimring worker {label}")
-                if hasattr(signal, "SIGHUP"):
-                    nursery.start_soon(workers.handle_sighup, reloads, name="swimring reload")
+                for worker in workers.kept:
+                    await nursery.start(workers.keep_running, worker, name=f"swimring worker {worker.label}")
+                nursery.start_soon(workers.handle_sighup, reloads, name="swimring reload")
+                nursery.start_soon(workers.handle_sigusr2, name="swimring replacement")
                 await shutdown.requested.wait()
                 nursery.cancel_scope.cancel()
             await fleet.drain()
@@ -152,37 +157,76 @@ async def _supervise(commands: dict[str, list[str]], reloads: bool, as_json: boo
     return INTERRUPTED
 
 
+class _Worker:
+    """One place among the workers, which one process after the other fills."""
+
+    process: NodeProcess
+    """The latest one."""
+
+    def __init__(self, label: str) -> None:
+        self.label: Final = label
+        self.outgoing: NodeProcess | None = None
+        """The process that was asked to leave for its successor."""
+        self.pause = trio.CancelScope()
+        """Around the wait before the next start, after a crash."""
+        self.changed = trio.Event()
+        """Set by the next start, or when the place is given up."""
+
+    async def replace(self) -> NodeProcess:
+        """Let the process leave, and return its successor, which has just been started."""
+        self.outgoing = self.process
+        self.process.drain()
+        self.pause.cancel()
+        await self.changed.wait()
+        return self.process
+
+
 class _Workers:
     """Restarts workers that crash, with back-off. Workers that left on purpose are not restarted."""
 
-    def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals) -> None:
+    def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, labels: Iterable[str]) -> None:
         self.status = 0
+        self.kept = [_Worker(label) for label in labels]
+        """The workers that were not given up."""
         self._fleet = fleet
         self._output = output
         self._shutdown = shutdown
 
-    async def keep_running(self, label: str) -> None:
-        backoff = RestartBackoff()
+    async def keep_running(self, worker: _Worker, *, task_status: trio.TaskStatus[None]) -> None:
+        backoff, has_served = RestartBackoff(), False
+        worker.process = await self._fleet.start(worker.label)
+        task_status.started()
         while True:
-            process = await self._fleet.start(label)
+            process = worker.process
             backoff.started(now=trio.current_time())
-            serving = await process.wait_serving()
-            if serving is not None:
+            if (serving := await process.wait_serving()) is not None:
+                has_served = True
                 self._output.print_serving(serving.name, process, url_text="watched at")
             status = await process.wait_ended()
-            if status == 0 or (status == _USAGE and serving is None):
-                self._give_up(process)
+            if process is worker.outgoing:
+                self._output.print_ended(process, f"worker {worker.label} has left, status {status}")
+            elif status == 0 or (status == _USAGE and not has_served):
+                # Later, a wrong setting or program is that of a new version, and must not end the workers of the old.
+                self._give_up(worker)
                 return
-            pause = backoff.ended(now=trio.current_time())
-            text = f"worker {label} has ended, status {status}: it is started again in {pause:g} s"
-            self._output.print_ended(process, text)
-            await trio.sleep(pause)
+            else:
+                pause = backoff.ended(now=trio.current_time())
+                text = f"worker {worker.label} has ended, status {status}: it is started again in {pause:g} s"
+                self._output.print_ended(process, text)
+                with trio.CancelScope() as worker.pause:
+                    await trio.sleep(pause)
+            worker.process = await self._fleet.start(worker.label)
+            worker.changed.set()
+            worker.changed = trio.Event()
 
-    def _give_up(self, process: NodeProcess) -> None:
+    def _give_up(self, worker: _Worker) -> None:
         """Handle the end of a worker that was drained, or whose settings are wrong."""
+        process = worker.process
         self._output.print_ended(process, f"worker {process.label} has ended, status {process.status}")
+        self.kept = [other for other in self.kept if other is not worker]
+        worker.changed.set()
         self.status = self.status or process.status or 0
-        if self.status or not self._fleet.running:
+        if self.status or not self.kept:
             self._shutdown.request()
 
     async def handle_sighup(self, reloads: bool) -> None:  # noqa: FBT001 - started by a nursery
@@ -192,5 +236,64 @@ class _Workers:
                 if not reloads:
                     self._output.print_event(NOTHING_TO_RELOAD)
                     continue
-                for process in self._fleet.running:
-                    process.reload()
+                for worker in self.kept:
+                    worker.process.reload()
+
+    # ----------------------------------------------------------------------------------------- replacing in turn
+
+    async def handle_sigusr2(self) -> None:
+        """Replace the workers after each signal. A further one begins anew, so a start that hangs blocks no repair."""
+        with trio.open_signal_receiver(signal.SIGUSR2) as signals:
+            await anext(signals)
+            while True:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._replace_all)
+                    await anext(signals)
+                    nursery.cancel_scope.cancel()
+
+    async def _replace_all(self) -> None:
+        self._output.print_event("SIGUSR2: trying whether the program starts", event="replacing")
+        if not await self._starts():
+            self._stop("the program does not start, see the lines of 0 above")
+            return
+        # Workers that are down come first: the others can leave only when those take keys again.
+        for worker in sorted(self.kept, key=lambda worker: worker.process.state == "serving"):
+            if worker.process.state == "serving":
+                await self._wait_for_others(worker)
+            if worker not in self.kept:
+                continue
+            if len(self.kept) == 1 and worker.process.state == "serving":
+                self._stop(f"no other worker is left to take the keys of worker {worker.label}")
+                return
+            if not await (await worker.replace()).wait_ready():
+                self._stop(f"the new worker {worker.label} has ended, see its lines")
+                return
+        self._output.print_event("all workers are replaced", event="replaced")
+
+    async def _starts(self) -> bool:
+        trial = await self._fleet.start(_TRIAL)
+        try:
+            return await trial.wait_ended() == 0
+        finally:
+            trial.kill()
+
+    async def _wait_for_others(self, leaving: _Worker) -> None:
+        """Wait until the other workers take all their keys, so that no state is on its way when one more leaves."""
+        for other in self.kept:
+            if other is leaving:
+                continue
+            with trio.move_on_after(_SLOW):
+                await self._wait_ready(other)
+                continue
+            self._output.print_event(f"worker {leaving.label} stays until worker {other.label} takes all its keys")
+            await self._wait_ready(other)
+
+    async def _wait_ready(self, worker: _Worker) -> None:
+        while worker in self.kept:
+            process, changed = worker.process, worker.changed
+            if process is not worker.outgoing and await process.wait_ready():
+                return
+            await changed.wait()
+
+    def _stop(self, reason: str) -> None:
+        self._output.print_event(f"{reason}: the workers that run go on with the code they have", event="not_replaced")
