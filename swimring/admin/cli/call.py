@@ -89,11 +89,16 @@ def call(
     once: Annotated[
         bool, Parameter(negative="", help="The same for a handler with once=True, so that the call takes effect once.")
     ] = False,
+    follow: Annotated[
+        bool, Parameter(negative="", help="Print items until Ctrl-C, and call again when the node leaves or dies.")
+    ] = False,
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,
 ) -> None:
     """Call a handler and print its result or its items: text unchanged, anything else as JSON."""
     plain, files = parse_arguments(fields), InputFiles(file)
+    if follow and file:
+        raise ConfigError("follow", True, "not with --file, which cannot be sent again")  # noqa: FBT003 - a value
 
     async def run(mesh: Mesh) -> None:
         stubs = _HandlerStubs(service, cmd, idempotent=idempotent, once=once)
@@ -101,7 +106,13 @@ def call(
             if plain or files.items is not None:
                 message = {**plain, "ns": service, "cmd": cmd, **({} if key is None else {"key": key})}
                 files.schema = await _fetch_schema(mesh, client, message)
-            await _call_and_print(mesh, stubs, key, parse_arguments(fields, files.schema), files, as_json=as_json)
+            arguments = parse_arguments(fields, files.schema)
+            if follow:
+                async with mesh.follow(stubs.items, key, **arguments) as items:
+                    async for item in items:
+                        _print_value(item, as_json=as_json)
+            else:
+                await _call_and_print(mesh, stubs, key, arguments, files, as_json=as_json)
         except ConfigError:
             raise
         except Exception as error:  # noqa: BLE001 - any error of the handler becomes one line on stderr
@@ -111,7 +122,7 @@ def call(
                 raise ConfigError("file", original.filename, original.strerror or str(original)) from None
             raise files.with_line(original) from None
 
-    run_with_client(run, client, service=service)
+    run_with_client(run, client, service=service, endless=follow)
 
 
 async def _fetch_schema(mesh: Mesh, options: ClientOptions, message: Mapping[str, Any]) -> Mapping[str, Any]:

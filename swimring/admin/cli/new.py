@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _EXAMPLES: Final = {
     "hello": "swimring call $name greet --key k1 name=World",
     "kv": "swimring call $name put --key k1 text=hello; swimring call $name get --key k1",
-    "chat": "swimring call $name listen --key lobby --within inf\n"
+    "chat": "swimring call $name listen --key lobby --follow\n"
     "    swimring call $name say --key lobby who=me text=hi  # in another terminal",
 }
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
