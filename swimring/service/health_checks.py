@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from swimring._internal.value_class import value_class
+from swimring.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 
 from .endpoint import NodeView
@@ -45,7 +46,7 @@ class HealthChecks:
     def __len__(self) -> int:
         return len(self._checks)
 
-    def declare(self, function: CheckFunction, *, every: float) -> None:
+    def declare(self, function: CheckFunction, *, every: Duration) -> None:
         """Add a check.
 
         Raises:
@@ -53,6 +54,7 @@ class HealthChecks:
         """
         name = getattr(function, "__name__", repr(function))
         setting = f"service {self._service}: health_check {name}"
+        every = to_seconds(every, f"{setting}: every")
         if not _is_duration(every):
             raise ConfigError(f"{setting}: every", every, "seconds, above 0")
         if not inspect.iscoroutinefunction(function) or not takes_one_argument(function):
