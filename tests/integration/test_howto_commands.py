@@ -41,6 +41,7 @@ NOT_RUN = {
     "run-blocking-work": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",
     "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
+    "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
     "write-an-invariant": "its commands are pytest, which tests/house/test_howto.py runs on its code",
 }
 """Pages whose commands are not run here, with the reason."""

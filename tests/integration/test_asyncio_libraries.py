@@ -1,0 +1,154 @@
+"""Handlers use libraries for asyncio through the resource `asyncio_loop`: asyncpg on a real PostgreSQL, for one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import gc
+import re
+import sys
+import threading
+import types
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import asyncpg
+import pytest
+import trio
+
+from swimring import HandlerFailed, Request, Service, asyncio_loop, open_node
+
+PAGE = Path(__file__).parents[2] / "docs" / "howto" / "use-asyncio-libraries.md"
+ALONE = {"listen": "127.0.0.1:0", "join": ["127.0.0.1:1"]}
+user = contextvars.ContextVar("user")
+
+
+@pytest.fixture
+def shop(monkeypatch):
+    module = types.ModuleType("shop")
+    monkeypatch.setitem(sys.modules, "shop", module)
+    exec(re.search(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[1], vars(module))
+    return module
+
+
+@pytest.fixture
+async def loop():
+    app = Service("app")
+    app.resource(asyncio_loop)
+    async with open_node(app, **ALONE) as node:
+        yield asyncio_loop.of(node)
+
+
+async def test_the_page_reads_from_postgres_and_a_cancelled_call_cancels_its_query(shop, postgres, monkeypatch):
+    database = postgres.new_database()
+    monkeypatch.setenv("DATABASE_URL", postgres.url(database))
+    postgres.execute("CREATE TABLE prices AS SELECT 'tea' AS name, 7 AS price", database=database)
+
+    @shop.app.on("sleep")
+    async def sleep(request: Request) -> None:
+        await asyncio_loop.of(request).run(shop.pool.of(request).execute, "SELECT pg_sleep(600)")
+
+    async def wait_sleeping(count):
+        query = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'"
+        while await trio.to_thread.run_sync(postgres.execute, query) != [(count,)]:  # noqa: ASYNC110 - it has no event
+            await trio.sleep(0.02)
+
+    async with open_node(shop.app, **ALONE) as node:
+        assert [await node.call(shop.price, key) for key in ("tea", "milk")] == [7, None]
+        with trio.fail_after(60):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(node.call, sleep, "k")
+                await wait_sleeping(1)
+                nursery.cancel_scope.cancel()
+            await wait_sleeping(0)
+        loop = asyncio_loop.of(node)
+        async with loop.enter(shop.pool.of(node).acquire) as connection:
+            with pytest.raises(KeyError):
+                async with loop.enter(connection.transaction):
+                    await loop.run(connection.execute, "DELETE FROM prices")
+                    assert [row[0] async for row in loop.iterate(connection.cursor, "VALUES (1), (2)")] == [1, 2]
+                    raise KeyError
+        assert await node.call(shop.price, "tea") == 7
+    for thread in [one for one in threading.enumerate() if one.name == "swimring asyncio"]:
+        await trio.to_thread.run_sync(thread.join, 60)
+        assert not thread.is_alive()
+
+
+async def test_a_driver_that_is_used_directly_gets_advice(postgres, caplog):
+    app = Service("app")
+
+    @app.on("connect")
+    async def connect(request: Request) -> None:
+        await asyncpg.connect(postgres.url())
+
+    @app.on("wait")
+    async def wait(request: Request) -> None:
+        other = asyncio.new_event_loop()
+        try:
+            await other.create_future()
+        finally:
+            other.close()
+
+    async with open_node(app, **ALONE) as node:
+        for handler in (connect, wait):
+            caplog.clear()
+            with pytest.raises((HandlerFailed, RuntimeError, TypeError)):
+                await node.call(handler, "k")
+            assert "asyncio_loop" in caplog.text
+
+
+async def test_results_errors_and_context_variables_pass(loop):
+    async def name(*, suffix):
+        await asyncio.sleep(0)
+        return user.get() + suffix
+
+    async def fail(error):
+        raise error
+
+    user.set("ada")
+    assert await loop.run(name, suffix="!") == "ada!"
+    for error in (KeyError, SystemExit):
+        with pytest.raises(error):
+            await loop.run(fail, error)
+    with pytest.raises(RuntimeError, match="cancelled by asyncio"):
+        await loop.run(fail, asyncio.CancelledError)
+    with pytest.raises(TypeError, match="do not call it"):
+        await loop.run(name(suffix=""))
+
+
+@pytest.mark.parametrize("how", ["run", "enter"])
+async def test_a_cancelled_handler_waits_for_the_end_of_its_task(loop, how):
+    steps, token = [], trio.lowlevel.current_trio_token()
+
+    @asynccontextmanager
+    async def block():
+        try:
+            token.run_sync_soon(scope.cancel)
+            yield
+        finally:
+            await asyncio.sleep(0.01)
+            steps.append("cleaned up")
+
+    async def hang():
+        async with block():
+            await asyncio.Event().wait()
+
+    with trio.CancelScope() as scope:
+        if how == "run":
+            await loop.run(hang)
+        async with loop.enter(block):
+            await trio.sleep_forever()
+    assert steps == ["cleaned up"]
+
+
+async def test_a_background_task_that_fails_is_logged(loop, caplog):
+    async def fail():
+        raise KeyError("lost")
+
+    async def start():
+        await asyncio.wait([asyncio.create_task(fail())])
+        await asyncio.sleep(0)
+
+    await loop.run(start)
+    gc.collect()
+    assert [one.exc_info[0] for one in caplog.records if getattr(one, "event", "") == "asyncio.failed"] == [KeyError]
