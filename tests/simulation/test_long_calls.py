@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from collections.abc import AsyncIterator, Awaitable, Callable  # noqa: TC003 - annotations of handlers are evaluated
 from typing import Any
 
 import pytest
 import trio
 
-from swimring import CallError, Request, Service
+from swimring import CallError, Node, Reply, Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 
 KEYS = [f"k{number}" for number in range(12)]
 
 
-def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **settings: Any) -> list[str]:
-    """Make calls of 4 s while a node drains and returns. Without ``options`` the service has no state."""
-    app, errors = Service("agent"), []
+def slow_service(options: dict[str, Any] | None) -> tuple[Service, Callable[[Node, str, str], Awaitable[None]]]:
+    """Return a service, with state if it has ``options``, and a function that makes one kind of call of 4 s."""
+    app = Service("agent")
     if options is not None:
         app.own_keys(int, replicas=1, **options)
 
@@ -30,15 +30,39 @@ def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **
     async def call(request: Request) -> None:
         await trio.sleep(4)
 
+    @app.on("reply")
+    async def reply(request: Request) -> Reply[None]:
+        async def words() -> AsyncIterator[bytes]:
+            for _ in range(4):
+                await trio.sleep(0.5)
+                yield b"word"
+
+        await trio.sleep(2)
+        return Reply(None, {"words": words()})
+
+    async def make_call(node: Node, kind: str, key: str) -> None:
+        if kind == "call":
+            await node.call(call, key)
+        elif kind == "stream":
+            async with node.open(stream, key) as items:
+                assert [item async for item in items] == list(range(8))
+        else:
+            async with node.open(reply, key) as opened:
+                words = (await opened.result()).streams["words"]
+                assert b"".join([chunk async for chunk in words]) == b"word" * 4
+
+    return app, make_call
+
+
+def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **settings: Any) -> list[str]:
+    """Make calls while a node drains and returns."""
+    (app, make_call), errors = slow_service(options), []
+
     async def scenario() -> None:
         async def ask(key: str) -> None:
             for _ in range(4):
                 try:
-                    if kind == "call":
-                        await caller.node.call(call, key)
-                        continue
-                    async with caller.node.open(stream, key) as items:
-                        assert [item async for item in items] == list(range(8))
+                    await make_call(caller.node, kind, key)
                 except CallError as error:
                     errors.append(str(error))
 
@@ -56,7 +80,7 @@ def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **
     return errors
 
 
-@pytest.mark.parametrize("kind", ["call", "stream"])
+@pytest.mark.parametrize("kind", ["call", "stream", "reply"])
 def test_calls_and_streams_within_their_budget_survive_a_drain_and_a_join(kind: str, seed: int) -> None:
     assert errors_in_a_roll(kind, seed=seed, options={"budget": 10}) == []
 
