@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swimring import Serializer
-from swimring.recipes import roster as module
+from swimring.recipes.presence import roster as module
 from swimring.recipes.presence.attendance import AttendanceTable, Entry
 from swimring.recipes.presence.roster import MAX_CHANGES, PART, Roster
 
