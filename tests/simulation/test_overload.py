@@ -67,6 +67,23 @@ def test_goodput_stays_near_the_capacity(seed, fields, key, limit, load, leaves)
     run_simulation(scenario, seed=seed)
 
 
+def test_the_owner_bounds_the_queue_of_a_handler_for_calls_that_may_be_forwarded(seed, monkeypatch):
+    async def scenario():
+        async with serving(Work(places=4)) as (seen, _, caller):
+            new_call = caller._new_call
+
+            def as_with_forward(*args, **kwargs):
+                call = new_call(*args, **kwargs)
+                call.forward = True
+                return call
+
+            monkeypatch.setattr(caller, "_new_call", as_with_forward)
+            assert (await offer(caller, POOLED, 3 * CAPACITY, seconds=1)).goodput(CAPACITY) > 0.9
+            assert seen.refused.keys() == {"handler"}
+
+    run_simulation(scenario, seed=seed)
+
+
 def test_without_load_control_a_node_works_for_callers_that_have_given_up(seed):
     async def scenario():
         async with serving(Work(), load_control=False) as (seen, _, caller):
