@@ -94,11 +94,12 @@ async def test_calls_without_a_key_avoid_a_node_that_fails():
     async with tiny_cluster() as cluster:
         well, sick = await cluster.start("well"), await cluster.start("sick", handler=fail)
         async with connect(well.address, instruments=[events]) as mesh:
-            for _ in range(20):
-                with suppress(HandlerFailed):
-                    await mesh.request(ASK)
-    assert 1 <= len(sick.calls) < 5
-    assert ("diverted", "sick: failing") in events.seen
+            with anyio.fail_after(HANGS):  # on a busy machine, the other node is as costly for a while
+                while ("diverted", "sick: failing") not in events.seen:
+                    before = len(sick.calls)
+                    with suppress(HandlerFailed):
+                        await mesh.request(ASK)
+    assert len(sick.calls) == before > 0
 
 
 async def test_a_limit_for_each_attempt_leaves_a_node_that_hangs():

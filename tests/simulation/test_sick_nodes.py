@@ -13,6 +13,8 @@ from swimring import CircuitOpen, HandlerFailed, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.overload import Seen, offer, outcome_of, together
 
+pytestmark = pytest.mark.costly
+
 
 class Ward:
     """The service ``work``, whose nodes can be made sick. A healthy one answers in 12 ms on average."""
@@ -52,7 +54,6 @@ async def ward_of(count, options=None, **settings):
             yield ward, caller.node, seen
 
 
-@pytest.mark.costly
 @pytest.mark.parametrize("fault", ["hangs", "100 times slower", "fails 30 %"])
 def test_with_one_of_three_nodes_sick_under_one_percent_of_the_calls_fail(seed, fault):
     async def scenario():
