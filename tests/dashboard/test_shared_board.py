@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
 import trio
 
-from tests.integration.test_shared_board import Drawer, served
+from examples.shared_board import Person, lines, people
+from swimring.client import connect
 from tests.support.hanging import HANGS
+from tests.support.web_workers import free_port, serving_workers, wait_members
 from tests.support.webdriver import open_browser
 
 DRAW = """
@@ -28,23 +33,34 @@ PEOPLE = (
 )
 
 
-async def test_a_line_that_is_drawn_on_the_page_reaches_others_and_can_be_wiped() -> None:
+async def test_a_line_that_is_drawn_while_a_process_is_killed_reaches_others_and_can_be_wiped(tmp_path) -> None:
+    port, bob = free_port(), "Bob <b>O'Neil & S/\N{BANANA}"  # people type any name
+    command = "run", "examples.shared_board:board", "--workers", "3", "--name", "board", "--admin", "off"
     with trio.fail_after(HANGS):
-        async with served(1) as [(_, port)], open_browser() as browser, trio.open_nursery() as nursery:
+        async with (
+            serving_workers(*command, "--http", str(port), "--web", "examples.shared_board:web") as workers,
+            connect(service=lines) as mesh,
+            open_browser() as browser,
+        ):
+            await wait_members(mesh, fresh=3, before=set())
             await browser.show(width=1000, height=600)
             await browser.go(f"http://127.0.0.1:{port}/no-such-page/at-all")
             await browser.run("localStorage.name = 'ada'")
             await browser.complaints()
-            bob = Drawer("bob", [port])
-            nursery.start_soon(bob.run)
-            await browser.go(f"http://127.0.0.1:{port}/")
-            await browser.until(PEOPLE, "ada,bob")
-            await browser.run(DRAW)
-            await bob.until(lambda: len(bob.lines) == 1)
-            await browser.until(INK)
-            await browser.go(f"http://127.0.0.1:{port}/lobby")
-            await browser.until(INK)
-            await browser.run("document.getElementById('wipe').click()")
-            await browser.until(INK.replace("> 0", "=== 0"))
-            assert [one for one in await browser.complaints() if "getImageData" not in one] == []
-            nursery.cancel_scope.cancel()
+            async with (
+                people.join(mesh, "lobby", bob, Person("#123456")),
+                lines.subscribe(mesh, "lobby/whole") as drawn,
+            ):
+                await browser.go(f"http://127.0.0.1:{port}/")
+                await browser.until(PEOPLE, f"{bob},ada")
+                assert await browser.complaints() == []
+                os.kill(workers.process_of("board-1"), signal.SIGKILL)
+                await browser.run(DRAW)
+                assert (await anext(drawn)).payload.points != []
+                await browser.go(f"http://127.0.0.1:{port}/lobby")
+                await browser.until(INK)
+                await browser.until(PEOPLE, f"{bob},ada")
+                (tmp_path / "page.png").write_bytes(await browser.picture())
+                await browser.run("document.getElementById('wipe').click()")
+                await browser.until(INK.replace("> 0", "=== 0"))
+                assert (await anext(drawn)).payload.points == []

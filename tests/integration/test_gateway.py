@@ -75,10 +75,10 @@ async def served() -> AsyncIterator[int]:
         server.should_exit = True
 
 
-async def get(port: int, path: str) -> anyio.abc.SocketStream:
+async def get(port: int, path: str, method: str = "GET") -> anyio.abc.SocketStream:
     """Send a request for `path`; return its connection."""
     stream = await anyio.connect_tcp("127.0.0.1", port)
-    await stream.send(f"GET {path} HTTP/1.1\r\nHost: test\r\n\r\n".encode())
+    await stream.send(f"{method} {path} HTTP/1.1\r\nHost: test\r\n\r\n".encode())
     return stream
 
 
@@ -98,15 +98,15 @@ async def test_the_gateway_answers_and_a_reader_that_goes_away_cancels_the_handl
         monkeypatch.setenv("SWIMRING_SECRET", "")  # as in a compose file, for a cluster without a secret
         with anyio.fail_after(HANGS):
             async with served() as port:
-                async with await get(port, "/prices/ACME") as stream:
+                async with await get(port, "/ticker/price?key=ACME", "POST") as stream:
                     answer = json.loads((await until(stream, b"}")).partition(b"\r\n\r\n")[2])
                     assert answer == {"symbol": "ACME", "cents": 10_000, "node": answer["node"]}
                 assert finished.heard.get(timeout=5) == ("price", "ok")
                 for number in range(10):
-                    async with await get(port, f"/prices/S{number}/stream?every=0.01") as stream:
+                    async with await get(port, f"/ticker/prices?key=S{number}&every=0.01") as stream:
                         received = await until(stream, b"}", count=3)
-                        assert received.count(b'"symbol": "S') == 3
-                    async with await get(port, f"/prices/S{number}/stream?every=1000") as stream:
+                        assert received.count(b'"symbol":"S') == 3
+                    async with await get(port, f"/ticker/prices?key=S{number}&every=1000") as stream:
                         await until(stream, b"}")
                         began = anyio.current_time()
                     # Two handlers end: one was between two items, the other waited for the next.

@@ -37,6 +37,7 @@ RUN = {
 }  # fmt: skip
 NOT_RUN = {
     "guard-and-audit-calls": "test_howto.py runs its tests",
+    "open-it-to-browsers": "they need dig and packages of npm: tests/dashboard/test_other_programs.py runs them",
     "replay-a-failure": "it shows the report of a test that fails, of examples/carts; tests/testing runs that example",
     "run-blocking-work": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",

@@ -6,7 +6,6 @@ import re
 import shlex
 import shutil
 import signal
-import socket
 import sys
 from pathlib import Path
 
@@ -15,7 +14,7 @@ import trio
 
 from tests.support.hanging import HANGS
 from tests.support.processes import environment, started, swimring
-from tests.support.web_workers import wait_workers, web_server
+from tests.support.web_workers import free_port, wait_workers, web_server
 
 PAGES = Path(__file__).parents[2] / "docs" / "howto"
 
@@ -34,11 +33,6 @@ def command_of_unit():
 async def curl(*arguments):
     done = await trio.run_process(["curl", "-fsS", "--noproxy", "*", *arguments], capture_stdout=True)
     return done.stdout.decode()
-
-
-def free_port():
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return taken.getsockname()[1]
 
 
 @pytest.mark.skipif(shutil.which("systemctl") is None, reason="no systemd")

@@ -150,17 +150,16 @@ def make_web() -> FastAPI:
 PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Tea</title><link rel="icon" href="data:,">
 <body style="font: 18px system-ui; margin: 2em">
 <h1>Tea costs <output id="price">?</output></h1>
-<p>Here: <output id="here"></output>. Gaps: <output id="gaps">0</output>. News:</p>
+<p>Gaps: <output id="gaps">0</output>. News:</p>
 <p id="news" style="font-size: 12px"></p>
 <script type="module">
 import { live } from "/api/live.js"
-window.seen = { prices: [], news: [], gaps: 0, begun: false }
+window.seen = { prices: [], news: [], gaps: 0 }
 new EventSource("/api/prices/watch?key=tea").onmessage = event => seen.prices.push(+(price.textContent = event.data))
-live(`/api/news/messages?${new URLSearchParams({ filters: '["tea/+"]', last: 1 })}`, item => {
+live(`/api/news/messages?${new URLSearchParams({ filters: '["tea/0", "tea/1", "tea/2"]', last: 5 })}`, item => {
   seen.news.push(item.payload)
   news.append(`${item.payload} `)
 }, { missed: () => { gaps.textContent = ++seen.gaps }, problem: () => {} })
-live("/api/people/visit?place=shop&name=ada&person=red", change => { here.textContent = Object.keys(change.present) })
 </script>
 """
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import socket
 import sys
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
@@ -49,3 +50,29 @@ async def wait_members(mesh: Mesh, *, fresh: int, before: set[NodeId]) -> set[No
         if len(full) == 3 and len(full - before) == fresh:
             return full
         members = await mesh.wait_changed(members)
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        return taken.getsockname()[1]
+
+
+class Workers:
+    """The three nodes of a ``swimring run --workers 3``."""
+
+    def __init__(self, parent: Running) -> None:
+        self._parent = parent
+
+    def process_of(self, name: str) -> int:
+        """Return the newest process with this name."""
+        return int(re.findall(rf"{name} serves at .*process (\d+)", self._parent.said)[-1])
+
+
+@asynccontextmanager
+async def serving_workers(*arguments: str, cwd=None) -> AsyncIterator[Workers]:
+    """Run ``swimring`` until its three workers serve. They end with their parent, which the end of the block kills."""
+    async with started(*arguments, cwd=cwd) as parent:
+        while parent.said.count(" serves at ") < 3:
+            await parent.wait_more()
+        yield Workers(parent)
+        assert "Traceback" not in parent.said

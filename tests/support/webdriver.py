@@ -57,6 +57,10 @@ class Browser:
         """Wait until ``script`` returns something true; it is asked with every picture that the page draws."""
         return await self._do("execute/async", {"script": _UNTIL % script, "args": list(arguments)})
 
+    async def wait_for(self, script: str) -> Any:
+        """The value with which ``script`` calls its argument."""
+        return await self._do("execute/async", {"script": script, "args": []})
+
     async def press(self, *keys: str) -> None:
         """Press and release keys, one after the other."""
         pressed = [{"type": each, "value": key} for key in keys for each in ("keyDown", "keyUp")]
