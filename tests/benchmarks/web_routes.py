@@ -47,9 +47,8 @@ async def main(rounds, requests):
                     assert response.body == b'"hello"'
                 found.append((time.process_time() - began) / requests * 1e6)
     generated, plain = (statistics.median(found) for found in costs.values())
-    print(
-        f"processor time of a request: generated {generated:.0f} µs, plain {plain:.0f} µs, ratio {generated / plain:.2f}"
-    )
+    text = f"generated {generated:.0f} µs, plain {plain:.0f} µs, ratio {generated / plain:.2f}"
+    print(f"processor time of a request: {text}")  # noqa: T201 - the result
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import signal
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import trio
 
 from swimring.client import connect
 from tests.support.hanging import HANGS
+from tests.support.processes import started, swimring
 from tests.support.web_shop import news, prices
 from tests.support.web_workers import free_port, serving_workers, wait_members
 from tests.support.webdriver import open_browser
@@ -89,3 +91,21 @@ async def test_a_page_gets_each_message_once_through_kills(tmp_path):  # noqa: P
                 {"item": "guest: hihi"},
                 "SoldOut",
             )
+
+
+async def test_the_page_of_a_new_project_counts_a_vote_that_outlasts_its_node(tmp_path):
+    port = free_port()
+    command = "dev", "app:app", "--nodes", "1", "--http", str(port)
+    with trio.fail_after(HANGS):
+        assert (await swimring("new", str(tmp_path / "poll"), "--template", "web"))[0] == 0
+        async with open_browser() as browser:
+            await browser.show(width=700, height=450)
+            for votes in ("1", "2"):
+                async with started(*command, cwd=tmp_path / "poll") as dev:
+                    node = int(re.search(r"process (\d+)", await dev.wait_said(" serves at "))[1])
+                    if votes == "1":
+                        await browser.go(f"http://127.0.0.1:{port}/")
+                    await browser.run("document.querySelector('button').click()")
+                    await browser.until("return document.querySelector('output').textContent === arguments[0]", votes)
+                    (tmp_path / "page.png").write_bytes(await browser.picture())
+                    os.kill(node, signal.SIGKILL)

@@ -155,7 +155,7 @@ PAGE = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Tea</title
 <script type="module">
 import { live } from "/api/live.js"
 window.seen = { prices: [], news: [], gaps: 0 }
-new EventSource("/api/prices/watch?key=tea").onmessage = event => seen.prices.push(+(price.textContent = event.data))
+new EventSource("/api/prices/watch?key=tea").onmessage = event => seen.prices.push(price.textContent = +event.data || 0)
 live(`/api/news/messages?${new URLSearchParams({ filters: '["tea/0", "tea/1", "tea/2"]', last: 5 })}`, item => {
   seen.news.push(item.payload)
   news.append(`${item.payload} `)

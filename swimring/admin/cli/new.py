@@ -25,6 +25,14 @@ _EXAMPLES: Final = {
     "kv": "swimring call $name put --key k1 text=hello; swimring call $name get --key k1",
     "chat": "swimring call $name listen --key lobby --follow\n"
     "    swimring call $name say --key lobby who=me text=hi  # in another terminal",
+    "web": "curl --json '{\"choice\": \"tea\"}' 'localhost:8000/api/$name/vote?key=drinks'  # or open localhost:8000",
+}
+_PROJECT: Final = {"extras": "cli", "files": "app.py", "settings": "", "variables": ""}
+_WEB_PROJECT: Final = {
+    "extras": "cli,web",
+    "files": "app.py index.html",
+    "settings": '\nhttp = "127.0.0.1:8000"\nweb = "app:web"',
+    "variables": " SWIMRING_HTTP=0.0.0.0:8000",
 }
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 
@@ -33,7 +41,7 @@ def new(
     name: Annotated[str, Parameter(help="Folder to create. Its last part is the name of the service.")],
     /,
     *,
-    template: Annotated[str, Parameter(help="hello, kv or chat.")] = "hello",
+    template: Annotated[str, Parameter(help="hello, kv, chat, or web: a page and a durable service.")] = "hello",
     as_json: AsJson = False,
 ) -> None:
     """Create the folder `name`.
@@ -52,7 +60,10 @@ def new(
         raise ConfigError("name", name, "that is there already: nothing was written")
     example = Template(_EXAMPLES[template]).substitute(name=folder.name)
     source = _source()
+    project = _WEB_PROJECT if template == "web" else _PROJECT
     values = {
+        **project,
+        "include": json.dumps(project["files"].split()),
         "name": folder.name,
         "example": example,
         "source": source or "swimring",
@@ -66,7 +77,8 @@ def new(
     if as_json:
         print_json({"files": written})
     else:
-        print_text(f"wrote {', '.join(written)}\nnext: cd {name} && swimring dev app:app --reload")
+        then = "\nthen open http://localhost:8000" if template == "web" else ""
+        print_text(f"wrote {', '.join(written)}\nnext: cd {name} && swimring dev app:app --reload{then}")
 
 
 def _source() -> str | None:
