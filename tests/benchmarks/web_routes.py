@@ -26,7 +26,7 @@ def program():
     web = FastAPI(lifespan=asgi.lifespan(service, listen="127.0.0.1:0", join=["127.0.0.1:1"]))
     web.include_router(asgi.routes(service))
 
-    @web.post("/plain/echo")
+    @web.post("/plain/echo", max_body_size=2**20)
     async def plain(
         text: Annotated[str, Body(embed=True)], mesh: Annotated[Caller, Depends(asgi.mesh)], key: str
     ) -> str:
