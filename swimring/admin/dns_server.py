@@ -45,7 +45,7 @@ class _Server:
             return None
 
     async def serve_datagrams(self, bound: trio.socket.SocketType) -> None:
-        async def answer(query: bytes, sender: object) -> None:
+        async def answer(query: bytes, sender: tuple[object, ...]) -> None:
             if (response := await self._respond(query, is_datagram=True)) is not None:
                 with suppress(OSError):
                     await bound.sendto(response, sender)

@@ -1,7 +1,9 @@
 """The generated routes, called as a server calls them, with one node in virtual time."""
 
+import importlib
 import json
 import logging
+import sys
 from collections import Counter, deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -256,6 +258,7 @@ async def test_errors_of_handlers_have_their_statuses_and_mistakes_stay_in_the_l
     ("error", "status", "maybe_executed", "pause"),
     [
         (errors.Overloaded("full", retry_after=2.5), 429, False, "3"),
+        (errors.Blocked("10.0.0.7"), 403, False, None),
         (errors.OwnershipLost("10.0.0.7"), 502, True, None),
         (errors.Unreachable("10.0.0.7"), 503, False, "1"),
         (errors.NoSuchHandler("10.0.0.7"), 503, False, "1"),
@@ -285,7 +288,8 @@ async def reach_only_public_handlers(network):
         for path in program.openapi()["paths"]
         if not path.startswith(("/api/shop", "/api/prices"))
     }
-    assert paths == {"news/send", "news/messages", "people/people", "people/visit", "registry/find"}, sorted(paths)
+    public = {"news/send", "news/messages", "people/people", "people/visit", "registry/find", "registry/names"}
+    assert paths == public, sorted(paths)
     async with served(network) as web:
         assert (await web.post("/api/shop/wipe")).status == 404
         assert (await web.post("/api/shop/echo", {"cmd": 1})).status == 400
@@ -363,6 +367,13 @@ async def test_pages_of_other_sites_run_nothing(network):
         assert ran == []
         for headers in own:
             assert (await web.post("/api/shop/echo", **headers)).status == 200
+
+
+def test_without_fastapi_the_error_names_the_extra(monkeypatch):
+    monkeypatch.setitem(sys.modules, "fastapi", None)
+    monkeypatch.delitem(sys.modules, "swimring.asgi.router", raising=False)
+    with pytest.raises(errors.MissingExtra, match=r"swimring\[web\]"):
+        importlib.import_module("swimring.asgi.router")
 
 
 def test_mistakes_in_the_arguments_are_named():
