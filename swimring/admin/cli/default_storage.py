@@ -1,0 +1,23 @@
+"""The storage of a node whose settings name none."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swimring.identity import Address, is_loopback
+from swimring.storage import default_location
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from swimring.node import NodeSettings
+    from swimring.service import Service
+
+
+def with_default_storage(settings: NodeSettings, services: Sequence[Service]) -> NodeSettings:
+    """Give a node on loopback a file for durable keys. Any other may be in a container, whose folder vanishes."""
+    listen = settings.get("listen")
+    is_local = listen is None or is_loopback(Address.parse(listen, setting="listen").host)
+    if not (services and is_local) or settings.get("storage") is not None or settings.get("storage_file") is not None:
+        return settings
+    return {**settings, "storage": default_location(settings.get("cluster") or services[0].name)}
