@@ -58,11 +58,13 @@ async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is
 
         nodes = [await start(stack, release, f"old{number}") for number in range(2)]
         await caller.wait_ring("counts", nodes=2)
+        await caller.set_for_all("queue_for/counts", 30)  # old nodes pass its tag on, and ignore it
         load, ticks = recipe_load.Load(caller), 0
         async with trio.open_nursery() as nursery, AsyncExitStack() as later:
             nursery.start_soon(load.run)
             for version, name in ((ROOT, "new0"), (ROOT, "new1"), (release, "back0"), (release, "back1")):
                 nodes.append(await start(later, version, name))
+                assert ("queue_for/counts: set to 30" in nodes[-1].said) == (version == ROOT)
                 await stop(nodes.pop(0))
                 before, ticks = ticks, await recipe_load.counts.get(caller, "ticks") or 0
                 assert ticks >= before
