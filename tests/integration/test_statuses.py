@@ -21,7 +21,7 @@ from swimring.security import key_id
 from tests.support.command_table import COMMANDS
 from tests.support.processes import HELLO, Serving, environment, nodes_of
 
-from . import test_demo, test_new
+from . import test_demo, test_new, test_state_command
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -39,9 +39,13 @@ if "schema" not in sys.argv:
 SLOW = ["--within", "0.4"]
 ELSEWHERE = {
     "demo": test_demo.test_the_demo_counts_correctly_after_a_kill_and_leaves_no_process,
+    **dict.fromkeys(
+        ["state show", "state delete", "state export", "state import"],
+        test_state_command.test_an_import_skips_keys_that_exist_unless_it_replaces_them,
+    ),
     "sim": test_new.test_a_failing_sweep_prints_the_reason_and_returns_its_status,
 }
-"""Slow commands, and the tests that check their JSON."""
+"""Commands that are slow or need states, and the tests that check their JSON."""
 
 
 @pytest.fixture(scope="module")

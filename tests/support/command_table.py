@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from swimring.admin.cli.app import app
@@ -25,7 +26,8 @@ NEEDED = {
     "run": ["examples/hello.py:app"], "dev": ["examples/hello.py:app"], "lookup": ["k"], "trace": ["k"],
     "call": ["hello", "greet"], "drain": ["a"], "cordon": ["a"], "uncordon": ["a"], "evict": ["a"],
     "schema": ["examples/hello.py:app"], "new": ["hello"], "keys use": ["12345678"], "keys remove": ["12345678"],
-    "keys add": ["FILE"], "state list": ["hello"],
+    "keys add": ["FILE"], "state list": ["hello"], "state export": ["hello"], "state show": ["hello", "k"],
+    "state delete": ["hello", "k"], "state import": [str(Path(__file__).parents[1] / "storage/samples/export-1.jsonl")],
 }  # fmt: skip
 """The arguments that commands require."""
 

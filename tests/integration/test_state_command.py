@@ -1,0 +1,112 @@
+"""``swimring state`` against real nodes: export, import, show and delete."""
+
+import gzip
+import json
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.command_runner import run  # noqa: F401 - a fixture
+from tests.support.processes import nodes_of
+
+SAMPLE = Path(__file__).parents[1] / "storage/samples/export-1.jsonl"
+HEADER, *ENTRIES, END = SAMPLE.read_text().splitlines()
+
+
+@pytest.fixture(scope="module")
+def address():
+    with nodes_of("tests.support.order_service:app", {"a": [], "b": []}, cluster=f"state-{os.getpid()}") as nodes:
+        yield nodes["a"].address
+
+
+@pytest.fixture
+def state(address, run):  # noqa: F811 - the fixture
+    """Runs a command in a cluster that has none of the keys of the sample."""
+
+    def run_command(*arguments):
+        return run("state", *map(str, arguments), "--join", address)
+
+    for key in (["plain"], ["zoë"], ["ff00", "--hex"]):
+        assert run_command("delete", "orders", *key)[0] == 0
+    return run_command
+
+
+def keys_and_states(lines):
+    return sorted(json.dumps([one["key"], one["state"]]) for one in map(json.loads, lines))
+
+
+def test_an_export_has_what_was_imported(state):
+    assert state("import", SAMPLE) == (0, "imported 3 keys, skipped 0 that exist, errors: 0\n", "")
+    status, out, err = state("export", "orders")
+    header, *entries, end = out.splitlines()
+    assert (status, err, header, end) == (0, "exported 3 keys of orders\n", HEADER, END)
+    assert keys_and_states(entries) == keys_and_states(ENTRIES)
+    (reminder,) = json.loads(state("show", "orders", "ff00", "--hex")[1])["reminders"]
+    assert reminder["due"].startswith(("2131-05-04T10:30:00", "2131-05-04T10:29:59.9"))
+    assert (reminder["id"], reminder["data"]) == ("7", {"why": "unpaid"})
+    assert len(state("export", "orders", "--prefix", "pl")[1].splitlines()) == 3
+
+
+def test_an_import_skips_keys_that_exist_unless_it_replaces_them(state, tmp_path):
+    state("import", SAMPLE)
+    (changed := tmp_path / "changed").write_text(SAMPLE.read_text().replace("tea", "milk"))
+    assert json.loads(state("import", changed, "--json")[1]) == {"imported": 0, "skipped": 3, "errors": 0}
+    assert "tea" in state("show", "orders", "plain")[1]
+    assert json.loads(state("import", changed, "--json", "--replace")[1])["imported"] == 3
+    assert "milk" in state("show", "orders", "plain")[1]
+    assert len([json.loads(line) for line in state("export", "orders", "--json")[1].splitlines()]) == 5
+    assert json.loads(state("delete", "orders", "plain", "--json")[1]) == {"key": "plain", "deleted": True}
+    status, _, err = state("show", "orders", "plain")
+    assert (status, "has no state" in err) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "save",
+    [
+        lambda text: text.replace("\n", "\r\n\r\n").encode("utf-8-sig"),
+        lambda text: text.replace("\\u00eb", "ë").encode("utf-16"),
+        lambda text: gzip.compress(text.encode()),
+        lambda text: (text + text).encode(),
+    ],
+    ids=["Notepad", "PowerShell", "gzip", "two exports"],
+)
+def test_an_export_may_be_saved_in_other_ways(state, tmp_path, save):
+    (file := tmp_path / "saved").write_bytes(save(SAMPLE.read_text()))
+    assert state("import", file)[1].startswith("imported 3 keys")
+    assert state("show", "orders", "zoë")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("lines", "error"),
+    [
+        ([ENTRIES[0][:30], *ENTRIES[1:], END], "line 2: no JSON"),
+        (['{"key": "plain", "state": {"items": 5}}', *ENTRIES[1:], END], "line 2: .*items"),
+        (['{"key": "pl\xe4in", "state": {}}', *ENTRIES[1:], END], "line 2: it is not in UTF-8"),
+        ([*ENTRIES[1:], END], "line 4: the export had 3 keys, and the file has 2"),
+        (ENTRIES[1:], "line 3: the export is cut off"),
+    ],
+)
+def test_a_damaged_file_is_reported_by_line_and_its_other_keys_are_imported(state, tmp_path, lines, error):
+    (file := tmp_path / "damaged").write_text("\n".join([HEADER, *lines]), encoding="latin-1")
+    status, out, err = state("import", file)
+    assert (status, out) == (1, "imported 2 keys, skipped 0 that exist, errors: 1\n")
+    assert re.fullmatch(f"swimring: {file}, {error}.*\n", err)
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        (None, "no such file"),
+        ("", "the file is empty"),
+        (ENTRIES[0], "header of an export is missing"),
+        (HEADER.replace("1", "2"), "format version 2"),
+        (HEADER.replace("orders", "links"), "links"),
+    ],
+)
+def test_a_file_that_is_no_export_for_this_cluster_is_refused(state, tmp_path, text, error):
+    if text is not None:
+        (tmp_path / "file").write_text(text)
+    status, out, err = state("import", tmp_path / "file")
+    assert (status, out, error in err) == (2, "", True), err
