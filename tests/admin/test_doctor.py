@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from swimring.admin.cli.doctor_checks import clock_finding, mtu_findings, reach_findings, udp_finding
+from swimring.admin.cli.doctor_checks import clock_finding, mtu_findings, reach_findings, storage_findings, udp_finding
 from swimring.admin.cli.gossip_ping import GossipPinger, PingReply
 from swimring.identity import Address
 from swimring.swim import Member, Metadata, Status
@@ -79,3 +79,11 @@ async def test_a_member_with_an_invalid_host_name_counts_as_silent() -> None:
     address = Address("ä_b", 1)
     member = Member(name="b", address=address, generation=1, incarnation=0, status=Status.ALIVE, metadata=Metadata())
     assert await GossipPinger("hello", None).ping(member, address, [member]) == PingReply()
+
+
+def test_members_of_one_service_need_the_same_storage() -> None:
+    storages = {name: {"kind": "sqlite", "name": "/a", "id": name, "failure": None} for name in "abc"}
+    findings = storage_findings(storages, {"a": ["links"], "b": ["links", "chat"], "c": ["shop"]})
+    assert [(one.verdict, one.found.partition(", unlike ")[2]) for one in findings] == [
+        ("bad", "b"), ("bad", "a"), ("good", ""),
+    ]  # fmt: skip

@@ -15,6 +15,7 @@ from swimring import Blocked
 from tests.support.dashboard_cluster import TOKEN, customers, shops
 from tests.support.dashboard_service import closed, read
 from tests.support.hanging import HANGS
+from tests.support.processes import EXAMPLES, running, swimring_json
 from tests.support.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
 
 if TYPE_CHECKING:
@@ -209,6 +210,20 @@ async def test_the_page_shows_the_owner_and_the_running_calls_of_a_key(tmp_path:
         assert owner in told
         assert "watch (dashboard_service.py:" in told
         assert "ticking" in told
+
+
+async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> None:
+    options = ("--cluster", f"dash-storage-{os.getpid()}", "--admin", "127.0.0.1:0", "--join", "127.0.0.1:1")
+    cell = "(document.querySelector(\"#storages [data-label='{}']\") || {{}}).textContent"
+    with trio.fail_after(HANGS):
+        async with running(f"{EXAMPLES / 'counter.py'}:app", *options, cwd=tmp_path) as node, open_browser() as browser:
+            await browser.show(width=1400)
+            await browser.go((await node.wait_said("can be watched at")).split()[-1])
+            await swimring_json("call", "counter", "add", "--key", "k1", "--join", await node.wait_address())
+            await browser.until(f"return {cell.format('Keys a save')} === '1.0'")
+            assert (await browser.run(f"return {cell.format('Database')}")).startswith("sqlite ")
+            assert await browser.run(f"return {cell.format('Status')}") == "answers"
+            assert await browser.complaints() == []
 
 
 async def test_the_page_lists_tracked_keys(tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ import socket
 from contextlib import suppress
 from dataclasses import asdict, replace
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -18,7 +18,16 @@ from swimring.mux import FRAME_CODEC, WHY_PYTHON
 
 from .client import open_client
 from .client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from .doctor_checks import BAD, GOOD, Finding, clock_finding, mtu_findings, reach_findings, udp_finding
+from .doctor_checks import (
+    BAD,
+    GOOD,
+    Finding,
+    clock_finding,
+    mtu_findings,
+    reach_findings,
+    storage_findings,
+    udp_finding,
+)
 from .gossip_ping import GossipPinger, PingReply
 from .output import print_json, print_text
 
@@ -150,6 +159,7 @@ class _ClusterChecks:
         self._findings: dict[str, list[Finding]] = {}
         self._views: dict[str, dict[str, str]] = {}
         self._pings: dict[str, PingReply] = {}
+        self._storages: dict[str, dict[str, Any]] = {}
 
     async def run(self) -> list[Finding]:
         async with anyio.create_task_group() as tasks:
@@ -157,6 +167,7 @@ class _ClusterChecks:
                 others = [*self._members[number + 1 :], *self._members[:number]]
                 tasks.start_soon(self._check_member, member, others)
         findings = [one for member in self._members for one in self._findings[member.name]]
+        findings += storage_findings(self._storages, {one.name: one.metadata.services for one in self._members})
         answering = {name for name, pings in self._pings.items() if pings.small}
         return findings + reach_findings(
             {name: view for name, view in self._views.items() if name in answering},
@@ -174,7 +185,7 @@ class _ClusterChecks:
                 await self._query(member, findings)
 
     async def _query(self, member: Member, findings: list[Finding]) -> None:
-        """Get the clock and the member list of one member."""
+        """Get the clock, the storage and the member list of one member."""
         async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
             before = datetime.now(tz=UTC).timestamp()
             report = await mesh.request({"ns": NAMESPACE, "cmd": "statistics"}, idempotent=True)
@@ -182,3 +193,9 @@ class _ClusterChecks:
             if report["name"] == member.name:
                 self._views[member.name] = {one.name: one.status.word for one in mesh.members}
                 findings.append(clock_finding(member.name, report["wall"] / 1000 - (before + after) / 2))
+                # In a second call, whose duration would blur the comparison of the clocks.
+                report = await mesh.request(
+                    {"ns": NAMESPACE, "cmd": "statistics", "about": ["ownership"]}, idempotent=True
+                )
+                if storage := (report.get("ownership") or {}).get("storage"):
+                    self._storages[member.name] = storage

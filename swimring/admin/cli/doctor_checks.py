@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from swimring.swim import PROFILES
 
@@ -27,7 +27,7 @@ class Finding:
     """Result of one check.
 
     Attributes:
-        check: dns, tcp, cluster, secret, node, udp, mtu, clock, reach or codec.
+        check: dns, tcp, cluster, secret, node, udp, mtu, clock, reach, storage or codec.
         subject: the address or member that was checked.
         verdict: good or bad.
         found: the observation.
@@ -41,6 +41,41 @@ class Finding:
     found: str
     means: str = ""
     do: str = ""
+
+
+def storage_findings(
+    storages: Mapping[str, Mapping[str, Any]], services: Mapping[str, Collection[str]]
+) -> list[Finding]:
+    """Check that the database of durable keys answers each member, and that the members of a service share one.
+
+    Args:
+        storages: for each member that has opened one, its `StorageStatistics`.
+        services: for each member, the services that it offers.
+    """
+    findings = []
+    for name, own in sorted(storages.items()):
+        found = f"{own['kind']} {own['name']}, id {own['id']}"
+        others = [
+            other
+            for other, theirs in sorted(storages.items())
+            if theirs["id"] != own["id"] and not set(services[name]).isdisjoint(services[other])
+        ]
+        if own["failure"]:
+            finding = Finding(
+                check="storage", subject=name, verdict=BAD, found=own["failure"],
+                means="calls for the durable keys of this node wait, and then fail with StateUnavailable",
+                do="check that the database runs, that this node reaches it, and that its disk has room",
+            )  # fmt: skip
+        elif others:
+            finding = Finding(
+                check="storage", subject=name, verdict=BAD, found=f"{found}, unlike {', '.join(others)}",
+                means="members of one service refuse calls for its durable keys while they have different storages",
+                do="give all of them the same --storage; several machines need PostgreSQL",
+            )  # fmt: skip
+        else:
+            finding = Finding(check="storage", subject=name, verdict=GOOD, found=found)
+        findings.append(finding)
+    return findings
 
 
 def reach_findings(

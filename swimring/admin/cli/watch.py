@@ -122,7 +122,7 @@ def top(
     run_with_client(show, client, endless=not once)
 
 
-_SHOWN: Final = ("copies", "deleted", "deleted_bytes", "missing", "memory", "reminder_delay")
+_SHOWN: Final = ("copies", "deleted", "deleted_bytes", "missing", "memory", "reminder_delay", "storage")
 """Numbers of keys with state in the output for programs. A node of an earlier release reports some of them."""
 
 
@@ -154,6 +154,8 @@ class _HandlerReports:
         parts = [f"cluster {self._mesh.cluster}"]
         if any(state["copies"] or state["open"] for state in self.state.values()):
             parts.append(_describe_state(self.state))
+        if storages := {name: state["storage"] for name, state in self.state.items() if state["storage"]}:
+            parts.append(_describe_storage(storages))
         parts += [f"{service} withdrawn on {', '.join(nodes)}" for service, nodes in self.withdrawn.items()]
         if self.silent:
             parts.append(f"no answer from {', '.join(self.silent)}")
@@ -227,6 +229,21 @@ def _load_rows(load: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
         )
         for row in load
     ]
+
+
+def _describe_storage(storages: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the database of durable keys with the means of its saves, and the nodes that it does not answer."""
+    text = "storage: " + " and ".join(sorted({f"{one['kind']} {one['id']}" for one in storages.values()}))
+    batches, keys, seconds = (
+        sum(one["statements"]["save"][what] for one in storages.values()) for what in ("batches", "keys", "seconds")
+    )
+    if batches:
+        text += f", a save has {keys / batches:.1f} keys and takes {format_duration(seconds / batches)}"
+    if refused := sum(one["refused_saves"] for one in storages.values()):
+        text += f", {refused:,} refused"
+    if failing := [name for name, one in storages.items() if one["failure"]]:
+        text += f", does not answer {', '.join(failing)}"
+    return text
 
 
 def _gauge_rows(gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list[tuple[str, ...]]:
