@@ -21,7 +21,7 @@ import trio
 
 from tests.benchmarks.rpc.installation import default_folder
 
-from . import scenarios
+from . import durable, scenarios
 from .casty_comparison import HOW, IN_SCENE, beside, find_casty
 from .fleet import Broken, leaves
 from .partition import partition
@@ -38,6 +38,10 @@ RUNS: dict[str, Callable[[Plan], Awaitable[Found]]] = {
     "zombie": scenarios.zombie,
     "partition": partition,
     "scale": scale,
+    "power-cut": durable.power_cut,
+    "database-crash": durable.database_crash,
+    "durable-partition": durable.durable_partition,
+    "many-keys": durable.many_keys,
 }
 QUICK = {
     "rolling": Plan(keys=60, rate=20, rounds=1, victims=2, quick=True),
@@ -46,11 +50,15 @@ QUICK = {
     "zombie": Plan(keys=40, rate=30, rounds=1, quick=True),
     "partition": Plan(keys=60, rate=20, rounds=1, quick=True),
     "scale": Plan(keys=20_000, rate=20, quick=True),
+    **dict.fromkeys(["power-cut", "database-crash", "durable-partition"], Plan(keys=20, rounds=1, quick=True)),
+    "many-keys": Plan(keys=20_000, quick=True),
 }
 WHOLE = {
     "zombie": Plan(keys=40, rate=30),
     "partition": Plan(keys=500, rate=40, rounds=1),
     "scale": Plan(keys=1_000_000, rate=30),
+    **dict.fromkeys(["power-cut", "database-crash", "durable-partition"], Plan(keys=100)),
+    "many-keys": Plan(keys=1_000_000),
 }
 
 
@@ -67,6 +75,7 @@ def read_arguments() -> dict[str, Any]:
     parser.add_argument("--rate", type=float, help="calls a second")
     parser.add_argument("--rounds", type=int, help="the number of rounds")
     parser.add_argument("--victims", type=int, help="the number of nodes that are restarted or killed in a round")
+    parser.add_argument("--storage", choices=["sqlite", "postgresql"], help="the database of durable keys")
     parser.add_argument("--hold", type=int, help="seconds for which the place of a node that comes back is kept")
     parser.add_argument("--bandwidth", type=float, help="scale: bytes a second that a node may send when keys move")
     parser.add_argument(

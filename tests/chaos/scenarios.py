@@ -44,6 +44,8 @@ class Plan:
     careless: bool = False
     bandwidth: float = BANDWIDTH
     """Bytes a second that a node may send when keys move."""
+    storage: str = "sqlite"
+    """The database of durable keys."""
 
     @property
     def pause(self) -> float:

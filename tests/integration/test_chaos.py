@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 import trio
 
+from tests.chaos.durable import find_violations
 from tests.support.hanging import HANGS
 from tests.support.processes import environment
 
@@ -37,3 +38,19 @@ async def test_no_acknowledged_call_is_lost_and_no_idempotent_call_fails(name: s
     assert found["figures"]["calls"] > 100
     if name == "rolling":
         assert found["figures"]["answered"] == found["figures"]["calls"]
+
+
+async def test_no_increment_is_missing_or_doubled_after_all_nodes_were_killed() -> None:
+    status, found = await run("power-cut")
+    assert (status, found["broken"], found["figures"]["failed"]) == (0, [], {})
+    assert found["figures"]["increments"] > 100
+
+
+@pytest.mark.parametrize(
+    ("answers", "final", "violation"),
+    [((1, 2), 2, None), ((1, 1), 1, "missing"), ((1, 3), 3, "doubled"), ((2, 1), 2, "stale")],
+)
+def test_the_check_of_durable_keys_finds_each_violation(answers, final, violation) -> None:
+    calls = [{"key": "k", "adds": True, "began": at, "ended": at + 0.5, "value": one} for at, one in enumerate(answers)]
+    found = +find_violations(calls, {"k": final})
+    assert violation in found if violation else not found
