@@ -47,23 +47,25 @@ class Load:
             await trio.sleep(0.02)
 
 
-async def roll(stack: AsyncExitStack, nodes: list[Running], version: Path, *, turn: int) -> list[Running]:
+async def roll(stack: AsyncExitStack, nodes: list[Running], version: Path, *, turn: int, **how) -> list[Running]:
     """Replace each node by one of ``version``: the new one joins first, then the old one leaves."""
     replaced = []
     for number, node in enumerate(nodes):
-        replaced.append(await start(stack, version, f"n{turn}{number}", await nodes[-1].wait_address()))
+        replaced.append(await start(stack, version, f"n{turn}{number}", await nodes[-1].wait_address(), **how))
         node.signal(signal.SIGTERM)
         assert await node.wait_ended() == 0, node.said
     return replaced
 
 
-async def start(stack: AsyncExitStack, version: Path, name: str, join: str, *, example: str = "counter") -> Running:
-    """Run a node with the code and the example in ``version``, and wait until it serves."""
+async def start(
+    stack: AsyncExitStack, version: Path, name: str, join: str, *, example: str = "", storage: Path | None = None
+) -> Running:
+    """Run a node with the code in ``version``, and wait until it serves: an example, or else counters in memory."""
+    program = version / f"examples/{example}.py" if example else ROOT / "tests/support/memory_counter.py"
     arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join)
+    arguments += () if storage is None else ("--storage", str(storage))
     environ = {**environment(), "PYTHONPATH": str(version)}
-    node = await stack.enter_async_context(
-        started("run", str(version / f"examples/{example}.py:app"), *arguments, environ=environ, cwd=version)
-    )
+    node = await stack.enter_async_context(started("run", f"{program}:app", *arguments, environ=environ, cwd=version))
     await node.wait_address()
     return node
 

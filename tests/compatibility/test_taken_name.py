@@ -23,7 +23,7 @@ async def test_a_second_node_of_today_stops_and_the_released_one_goes_on(release
         living = await start(stack, release, "two", await first.wait_address())
         second = await stack.enter_async_context(
             started(
-                "run", str(ROOT / "examples/counter.py:app"), "--name", "two", "--cluster", "rolled",
+                "run", str(ROOT / "tests/support/memory_counter.py:app"), "--name", "two", "--cluster", "rolled",
                 "--listen", "127.0.0.1:0", "--join", await first.wait_address(), "--admin", "off",
             )
         )  # fmt: skip

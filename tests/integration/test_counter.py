@@ -1,4 +1,4 @@
-"""The example `counter.py` in real processes that are stopped, restarted and killed."""
+"""Counters in memory, in real processes that are stopped, restarted and killed."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from pathlib import Path
 
 import trio
 
-from examples.counter import add, read
 from swimring import Node, open_node
 from swimring.client import Mesh, connect
 from tests.support.hanging import HANGS
+from tests.support.memory_counter import add, read
 from tests.support.processes import Running, running
 
 COUNTER = Path(__file__).parents[2] / "examples" / "counter.py"
@@ -20,7 +20,7 @@ KEYS = [f"c{number}" for number in range(30)]
 
 async def start(stack: AsyncExitStack, cluster: str, name: str, join: str) -> Running:
     options = ("--cluster", cluster, "--name", name, "--join", join)
-    node = await stack.enter_async_context(running(f"{COUNTER}:app", *options))
+    node = await stack.enter_async_context(running("tests.support.memory_counter:app", *options))
     await node.wait_address()
     return node
 

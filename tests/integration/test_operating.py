@@ -12,13 +12,13 @@ import pytest
 import trio
 
 from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, in_terminal, swimring, swimring_json, three
+from tests.support.processes import in_terminal, swimring, swimring_json, three
 
 if TYPE_CHECKING:
     from tests.support.processes import Running
 
 
-COUNTER = f"{EXAMPLES / 'counter.py'}:app"
+COUNTER = "tests.support.memory_counter:app"
 
 
 async def takes(node: Running) -> dict[str, tuple[str, str]]:

@@ -117,7 +117,7 @@ async def test_top_shows_why_calls_are_refused(cluster: str) -> None:
 async def test_top_shows_the_keys_with_state_and_the_memory_of_the_fullest_node(cluster: str) -> None:
     options = ("--cluster", cluster, "--name", "a", "--join", "127.0.0.1:1", "--state-memory", "2000")
     with trio.fail_after(HANGS):
-        async with running("examples/counter.py:app", *options) as a:
+        async with running("tests.support.memory_counter:app", *options) as a:
             via = ("--join", await a.wait_address())
             assert (await swimring("call", "counter", "add", "--key", "k1", *via))[0] == 0
             state = (await swimring_json("top", "--once", *via))["state"]["a"]

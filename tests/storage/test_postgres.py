@@ -2,6 +2,7 @@
 
 from contextlib import AsyncExitStack
 from dataclasses import replace
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -188,3 +189,7 @@ async def test_a_node_has_two_connections(postgres, database):
             nursery.start_soon(storage.take, [Take(key=KEY, fence=SAVE.fence)])
         await storage.fences([KEY])
         assert postgres.execute("SELECT count(*) FROM pg_stat_activity WHERE datname = %s", [database]) == [(2,)]
+
+
+def test_the_manual_has_the_statements_that_create_the_tables():
+    assert SCHEMA in (Path(__file__).parents[2] / "docs/concepts/durable.md").read_text()
