@@ -96,7 +96,7 @@ def find_no_answer(_answers: CallAnswers, _call: CallId, *, now: float) -> None:
     """Take each repeated call for a new one."""
 
 
-async def keep_later(key: Activation) -> None:
+async def keep_later(key: Activation, **_options: bool) -> None:
     """Let the answer leave before the checkpoint has ended."""
 
     async def keep_quietly() -> None:
