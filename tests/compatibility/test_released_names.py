@@ -14,8 +14,8 @@ from swimring import Address, Instrument
 from swimring.discovery import StaticSeeds
 from swimring.instrument import Instruments
 from swimring.net import SocketNetwork
+from tests.support.public_api import breaking_changes, load, public_names
 
-from .public_api import breaking_changes, load, public_names
 from .record import describe_commands, describe_modules, describe_settings
 
 RELEASED: dict[str, Any] = json.loads(Path(__file__).with_name("released.json").read_text())
