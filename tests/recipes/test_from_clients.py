@@ -11,7 +11,7 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from swimring import open_node
+from swimring import NodeClosed, open_node
 from swimring.client import Mesh, connect
 from swimring.recipes import (
     Cache,
@@ -190,3 +190,26 @@ async def test_a_task_of_asyncio_that_is_cancelled_during_a_release_frees_the_lo
             for turns in range(12):
                 await asyncio.wait([asyncio.create_task(hold(mesh, f"lock {turns}", turns))])
                 assert await locks.holder(mesh, f"lock {turns}") is None
+
+
+async def test_a_client_waits_at_its_end_for_a_clean_up() -> None:
+    with open_in_thread(lambda: open_node(store, listen="127.0.0.1:0")) as node:
+        async with connect(str(node.me.address)) as mesh:
+
+            async def clean_up() -> None:
+                for step in ("begun", "done"):
+                    await store.put(mesh, "clean-up", step)
+
+            mesh.detach(clean_up)
+        with pytest.raises(NodeClosed):
+            mesh.detach(clean_up)
+        async with connect(str(node.me.address)) as mesh:
+            assert await store.get(mesh, "clean-up") == "done"
+
+
+async def test_a_prefix_is_watched() -> None:
+    with open_in_thread(lambda: open_node(store, listen="127.0.0.1:0")) as node:
+        async with connect(str(node.me.address)) as mesh, store.watch_prefix(mesh, "a") as changes:
+            assert await anext(changes) == {}
+            await store.put(mesh, "ada", "Ada")
+            assert await anext(changes) == {"ada": "Ada"}
