@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from swimring.client import Mesh
 
 ROOT = Path(__file__).parents[2]
+COUNTER = ROOT / "tests/support/memory_counter.py"
 KEYS = 24
 
 
@@ -58,10 +59,17 @@ async def roll(stack: AsyncExitStack, nodes: list[Running], version: Path, *, tu
 
 
 async def start(
-    stack: AsyncExitStack, version: Path, name: str, join: str, *, example: str = "", storage: Path | None = None
+    stack: AsyncExitStack,
+    version: Path,
+    name: str,
+    join: str,
+    *,
+    example: str = "",
+    program: Path = COUNTER,
+    storage: Path | None = None,
 ) -> Running:
-    """Run a node with the code in ``version``, and wait until it serves: an example, or else counters in memory."""
-    program = version / f"examples/{example}.py" if example else ROOT / "tests/support/memory_counter.py"
+    """Run a node with the code in ``version``, and wait until it serves: one of its examples, or ``program``."""
+    program = version / f"examples/{example}.py" if example else program
     arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join)
     arguments += () if storage is None else ("--storage", str(storage))
     environ = {**environment(), "PYTHONPATH": str(version)}
@@ -84,6 +92,35 @@ async def test_no_call_fails_and_no_state_is_lost_while_a_cluster_is_rolled(rele
         nursery.cancel_scope.cancel()
         assert load.failed == []
         assert min(load.added.values()) > 10
+
+
+async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(each_release: Path, tmp_path: Path) -> None:
+    durable = {"program": tmp_path / "durable_counter.py", "storage": tmp_path / "states.sqlite"}
+    durable["program"].write_text(COUNTER.read_text().replace("replicas=2", "replicas=2, durable=True"))
+    async with AsyncExitStack() as stack:
+        nodes = [await start(stack, each_release, "n00", "127.0.0.1:1")]
+        nodes += [await start(stack, each_release, "n01", await nodes[0].wait_address())]
+        mesh = await stack.enter_async_context(connect(await nodes[1].wait_address(), cluster="rolled"))
+        load = Load(mesh)
+        nursery = await stack.enter_async_context(trio.open_nursery())
+        for number in range(KEYS):
+            await mesh.request({"ns": "counter", "cmd": "add", "key": f"idle{number}"}, once=True)
+            nursery.start_soon(load.run, f"k{number}")
+        nodes = await roll(stack, nodes, ROOT, turn=1, **durable)
+        with trio.fail_after(HANGS):
+            for node in nodes:
+                await node.wait_said("storage.complete")
+        nursery.cancel_scope.cancel()  # the end of the block kills the nodes
+    async with AsyncExitStack() as stack:
+        node = await start(stack, ROOT, "n20", "127.0.0.1:1", **durable)
+        async with connect(await node.wait_address(), cluster="rolled") as mesh:
+            found = {
+                key: await mesh.request({"ns": "counter", "cmd": "read", "key": key})
+                async for key in mesh.keys("counter")
+            }
+    assert load.failed == []
+    assert [found[f"idle{number}"] for number in range(KEYS)] == [1] * KEYS
+    assert {found[key] - count for key, count in load.added.items()} <= {0, 1}  # the last call of each was cancelled
 
 
 async def test_a_handler_on_nodes_of_the_first_release_can_be_followed(release: Path) -> None:

@@ -64,6 +64,7 @@ def test_a_roll_to_durable_keys_loses_nothing(seed, caplog):
     caplog.set_level(logging.INFO, "swimring.storage")
     assert run_simulation(roll, seed=seed) == []
     assert "none is left in its memory" in caplog.text
+    assert "lost what" not in caplog.text
 
 
 @pytest.mark.slow
