@@ -40,13 +40,14 @@ class Readers:
         self.failed: list[Exception] = []
         self.got: dict[str, list[tuple[float, Message[int] | Missed]]] = {}
         self.rng = dice("publishers", current_seed())
+        self.longest_wait = 0.25
         self.is_cut = False
         """Whether a partition separates the publishers, so that subscribers get the messages of their own side."""
 
     async def publish(self, topic: str) -> None:
         """Publish the numbers from 1 on, one after the other."""
         for number in itertools.count(1):
-            await trio.sleep(self.rng.uniform(0, 0.8 if self.is_cut else 0.25))
+            await trio.sleep(self.rng.uniform(0, self.longest_wait))
             began = trio.current_time()
             try:
                 await self.news.publish(self.publishers[topic].node, topic, number)
@@ -119,6 +120,8 @@ async def run(faults: Callable[[SimCluster, list[SimNode]], Awaitable[None]]) ->
         await cluster.settled()
         readers = Readers(news, publishers=dict(zip(TOPICS, itertools.cycle([owners[0], member]))))
         readers.is_cut = faults is cut_off
+        if faults in (cut_off, pause_in_turn):  # a log has the newest 100 messages
+            readers.longest_wait = 0.8
         async with trio.open_nursery() as nursery:
             for node in (owners[0], member):
                 await nursery.start(readers.subscribe, node)
