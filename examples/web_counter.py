@@ -14,7 +14,7 @@ app = Service("visits")
 visits = app.own_keys(int, replicas=1)
 
 
-@app.on("count", once=True)
+@app.on("count", once=True, pure=True)
 async def count(request: Request) -> int:
     own = visits.of(request)
     own.state += 1

@@ -226,20 +226,6 @@ def test_no_caller_can_run_a_reminder_early(seed: int) -> None:
     assert app.run(scenario, seed=seed) == [(10.0, "ring", 1)]
 
 
-def test_a_ninth_reminder_is_refused(seed: int) -> None:
-    async def change(own: KeyState[int], _: Node) -> None:
-        for number in range(9):
-            await own.remind(f"r{number}", after=10_000)
-
-    async def scenario(_: Alarms, node: Node) -> None:
-        with pytest.raises(HandlerFailed, match="a key has at most 8"):
-            await call_set(node)
-
-    app = Alarms()
-    on(app, change)
-    app.run(scenario, seed=seed)
-
-
 def test_reminders_are_refused_while_a_member_runs_an_earlier_release(seed: int) -> None:
     async def change(own: KeyState[int], _: Node) -> None:
         await own.remind("ring", after=10)

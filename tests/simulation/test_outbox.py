@@ -47,9 +47,9 @@ class Seats:
             await shows.of(request).forget_reminder("hold", id=seat)
 
         @app.on("plain")
-        async def plain(request: Request, count: int) -> None:
+        async def plain(request: Request, count: int, after: float = 1000) -> None:
             for number in range(count):
-                await shows.of(request).remind(f"plain {number}", after=1000)
+                await shows.of(request).remind(f"plain {number}", after=after)
 
         @shows.on_reminder("hold")
         async def expire(request: Request, reminder: Reminder[Hold]) -> None:
@@ -76,6 +76,19 @@ def test_reminders_of_one_name_run_with_their_data_in_the_order_in_which_they_ar
         assert len({one.call_id for one in seats.ran}) == 19
 
     run_simulation(scenario, seed=seed)
+
+
+def test_a_reminder_without_a_handler_holds_up_no_other(seed: int, caplog) -> None:
+    async def scenario() -> None:
+        seats = Seats()
+        async with settled_cluster(2, seats.app) as (_, nodes):
+            await nodes[0].node.call(seats.plain, "show", 1, after=0)
+            await nodes[0].node.call(seats.hold, "show", {"A1": 0, "A2": 10, "A3": 20})
+            await trio.sleep(21)
+        assert [(one.id, round(one.late)) for one in seats.ran] == [("A1", 0), ("A2", 0), ("A3", 0)]
+
+    run_simulation(scenario, seed=seed)
+    assert [getattr(one, "event", "") for one in caplog.records].count("reminder.unknown") == 2, "when set, and due"
 
 
 def test_a_key_has_a_thousand_reminders_within_the_size_of_its_state() -> None:

@@ -32,7 +32,7 @@ def test_a_rolling_restart_loses_no_call_and_no_count(seed: int, work: float) ->
             nodes = await cluster.start(5, counters.service)
             await cluster.settled()
             cluster.check(one_owner_at_a_time, one_owner_per_fence())
-            async with counters.load(cluster, keys=16, rate=20):
+            async with counters.load(cluster, keys=16, rate=20, merged=1):
                 await trio.sleep(1)
                 for node in nodes:
                     await node.drain()
@@ -111,7 +111,7 @@ def test_crashes_of_as_many_nodes_as_replicas_lose_no_acknowledged_count(seed: i
             await cluster.settled()
             cluster.check(one_owner_at_a_time, one_owner_per_fence())
             rng = dice("crash", current_seed())
-            async with counters.load(cluster, keys=16, rate=20):
+            async with counters.load(cluster, keys=16, rate=20, merged=1):
                 await trio.sleep(1)
                 for node in rng.sample(nodes, 2):
                     (node.crash if rng.random() < 0.7 else node.freeze)()
@@ -133,7 +133,7 @@ def test_a_node_that_is_killed_and_back_at_once_restores_from_its_replicas(seed:
             await cluster.settled()
             cluster.check(one_owner_at_a_time, one_owner_per_fence())
             rng = dice("crash", current_seed())
-            async with counters.load(cluster, keys=16, rate=20):
+            async with counters.load(cluster, keys=16, rate=20, merged=1):
                 for _ in range(3):
                     await trio.sleep(2)
                     node = rng.choice(nodes)
@@ -223,7 +223,7 @@ def test_a_paused_owner_stores_nothing_under_its_old_fence(seed: int) -> None:
             cluster.check(one_owner_per_fence())
             victim = dice("victim", current_seed()).choice(nodes)
             counters.patience = 40.0
-            async with counters.load(cluster, keys=16, rate=20):
+            async with counters.load(cluster, keys=16, rate=20, merged=1):
                 await trio.sleep(1)
                 victim.pause()
                 await trio.sleep(15)
@@ -286,7 +286,7 @@ def test_one_fault_after_the_other_loses_no_acknowledged_count(seed: int) -> Non
             await cluster.start(4, counters.service, profile=QUICK)
             await cluster.settled()
             cluster.check(one_owner_per_fence())
-            async with counters.load(cluster, keys=8, rate=12):
+            async with counters.load(cluster, keys=8, rate=12, merged=3):
                 for _ in range(2):
                     await trio.sleep(rng.uniform(0, 2))
                     await _something_happens(cluster, counters, rng)

@@ -56,7 +56,7 @@ async def edit(request: Request, how: str, then: str) -> None:
     elif then == "remind":
         await own.remind("spoil", after=0)
     elif then == "repair":
-        with pytest.raises(Exception, match=r"ends|512|524288"):
+        with pytest.raises(Exception, match=r"no time zone|524288"):
             await own.checkpoint()
         lot.ends, lot.picture = None, b""
 
@@ -84,7 +84,7 @@ def test_a_key_goes_on_from_its_last_good_state(how: str, caplog) -> None:
             node = next(one for one in nodes if one is not owner).node
             assert await node.call(bid, "k") == 1
             for handler, then in ((edit_plainly, "checkpoint"), (edit_plainly, "remind"), (edit_once, "")):
-                with pytest.raises(CallError, match=r"ends|524288"):
+                with pytest.raises(CallError, match=r"ends.*has no time zone|at most 524288"):
                     await node.call(handler, "k", how, then)
                 assert await node.call(read, "k") == 1
             await node.call(edit_plainly, "k", how, "")  # no checkpoint has refused it

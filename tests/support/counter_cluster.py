@@ -6,6 +6,7 @@ import itertools
 from collections import Counter
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -61,14 +62,19 @@ class Counters:
             return self.owned.of(request).state.value
 
         self.add, self.read = add, read
+        self.add_merged = self.service.on("add merged", once=True, pure=True)(self._add_merged)
 
-    async def add_one(self, cluster: SimCluster, key: str) -> None:
+    async def _add_merged(self, request: Request) -> int:
+        self.owned.of(request).state.value += 1
+        return self.owned.of(request).state.value
+
+    async def add_one(self, cluster: SimCluster, key: str, *, is_merged: bool = False) -> None:
         """Count once, from some node, and note what came of it."""
         asker = self._asker(cluster, key)
         node, began = asker.node, trio.current_time()
         with trio.move_on_after(self.patience) as patience:
             try:
-                await node.call(self.add, key)
+                await node.call(self.add_merged if is_merged else self.add, key)
             except NodeClosed:
                 return  # the caller has left: nothing was sent
             except CallError as error:
@@ -104,11 +110,16 @@ class Counters:
 
     @asynccontextmanager
     async def load(
-        self, cluster: SimCluster, *, keys: int = 40, rate: float = 100, reads: float = 0.3
+        self, cluster: SimCluster, *, keys: int = 40, rate: float = 100, reads: float = 0.3, merged: float = 0.0
     ) -> AsyncIterator[None]:
-        """Count at random moments while the block runs, or read in ``reads`` of the calls; all end before it does."""
+        """Count at random moments while the block runs, or read in ``reads`` of the calls; all end before it does.
+
+        ``merged`` times a second, four merged writes of one key begin together.
+        """
         async with trio.open_nursery() as calls, trio.open_nursery() as making:
             making.start_soon(self._make_calls, cluster, calls, keys, rate, reads)
+            if merged:
+                making.start_soon(self._make_merged_calls, cluster, calls, keys, merged)
             yield
             making.cancel_scope.cancel()
 
@@ -119,6 +130,14 @@ class Counters:
             if cluster.awake:
                 call = self.read_one if rng.random() < reads else self.add_one
                 calls.start_soon(call, cluster, f"c{rng.randrange(keys)}")
+
+    async def _make_merged_calls(self, cluster: SimCluster, calls: trio.Nursery, keys: int, rate: float) -> None:
+        rng = dice("merged counters", current_seed(), keys)
+        while True:
+            await trio.sleep(rng.expovariate(rate))
+            key = f"c{rng.randrange(keys)}"
+            for _ in range(4 if cluster.awake else 0):
+                calls.start_soon(partial(self.add_one, cluster, key, is_merged=True))
 
     async def wrong(self, cluster: SimCluster, *, exact: bool = False) -> list[str]:
         """What counters say that does not fit what callers were told; with ``exact``, nothing may be in doubt."""
