@@ -17,6 +17,7 @@ import trio
 
 from swimring.errors import CallError, ConfigError, NodeClosed
 
+from .linearizability import STEPS, Operations, check_linearizable, recording
 from .simulation import dice
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from swimring.node import Node
 
     from .cluster_node import Asker
+    from .models import Model
 
 T = TypeVar("T")
 
@@ -98,6 +100,7 @@ class Load(Generic[T]):
         """The records in the order in which the calls ended."""
         self.lost_numbers: list[int] = []
         """The numbers of acknowledged calls whose check failed. The checks run after the block."""
+        self._operations = Operations()
         self._cluster = cluster
         self._action = action
         self._patience = patience
@@ -153,6 +156,7 @@ class Load(Generic[T]):
         node, began = asker.node, trio.current_time()
         outcome, value = Outcome.UNFINISHED, None
         error: Exception | None = None
+        recording.set(self._operations)  # each call has a task of its own
         try:
             with trio.move_on_after(self._patience):
                 value = await self._action(node, number)
@@ -175,6 +179,15 @@ class Load(Generic[T]):
             )
         )
         self._ended()
+
+    def check_linearizable(self, model: Model | type[Model], *, steps: int = STEPS) -> None:
+        """Check the calls that the action has recorded with `operation` against ``model``, key by key.
+
+        Raises:
+            NotLinearizable: no order of the calls of a key fits the model.
+            NotDecided: no recorded call has returned, or the search needs more than ``steps`` of the model.
+        """
+        check_linearizable(self._operations.calls, model, steps=steps)
 
     async def find_losses(self, check: Check[Any]) -> None:
         """Run ``check`` for every acknowledged call, from the first node that runs."""

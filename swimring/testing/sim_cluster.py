@@ -33,6 +33,7 @@ from .cluster_faults import Faults
 from .cluster_node import BaseCluster
 from .database import SimulatedDatabase
 from .disk import Disks
+from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultStep, plan_faults
 from .history import History
 from .load import open_load
 from .network import LAN, open_simulated_network
@@ -402,6 +403,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         self.seal = seal
         self._nursery = nursery
         self._nodes: dict[str, SimNode] = {}
+        self._plans = 0
         self._change = trio.Event()
         self._invariants: list[Invariant] = []
         self._broken: InvariantBroken | None = None
@@ -498,6 +500,74 @@ class SimCluster(BaseCluster[SimNode], Faults):
         async with trio.open_nursery() as nursery:
             for node in nodes:
                 nursery.start_soon(restart, node, seconds + rng.random())
+
+    async def random_faults(
+        self, seconds: Duration, *, kinds: Iterable[str] = FAULT_KINDS, at_most: int = 1
+    ) -> list[FaultStep]:
+        """Break the cluster for about ``seconds``, by a plan from the seed; return the plan.
+
+        One fault follows the other, each for at most ``at_most`` nodes. Afterwards all run and are connected.
+
+        Raises:
+            ConfigError: no node runs, a kind is unknown, or ``at_most`` is below 1.
+        """
+        began, lasts = trio.current_time(), to_seconds(seconds, "seconds")
+        names, self._plans = [node.name for node in self.awake], self._plans + 1
+        plan = plan_faults(names, lasts, kinds=kinds, at_most=at_most, seed=(self.seed, self._plans))
+        await self.run_faults(plan)
+        await trio.sleep_until(began + lasts)
+        return plan
+
+    async def run_faults(self, plan: Iterable[FaultStep]) -> None:
+        """Run the steps of a plan, such as some of those that `random_faults` has returned.
+
+        Raises:
+            ConfigError: a step names a node that this cluster lacks.
+        """
+        began = trio.current_time()
+        for step in plan:
+            if missing := sorted(set(step.nodes) - self._nodes.keys()):
+                raise ConfigError("nodes of a fault", missing, ", ".join(self._nodes))
+            await trio.sleep_until(began + step.at)
+            self.history.note_fault(repr(step))
+            await self._run_fault(step, [self._nodes[name] for name in step.nodes if self._nodes[name].running])
+
+    async def _run_fault(self, step: FaultStep, nodes: list[SimNode]) -> None:
+        async def restart(node: SimNode) -> None:
+            if step.fault == "drain":
+                await node.drain()
+            elif step.fault == "crash":
+                node.crash()
+            else:
+                node.freeze()
+            await trio.sleep(step.seconds)
+            await node.restart()
+
+        @contextlib.contextmanager
+        def paused() -> Iterator[None]:
+            with contextlib.ExitStack() as resume:
+                for node in nodes:
+                    node.pause()
+                    resume.callback(node.resume)
+                yield
+
+        blocks: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
+            "pause": paused,
+            "partition": lambda: self.partition(nodes, [one for one in self.nodes if one not in nodes]),
+            "loss": lambda: self.loss(0.3, nodes),
+            "clock": lambda: self.clock_skew(dice(step).choice((-3600, -5, 5, 3600)), nodes),
+            "disk": lambda: self.slow_disk(0.1, 1.0, nodes),
+            "storage": lambda: self.storage_away(nodes),
+        }
+        if step.fault == ALL_AT_ONCE:
+            await self.power_cut(step.seconds)
+        elif step.fault in blocks:
+            with blocks[step.fault]():
+                await trio.sleep(step.seconds)
+        else:
+            async with trio.open_nursery() as nursery:
+                for node in nodes:
+                    nursery.start_soon(restart, node)
 
     def seeds_for(self, node: SimNode) -> tuple[Address, ...]:
         """Return the addresses of n1 to n3 without that of ``node``, whether these nodes exist or not."""

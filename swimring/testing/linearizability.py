@@ -1,0 +1,184 @@
+"""The check of a history of calls for linearizability: each seems to take effect at one moment while it runs.
+
+Keys are checked one by one, by the search of Wing and Gong with Lowe's memory of visited states. A call with an unknown
+outcome may take effect at any moment after it began, or never. It is tried only where no other call fits.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import defaultdict, deque
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import CallError, ConfigError
+
+from .models import UNKNOWN, Operation
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Hashable, Iterable, Iterator
+
+    from .models import Model
+
+STEPS: Final = 5_000_000
+"""Steps of a model after which a search gives up: about half a minute. A count gives equal results on all machines."""
+_TURN: Final = 1_000
+"""Steps for one key before the next one has its turn, so that a hard key hides no violation in an easy one."""
+_SHOWN: Final = 3
+"""Calls that a violation shows before the one that does not fit."""
+
+
+class NotLinearizable(AssertionError):
+    """No order of the calls of a key fits the model. The text shows where the best order ends."""
+
+
+class NotDecided(AssertionError):
+    """The search has given up, or there was nothing to check. That is no proof of anything."""
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class RecordedCall:
+    """One operation in a history. Moments are ordered by their numbers, since many happen at one virtual time."""
+
+    operation: Operation
+    began: float
+    ended: float = math.inf
+    """Infinite if the outcome is unknown."""
+    result: Any = None
+    """What the call returned. The block of `operation` sets it."""
+    time: float = 0.0
+    """The virtual time at which it began, for people."""
+
+    def __str__(self) -> str:
+        outcome = "has an unknown outcome" if self.ended == math.inf else f"returned {self.result!r:.200}"
+        return f"{self.time:9.3f} s  {self.operation} {outcome}"
+
+
+class Operations:
+    """The calls that the blocks of `operation` record."""
+
+    def __init__(self) -> None:
+        """Begin an empty history."""
+        self.calls: dict[RecordedCall, None] = {}
+        self.next_moment: Final = itertools.count().__next__
+
+
+recording: Final[ContextVar[Operations]] = ContextVar("swimring_operations")
+
+
+@contextmanager
+def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCall]:
+    """Record the call in the block, in the action of a load. The block sets the ``result`` of its value.
+
+    A block that raises or is cancelled has an unknown outcome, unless a `CallError` says that nothing was executed. To
+    let the model see an error of the handler, catch it inside and make it the result.
+
+    Raises:
+        ConfigError: this is not the action of a load.
+    """
+    history = recording.get(None)
+    if history is None:
+        raise ConfigError("operation", name, "use it in the function that cluster.load calls")
+    call = RecordedCall(
+        operation=Operation(name, key, arguments), began=history.next_moment(), time=trio.current_time()
+    )
+    history.calls[call] = None
+    try:
+        yield call
+    except CallError as error:
+        if not error.maybe_executed:
+            del history.calls[call]
+        raise
+    call.ended = history.next_moment()
+
+
+def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model], *, steps: int = STEPS) -> None:
+    """Check that some order of the calls of each key fits ``model`` and the moments at which they began and ended.
+
+    Raises:
+        NotLinearizable: there is none.
+        NotDecided: no call has returned, or the search needs more than ``steps``.
+    """
+    by_key: defaultdict[Hashable, list[RecordedCall]] = defaultdict(list)
+    for call in calls:
+        by_key[call.operation.key].append(call)
+    if all(call.ended == math.inf for some in by_key.values() for call in some):
+        raise NotDecided("no call has returned in a block of `with operation(...)`, so there is nothing to check")
+    instance = model() if isinstance(model, type) else model
+    searches = deque((key, _search(some, instance)) for key, some in by_key.items())
+    while searches:
+        if steps <= 0:
+            keys = ", ".join(repr(key) for key, _ in searches)
+            raise NotDecided(f"the search gave up for {keys}: use more keys, fewer calls at a time, or more steps")
+        key, search = searches.popleft()
+        if next(search, False):
+            searches.append((key, search))
+            steps -= _TURN
+
+
+def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, None]:
+    """Find an order of the calls of one key, depth first. It yields now and then, and raises if there is none."""
+    calls = sorted(calls, key=lambda call: (call.ended, call.began))
+    known = sum(call.ended < math.inf for call in calls)
+    running = _running_at_ends(calls, known)
+    # A position is the set of the calls that are placed, as bits in the order of their ends, and the state after them.
+    stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
+    visited: dict[tuple[int, Any], list[int]] = {}
+    furthest, steps = (-1, 0, None), 0
+    while stack:
+        placed, state, path = stack.pop()
+        first = ((placed + 1) & ~placed).bit_length() - 1  # the first call that has to be placed
+        if first >= known:
+            return
+        # A position that needed fewer unknown calls can do all that this one can.
+        spent, earlier = placed >> known, visited.setdefault((placed & ((1 << known) - 1), state), [])
+        if any(not other & ~spent for other in earlier):
+            continue
+        earlier.append(spent)
+        if first > furthest[0]:
+            furthest = first, placed, path
+        following: list[tuple[int, Any, Any]] = []
+        for index in (index for index in running[first] if not placed >> index & 1):
+            call = calls[index]
+            after = model.step(state, call.operation, call.result if index < known else UNKNOWN)
+            if (steps := steps + 1) % _TURN == 0:
+                yield True
+            if after is not None and (index < known or after != state):
+                following.append((placed | 1 << index, after, (call, path)))
+                if call.operation.name in model.reads:  # a read that fits loses nothing by being placed at once
+                    del following[:-1]
+                    break
+        stack.extend(reversed(following))
+    first, placed, path = furthest
+    raise NotLinearizable(_describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1]))
+
+
+def _running_at_ends(calls: list[RecordedCall], known: int) -> list[list[int]]:
+    """Return for each call with an end the calls that run at that moment, the first to end first."""
+    waiting = sorted(range(len(calls)), key=lambda index: calls[index].began, reverse=True)
+    running: set[int] = set()
+    found = []
+    for index in range(known):
+        while waiting and calls[waiting[-1]].began <= calls[index].ended:
+            running.add(waiting.pop())
+        found.append(sorted(running))
+        running.remove(index)
+    return found
+
+
+def _describe(stuck: RecordedCall, path: Any, left: list[RecordedCall]) -> str:
+    before: list[RecordedCall] = []
+    while path is not None and len(before) < _SHOWN:
+        call, path = path
+        before.insert(0, call)
+    lines = [f"the calls of key {stuck.operation.key!r} are not linearizable. The longest order that fits ends with"]
+    lines += [f"  {call}" for call in before] or ["  no call"]
+    lines += ["and cannot go on with", f"  {stuck}"]
+    if others := [f"  {call}" for call in left if call is not stuck]:
+        lines += ["whatever became of", *others[-2 * _SHOWN :]]
+    return "\n".join(lines)

@@ -1,0 +1,174 @@
+"""The check of histories gives the verdict of a search through all orders, and random faults leave a whole cluster."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import random
+
+import pytest
+import trio
+
+from swimring import ConfigError, Request, Service
+from swimring.recipes import Sets
+from swimring.testing import (
+    FAULT_KINDS,
+    UNKNOWN,
+    CounterModel,
+    FaultStep,
+    KeyValueModel,
+    NotDecided,
+    NotLinearizable,
+    Operation,
+    QueueModel,
+    RecordedCall,
+    RegisterModel,
+    SetModel,
+    check_linearizable,
+    open_sim_cluster,
+    operation,
+    run_simulation,
+)
+from swimring.testing.fault_plans import plan_faults
+from tests.support.quick_profile import QUICK
+
+OPERATIONS = {
+    RegisterModel: [("read", ()), ("write", (1,)), ("write", (2,)), ("swap", (1, 2))],
+    CounterModel: [("read", ()), ("add", (1,)), ("add", (2,))],
+    SetModel: [("add", (1,)), ("remove", (1,)), ("add", (2,)), ("contains", (1,)), ("size", ())],
+    QueueModel: [("put", (1,)), ("put", (2,)), ("take", ())],
+    KeyValueModel: [("get", ()), ("put", (1,)), ("append", (1,)), ("delete", ())],
+}
+
+
+def call(name, *arguments, result=None, began, ended=math.inf):
+    return RecordedCall(operation=Operation(name, "k", arguments), result=result, began=began, ended=ended)
+
+
+def fits(order, model):
+    state = model.initial
+    for at, one in enumerate(order):
+        state = model.step(state, one.operation, UNKNOWN if one.ended == math.inf else one.result)
+        if state is None or any(later.ended < one.began for later in order[at:]):
+            return False
+    return True
+
+
+def has_an_order(calls, model):
+    known, unknown = ([one for one in calls if (one.ended < math.inf) is is_known] for is_known in (True, False))
+    subsets = (some for size in range(len(unknown) + 1) for some in itertools.combinations(unknown, size))
+    return any(fits(order, model) for some in subsets for order in itertools.permutations([*known, *some]))
+
+
+@pytest.mark.parametrize("model", OPERATIONS)
+def test_the_verdict_is_that_of_trying_all_orders(model):
+    rng, verdicts = random.Random(0), []
+    for _ in range(300):
+        moments, calls = rng.sample(range(10), 10), []
+        for at in range(5):
+            (name, arguments), (began, ended) = rng.choice(OPERATIONS[model]), sorted(moments[2 * at : 2 * at + 2])
+            ended = math.inf if at and rng.random() < 0.3 else ended
+            calls.append(call(name, *arguments, result=rng.choice([None, 0, 1, 2]), began=began, ended=ended))
+        verdicts.append(has_an_order(calls, model()))
+        if verdicts[-1]:
+            check_linearizable(calls, model)
+        else:
+            with pytest.raises(NotLinearizable):
+                check_linearizable(calls, model)
+    assert 20 < sum(verdicts) < 280
+
+
+@pytest.mark.parametrize(
+    ("model", "steps", "right", "wrong"),
+    [
+        (RegisterModel, [("write", 1), ("swap", 1, 2)], True, False),
+        (CounterModel, [("add", 1), ("add", 2)], 3, 2),
+        (SetModel, [("add", 1), ("add", 2), ("remove", 1), ("members",)], [2], [1, 2]),
+        (QueueModel, [("put", 1), ("put", 2), ("take",)], 1, 2),
+        (KeyValueModel, [("put", "a"), ("delete",), ("append", "b"), ("append", "c"), ("get",)], "bc", "abc"),
+    ],
+)
+def test_each_model_knows_the_last_result(model, steps, right, wrong):
+    calls = [call(*step, began=2 * at, ended=2 * at + 1) for at, step in enumerate(steps)]
+    calls[-1].result = right
+    check_linearizable(calls, model)
+    calls[-1].result = wrong
+    with pytest.raises(NotLinearizable, match=rf"cannot go on with\n.*{steps[-1][0]}\('k'"):
+        check_linearizable(calls, model)
+
+
+def test_no_verdict_is_a_failure():
+    with pytest.raises(NotDecided, match="nothing to check"):
+        check_linearizable([call("read", began=0)], RegisterModel)
+    hard = [call("append", str(number), began=0, ended=1) for number in range(12)]
+    with pytest.raises(NotDecided, match="gave up for 'k'"):
+        check_linearizable([*hard, call("get", result="x", began=2, ended=3)], KeyValueModel, steps=5_000)
+    with pytest.raises(ConfigError, match=r"get\(\), put\(value\)"):
+        check_linearizable([call("fetch", began=0, ended=1)], KeyValueModel)
+
+
+def test_a_plan_follows_from_the_seed_and_keeps_its_bounds():
+    def plan(seed):
+        return plan_faults(["n1", "n2", "n3"], 600, kinds=FAULT_KINDS, at_most=2, seed=seed)
+
+    steps = plan(1)
+    assert steps == plan(1) == eval(repr(steps)) != plan(2)
+    assert {step.fault for step in steps} == set(FAULT_KINDS)
+    assert {len(step.nodes) for step in steps} == {1, 2}
+    assert all(one.at + one.seconds <= after.at + 1e-6 <= 600 for one, after in itertools.pairwise(steps))
+    with pytest.raises(ConfigError, match="crash, freeze"):
+        FaultStep(0, "meteor", (), 1)
+
+
+def count_under(plan, *, durable):
+    app = Service("counter")
+    counters = app.own_keys(int, replicas=2, durable=durable)
+
+    @app.on("add", once=True)
+    async def add(request: Request) -> int:
+        counters.of(request).state += 1
+        return counters.of(request).state
+
+    async def action(node, _number):
+        with operation("add", "k", 1) as added:
+            added.result = await node.call(add, "k")
+
+    async def main():
+        async with open_sim_cluster() as cluster:
+            await cluster.start(3, app, profile=QUICK)
+            async with cluster.load(action, rate=4) as load:
+                await cluster.run_faults(plan)
+                await trio.sleep(2)
+            assert len(cluster.awake) == 3
+        return load
+
+    return run_simulation(main, seed=0)
+
+
+def test_a_partition_shows_the_limit_of_keys_in_memory():
+    with pytest.raises(NotLinearizable):
+        count_under([FaultStep(1, "partition", ("n1",), 30)], durable=False).check_linearizable(CounterModel)
+
+
+def test_every_fault_ends_and_durable_keys_stay_linearizable():
+    plan = [FaultStep(0.5, fault, ("n2",), 2) for fault in (*FAULT_KINDS, "power cut")]
+    count_under(plan, durable=True).check_linearizable(CounterModel)
+
+
+@pytest.mark.costly
+def test_durable_sets_are_linearizable_under_random_faults(seed):
+    sets = Sets("sets", int, durable=True)
+
+    async def action(node, number):
+        name, key, member = ("add", "contains", "remove")[number % 3], f"k{number % 2}", number % 5
+        with operation(name, key, member) as done:
+            done.result = await getattr(sets, name)(node, key, member)
+
+    async def main():
+        async with open_sim_cluster() as cluster:
+            await cluster.start(3, sets, profile=QUICK)
+            async with cluster.load(action, rate=8) as load:
+                await cluster.random_faults(30, kinds=(*FAULT_KINDS, "power cut"))
+        load.check_linearizable(SetModel)
+
+    run_simulation(main, seed=seed)
