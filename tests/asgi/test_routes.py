@@ -31,7 +31,7 @@ from swimring.testing import allow
 from swimring.tracing import current_trace
 from tests.support import web_shop
 from tests.support.asgi_program import Event, running_program
-from tests.support.simulated_nodes import simulated
+from tests.support.simulated_nodes import nodes_at, simulated
 from tests.support.trio_thread import open_in_thread
 from tests.support.web_shop import news, offered, people, prices, program_of, ran, shop, signed_in
 
@@ -543,6 +543,34 @@ async def test_a_repetition_whose_answer_is_gone_does_not_run_and_a_full_key_ref
         assert [(one.status, one.json["maybe_executed"]) for one in found[15:]] == [(429, False), (429, True)]
         await trio.sleep(int(found[15].headers["retry-after"]))
         assert (await web.post("/api/shop/add?key=k", idempotency_key="15")).json == 16
+
+
+@simulated
+async def test_python_callers_share_a_name_and_so_do_the_calls_that_its_handler_makes(network, monkeypatch):
+    monkeypatch.setattr(call_ids, "MAX_ANSWERS_BYTES", 200)
+    relay, attempts = Service("relay"), []
+    relay.own_keys(int)
+
+    @relay.on("pass on", once=True)
+    async def pass_on(request: Request) -> int:
+        attempts.append(await request.node.call(web_shop.add, "k"))
+        raise ValueError("after the inner call")
+
+    async with nodes_at(network, "ab", shop, relay) as (a, b):
+        assert [await node.repeated_as("n").call(web_shop.add, "k", by) for node, by in ((a, 1), (b, 1), (b, 2))] == [
+            1,
+            1,
+            3,
+        ]
+        for node in (a, b):
+            with pytest.raises(ValueError, match="after the inner call"):
+                await node.repeated_as("outer").call(pass_on, "k")
+        assert attempts == [4, 4]
+        for name in "uvwxyz":  # they displace the answer of the inner call
+            await a.repeated_as(name).call(web_shop.add, "k", 0)
+        with pytest.raises(errors.Overloaded, match="it has run"):
+            await a.repeated_as("outer").call(pass_on, "k")
+        assert await a.call(web_shop.count, "k") == 4
 
 
 @simulated

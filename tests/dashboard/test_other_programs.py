@@ -86,4 +86,4 @@ async def test_schemathesis_gets_no_server_error_and_only_documented_answers(tmp
             status, output = await shell(command, tmp_path)
             assert status == 0, output
             assert int(re.search(r"(\d+) generated", output)[1]) > 300, output
-            assert "Traceback" not in node.said
+            assert "asgi.server_failed" not in node.said
