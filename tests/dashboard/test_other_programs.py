@@ -71,7 +71,8 @@ async def test_the_files_and_commands_of_the_guide_work(tmp_path):
             )
             await browser.until("return window.logged?.includes('tea 8') && logged.includes('new harvest')")
     client = tmp_path / "client.mts"
-    client.write_text(client.read_text() + 'api.POST("/api/prices/put", { body: { value: "seven" } })\n')
+    wrong = 'api.POST("/api/prices/put", { params: { query: { key: "tea" } }, body: { value: "seven" } })'
+    client.write_text(client.read_text() + wrong)
     status, output = await shell("npx tsc --strict --module nodenext --skipLibCheck --noEmit client.mts", tmp_path)
     assert (status, "Type 'string' is not assignable to type 'number'" in output) == (2, True), output
 
