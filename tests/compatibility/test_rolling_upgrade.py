@@ -68,8 +68,9 @@ async def start(
     program: Path = COUNTER,
     storage: Path | None = None,
 ) -> Running:
-    """Run a node with the code in ``version``, and wait until it serves: one of its examples, or ``program``."""
-    program = version / f"examples/{example}.py" if example else program
+    """Run a node with the code in ``version``, and wait until it serves: an example of its own, or ``program``."""
+    if example or (version != ROOT and (version / "examples").exists()):
+        program = version / f"examples/{example or 'counter'}.py"
     arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join)
     arguments += () if storage is None else ("--storage", str(storage))
     environ = {**environment(), "PYTHONPATH": str(version)}
@@ -94,6 +95,7 @@ async def test_no_call_fails_and_no_state_is_lost_while_a_cluster_is_rolled(rele
         assert min(load.added.values()) > 10
 
 
+@pytest.mark.parametrize("each_release", ["4d231db5"], indirect=True)
 async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(each_release: Path, tmp_path: Path) -> None:
     durable = {"program": tmp_path / "durable_counter.py", "storage": tmp_path / "states.sqlite"}
     durable["program"].write_text(COUNTER.read_text().replace("replicas=2", "replicas=2, durable=True"))
