@@ -175,7 +175,7 @@ async def test_the_mistake_of_a_caller_is_no_error_of_the_node(
             await news.publish(b, "sport", "x" * 70_000)
         with pytest.raises(ValueError, match="without the wildcards"):
             await b.request({"ns": "news", "cmd": "send", "topic": "+", "payload": "x"})
-        with pytest.raises(HandlerFailed, match="at most 524288 bytes"):
+        with pytest.raises(HandlerFailed, match="at most 524288 are stored"):
             await b.request({"ns": "kv", "cmd": "put", "key": "k", "value": "x" * 600_000})
         with pytest.raises(HandlerFailed, match="without a key"):
             await b.request({"ns": "kv", "cmd": "get"})
