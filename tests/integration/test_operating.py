@@ -107,3 +107,4 @@ async def test_a_setting_for_all_is_set_listed_and_unset(cluster: str) -> None:
             assert (status, "use log-level, rate/SERVICE" in error) == (1, True)
             assert (await swimring_json("config", "unset", "rate/hello/*", *other))["ignored_by"] == []
             assert (await swimring("call", "hello", "visit", "--key", "k1", *via))[0] == 0
+            assert (await swimring("config", "unset", "weight", *via))[0] == 1
