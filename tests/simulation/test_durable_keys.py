@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 import trio
 
-from swimring import ConfigError, Overloaded, OwnershipLost, Service, StateUnavailable
+from swimring import ConfigError, Overloaded, OwnershipLost, Request, Service, StateUnavailable, StorageError
 from swimring.ownership.durable import durable_keys, storage_client
 from swimring.ownership.durable.backend import DurableBackend
 from swimring.testing import open_sim_cluster, run_simulation
-from swimring.testing.database import SimulatedDatabase
+from swimring.testing.database import SimulatedDatabase, SimulatedStorage
 from tests.support.durable_counters import DurableCounters
 from tests.support.quick_profile import QUICK
 
@@ -99,6 +99,28 @@ def test_both_sides_of_a_partition_serve_and_lose_nothing(seed):
     simulate(scenario, seed=seed)
 
 
+def test_a_handler_that_ends_right_after_a_pause_is_saved_before_its_answer():
+    async def add_slowly(request: Request) -> None:
+        await trio.sleep(2)
+        request.own.state += 1
+
+    async def main():
+        counters = DurableCounters()
+        add = counters.service.on("add_slowly")(add_slowly)
+        async with open_sim_cluster() as cluster:
+            (one,) = await cluster.start(1, counters.service, profile=QUICK)
+            async with trio.open_nursery() as nursery:
+                for number in range(20):
+                    nursery.start_soon(one.node.call, add, f"k{number}")
+                await trio.sleep(1)
+                one.pause()
+                await trio.sleep(20)
+                one.resume()
+            assert len(cluster.database.rows) == 20
+
+    run_simulation(main, seed=0)
+
+
 def test_a_call_waits_for_the_storage_and_then_names_it():
     async def scenario(cluster, counters):
         node = other_than(cluster, "k").node
@@ -165,9 +187,6 @@ def test_a_failed_save_that_counts_as_a_refusal_is_found(monkeypatch):
 
 
 def test_a_storage_that_takes_no_writes_ends_a_call_with_its_cause(monkeypatch):
-    from swimring import StorageError
-    from swimring.testing.database import SimulatedStorage
-
     async def save(_storage, _saves):
         await trio.lowlevel.checkpoint()
         raise StorageError("db", "the disk is full", maybe_executed=False)
@@ -381,6 +400,26 @@ def test_a_job_whose_key_a_call_has_taken_runs_again_after_it_was_cancelled(seed
         assert first.left <= second.began
 
     simulate(scenario, seed=seed, job=100.0)
+
+
+def test_a_job_that_was_taken_over_runs_after_a_pause_of_its_new_owner():
+    async def scenario(cluster, counters):
+        owner = cluster.owner_of("k")
+        (other,) = (one for one in cluster.nodes if one is not owner)
+        keys = [key for number in range(40) if cluster.owner_of(key := f"k{number}") is owner]
+        for key in keys:
+            await owner.node.call(counters.remind, key, 0)
+        await trio.sleep(1)
+        owner.freeze()
+        for key in keys:
+            await other.node.call(counters.read, key)
+        other.pause()
+        await trio.sleep(40)
+        other.resume()
+        await trio.sleep(5)
+        assert sorted(run.key for run in counters.runs if run.attempt == 2) == sorted(keys)
+
+    simulate(scenario, nodes=2, job=100.0, idle=600)
 
 
 @pytest.mark.parametrize("end", ["crash", "drain"])
