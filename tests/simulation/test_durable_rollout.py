@@ -8,8 +8,11 @@ from collections import Counter
 import pytest
 import trio
 
+from swimring import StorageError
 from swimring.ownership.durable.rollout import Rollout
+from swimring.ownership.replicated.replication import Replication
 from swimring.testing import Outcome, current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing.database import SimulatedStorage
 from tests.support.durable_counters import DurableCounters
 from tests.support.quick_profile import QUICK
 
@@ -99,6 +102,60 @@ def test_a_stream_outlasts_the_move_of_its_key_into_the_storage():
                 await second.node.call(new.add, key)
                 assert await anext(values) == 2
             assert len(new.runs) == 1
+
+    run_simulation(main, seed=0)
+
+
+async def start_mixed(cluster, old, new):
+    """Return a node without durable keys, one with them, and a key of the latter that is only in memory."""
+    (first,) = await cluster.start(1, old.service, profile=QUICK)
+    keys = [f"k{number}" for number in range(20)]
+    for key in keys:
+        await first.node.call(old.add, key)
+    await trio.sleep(40)  # the next owner opens keys in use ahead of their calls
+    (second,) = await cluster.start(1, new.service, profile=QUICK, gradual=False)
+    await cluster.settled()
+    return first, second, next(key for key in keys if cluster.owner_of(key, "counter") is second)
+
+
+def test_a_checkpoint_that_waits_for_its_replicas_while_the_roll_ends_is_saved(monkeypatch):
+    async def replicate_slowly(replication, copy, **options):
+        result = await replicate(replication, copy, **options)
+        await trio.sleep(4)
+        return result
+
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=1), DurableCounters(replicas=1)
+        async with open_sim_cluster() as cluster:
+            first, second, key = await start_mixed(cluster, old, new)
+            assert await second.node.call(new.read, key) == 1
+            monkeypatch.setattr(Replication, "replicate", replicate_slowly)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(second.node.call, new.add, key)
+                await trio.sleep(0.1)
+                await first.drain()
+            await cluster.power_cut()
+            assert await second.node.call(new.read, key) == 2
+
+    replicate = Replication.replicate
+    run_simulation(main, seed=0)
+
+
+def test_a_call_is_repeated_whose_key_could_not_be_saved_at_its_opening(monkeypatch):
+    async def save(_storage, _saves):
+        await trio.lowlevel.checkpoint()
+        raise StorageError("db", "the disk is full", maybe_executed=False)
+
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=1), DurableCounters(replicas=1)
+        async with open_sim_cluster() as cluster:
+            _, second, key = await start_mixed(cluster, old, new)
+            async with trio.open_nursery() as nursery:
+                with monkeypatch.context() as patch:
+                    patch.setattr(SimulatedStorage, "save", save)
+                    nursery.start_soon(second.node.call, new.add_with_checkpoint, key)
+                    await trio.sleep(8)
+            assert await second.node.call(new.read, key) == 2
 
     run_simulation(main, seed=0)
 
