@@ -200,6 +200,40 @@ def test_a_storage_that_takes_no_writes_ends_a_call_with_its_cause(monkeypatch):
     simulate(scenario)
 
 
+def test_saves_behind_statements_that_hang_fail_in_time(monkeypatch):
+    async def scenario(cluster, counters):
+        async def add(key):
+            with pytest.raises(OwnershipLost):
+                await node.call(counters.add_with_checkpoint, key)
+
+        node, keys = cluster.nodes[0].node, [f"k{number}" for number in range(10)]
+        for key in keys:
+            await node.call(counters.read, key)
+        with cluster.slow_storage(100, 100), trio.fail_after(11):
+            async with trio.open_nursery() as nursery:
+                for key in keys:
+                    nursery.start_soon(add, key)
+
+    monkeypatch.setattr(storage_client, "_MAX_KEYS", 1)
+    simulate(scenario, nodes=1)
+
+
+def test_any_error_of_a_storage_fails_calls_and_not_the_node(monkeypatch):
+    async def take(_storage, _takes):
+        await trio.lowlevel.checkpoint()
+        raise ConnectionResetError("db://ada:secret@host")
+
+    async def scenario(cluster, counters):
+        with monkeypatch.context() as patch:
+            patch.setattr(SimulatedStorage, "take", take)
+            with pytest.raises(StateUnavailable, match="ConnectionResetError") as raised:
+                await cluster.nodes[0].node.within(2).call(counters.add, "k")
+        assert "secret" not in str(raised.value)
+        assert await cluster.nodes[0].node.call(counters.add, "k") == 1
+
+    simulate(scenario, nodes=1)
+
+
 async def write_after_a_purge(cluster, counters):
     """Return the value after one side has deleted a key for good, and the other one writes to its open key."""
     owner = cluster.owner_of("k")
