@@ -294,6 +294,39 @@ def test_a_key_lives_for_its_time_after_the_last_read_also_while_all_is_off():
     simulate(scenario, forget_after=80)
 
 
+def test_a_follower_does_not_keep_a_key_alive():
+    async def scenario(cluster, counters):
+        node = cluster.nodes[0].node
+        await node.call(counters.add, "k")
+        await trio.sleep(20)
+        async with node.follow(counters.watch, "k") as values:
+            with trio.fail_after(72):
+                while await anext(values) == 1:
+                    pass
+
+    simulate(scenario, nodes=1, forget_after=80)
+
+
+def test_a_call_that_is_cancelled_is_a_use_of_its_key():
+    async def hang(request: Request) -> None:
+        await trio.sleep_forever()
+
+    async def main():
+        counters = DurableCounters(forget_after=80)
+        wait = counters.service.on("hang")(hang)
+        async with open_sim_cluster() as cluster:
+            (one,) = await cluster.start(1, counters.service, profile=QUICK)
+            await one.node.call(counters.add, "k")
+            await trio.sleep(51)
+            with trio.move_on_after(0.1):
+                await one.node.call(wait, "k")
+            await trio.sleep(70)
+            await cluster.power_cut()
+            assert await one.node.call(counters.read, "k") == 1
+
+    run_simulation(main, seed=0)
+
+
 def test_idle_keys_are_closed_to_make_room():
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node
