@@ -25,10 +25,13 @@ KEYS = [f"k{number}" for number in range(30)]
 VALUES = {key: number for number, key in enumerate(KEYS)}
 
 
-def equal_members_name_equal_keepers(cluster: SimCluster) -> Iterator[str]:
-    """Also those that ignore zones: they have to get the plain ring from every node that knows them."""
+def nodes_agree_on_keepers(cluster: SimCluster) -> Iterator[str]:
+    """Check that nodes name the same keepers however many they ask for, and none uses zones that another ignores."""
     for one in cluster.awake:
         ring = one.node.ring("kv")
+        for position in map(ring.position, KEYS[:8]):
+            if ring.keepers_at(position, 2) != ring.keepers_at(position, 4)[:2]:
+                yield f"the first replica at {position} depends on the number of keepers"
         unzoned = [m.name for m in one.node.members if m.name in ring and not m.metadata.serving_state.zoned]
         if ring.zones and unzoned and cluster.quiet_for > 1:
             yield f"{one.name} places copies by zones, and {unzoned} do not"
@@ -44,7 +47,7 @@ async def lose_a_zone(seed: int, *, named: bool = True) -> dict[str, int]:
     dice = random.Random(seed)
     replicas = dice.choice((1, 2))
     store = KeyValue("kv", int, replicas=replicas)
-    async with open_sim_cluster(rules=[equal_members_name_equal_keepers]) as cluster:
+    async with open_sim_cluster(rules=[nodes_agree_on_keepers]) as cluster:
 
         async def start(count: int, zone: str) -> list[SimNode]:
             return await cluster.start(count, store, zone=zone if named else "", profile="local", gradual=False)
@@ -84,13 +87,13 @@ def test_keepers_whose_order_depends_on_their_number_are_found(monkeypatch: pyte
     monkeypatch.setattr(HashRing, "_across_zones", other_zone_last)
     with pytest.raises(ExceptionGroup) as caught:
         run_simulation(lose_a_zone, 2, seed=2)
-    assert caught.group_contains(AssertionError, match="k")
+    assert caught.group_contains(AssertionError, match="depends on the number")
 
 
 async def replace_a_member_that_ignores_zones() -> list[bool]:
     """Return whether the ring has zones with such a member, while it drains, and after it has left."""
     store, found = KeyValue("kv", int, replicas=1), []
-    async with open_sim_cluster(rules=[equal_members_name_equal_keepers]) as cluster:
+    async with open_sim_cluster(rules=[nodes_agree_on_keepers]) as cluster:
         [old], [new, _] = await cluster.start(1, store, zone="a"), await cluster.start(2, store, zone="a")
         await old.node._gossiper.update_metadata(  # as a node of 4d231db5 announces itself
             lambda metadata: metadata.with_serving_state(replace(metadata.serving_state, zoned=False))
