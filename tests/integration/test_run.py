@@ -51,7 +51,9 @@ async def test_three_processes_find_each_other_and_answer_the_command_line(clust
                 nursery.start_soon(
                     ask, "greet", swimring, "call", "hello", "greet", "--key", "k1", "name=World", "excited=true"
                 )
-                nursery.start_soon(ask, "wrong", swimring, "call", "hello", "greet", "--key", "k1", "name=5")
+                nursery.start_soon(
+                    ask, "wrong", swimring, "call", "hello", "greet", "--key", "k1", "name=5", "excited=5"
+                )
                 nursery.start_soon(ask, "nobody", swimring, "call", "chat", "say")
             visits = [await swimring_json("call", "hello", "visit", "--key", "k1", *via) for _ in range(2)]
     members: Any = answers["members"]
@@ -66,7 +68,7 @@ async def test_three_processes_find_each_other_and_answer_the_command_line(clust
     assert {owner, *(replica["name"] for replica in found["replicas"])} == {"a", "b", "c"}
     assert answers["greet"] == (0, f"hello World! from {owner}\n", "")
     assert visits == [1, 2]
-    for name, says in (("wrong", "name: found int 5, allowed is str"), ("nobody", "offered: hello")):
+    for name, says in (("wrong", "excited: found int 5, allowed is bool"), ("nobody", "offered: hello")):
         status, out, err = cast("tuple[int, str, str]", answers[name])
         assert (status, out, err.count("\n")) == (1, "", 1)
         assert says in err

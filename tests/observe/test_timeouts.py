@@ -14,7 +14,7 @@ from swimring.observe import Traffic
 from swimring.observe.metrics import Metrics
 from swimring.testing import SimulatedNetwork  # noqa: TC001
 from tests.support.simulated_nodes import key_of, nodes_at, simulated
-from tests.support.span_collector import collecting
+from tests.support.span_recorder import collecting
 
 app = Service("slow")
 

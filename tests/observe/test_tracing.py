@@ -21,7 +21,7 @@ from swimring.testing import SimulatedNetwork  # noqa: TC001
 from swimring.tracing import current_trace
 from tests.support.direct_client import outsider_at
 from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
-from tests.support.span_collector import Collector, collecting
+from tests.support.span_recorder import Collector, collecting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -1,48 +1,73 @@
-"""A tracing observer with the SDK of OpenTelemetry, which keeps what it exports."""
+"""An HTTP server on loopback that collects spans in the formats of OpenTelemetry and Zipkin."""
 
 from __future__ import annotations
 
+import gzip
+import json
+import threading
 from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import TYPE_CHECKING, Any
 
-from opentelemetry.sdk.metrics import MeterProvider
-from opentelemetry.sdk.metrics.export import InMemoryMetricReader
-from opentelemetry.sdk.resources import Resource
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
-
-from swimring.observe.tracing import Tracing
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from opentelemetry.trace import SpanKind
+    from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
 
-class Collector:
-    """A tracing observer and the spans that it exported."""
+class Received:
+    """The spans that the server has received."""
 
-    def __init__(self, *, keys: bool = False, sampler: Any = None) -> None:
-        self.exporter, self.reader = InMemorySpanExporter(), InMemoryMetricReader()
-        self.provider = TracerProvider(sampler=sampler, resource=Resource({}))
-        self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
-        self.meters = MeterProvider(metric_readers=[self.reader], resource=Resource({}))
-        self.tracing = Tracing(tracer_provider=self.provider, meter_provider=self.meters, keys=keys)
-        self.tracer = self.provider.get_tracer("program")
+    def __init__(self, url: str) -> None:
+        self.otlp_url = f"{url}/v1/traces"
+        self.zipkin_url = f"{url}/api/v2/spans"
+        self.otlp: list[ExportTraceServiceRequest] = []
+        self.zipkin: list[dict[str, Any]] = []
 
-    def spans(self, name: str = "", kind: SpanKind | None = None) -> list[ReadableSpan]:
-        ended = self.exporter.get_finished_spans()
-        return [one for one in ended if name in (one.name, "") and kind in {one.kind, None}]
-
-    def only(self, name: str, kind: SpanKind) -> ReadableSpan:
-        (found,) = self.spans(name, kind)
-        return found
+    def spans(self) -> list[tuple[str, Span]]:
+        """Return the spans received by OTLP, each with the id of its service instance."""
+        return [
+            (
+                next(
+                    (fact.value.string_value for fact in of.resource.attributes if fact.key == "service.instance.id"),
+                    "",
+                ),
+                span,
+            )
+            for one in self.otlp
+            for of in one.resource_spans
+            for scope in of.scope_spans
+            for span in scope.spans
+        ]
 
 
 @contextmanager
-def collecting(**how: Any) -> Iterator[Collector]:
-    found = Collector(**how)
-    yield found
-    found.provider.shutdown()
-    found.meters.shutdown()
+def receiving(*, status: int = 200) -> Iterator[Received]:
+    """Run a server that answers each request with ``status``."""
+
+    class Taking(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            if self.headers.get("Content-Encoding") == "gzip":
+                body = gzip.decompress(body)
+            if self.path == "/v1/traces":
+                received.otlp.append(ExportTraceServiceRequest.FromString(body))
+            elif self.path == "/api/v2/spans":
+                received.zipkin.extend(json.loads(body))
+            self.send_response(status)
+            self.end_headers()
+
+        def log_message(self, format: str, *args: object) -> None:  # noqa: A002 - the name in the base class
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Taking) as server:
+        received = Received(f"http://127.0.0.1:{server.server_port}")
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            yield received
+        finally:
+            server.shutdown()
+            thread.join()
