@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Overloaded, Request, Service
+from swimring.ownership.kept_state import KeptState
 from swimring.recipes import Conflict, KeyValue
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.settled_cluster import settled_cluster
@@ -173,7 +174,11 @@ def test_writes_for_which_the_replica_has_no_room_are_all_undone(seed: int, fitt
     run_simulation(scenario, seed=seed)
 
 
-def test_a_conflict_is_not_taken_back_by_a_crash(seed: int) -> None:
+@pytest.mark.parametrize("is_rule_left_out", [False, True])
+def test_a_conflict_is_not_taken_back_by_a_crash(seed: int, is_rule_left_out: bool, monkeypatch) -> None:
+    if is_rule_left_out:  # the error leaves although the state that it reports is not kept
+        monkeypatch.setattr(KeptState, "begin_confirming", lambda _key, _seen: False)
+
     async def scenario() -> None:
         store = KeyValue("kv", str)
         async with settled_cluster(2, store) as (cluster, nodes):
@@ -190,7 +195,7 @@ def test_a_conflict_is_not_taken_back_by_a_crash(seed: int) -> None:
                         conflicts.append(conflict)
                 owner.crash()
                 assert (await store.entry(other.node, "k")).version == version
-            assert conflicts == []
+            assert len(conflicts) == is_rule_left_out
 
     run_simulation(scenario, seed=seed)
 

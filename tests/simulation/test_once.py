@@ -92,7 +92,7 @@ def test_merged_increments_count_once_under_faults(seed: int) -> None:
     assert run_simulation(lambda: count_under_faults(pure=True, **options), seed=seed) == []
 
 
-def find_no_answer(_answers: CallAnswers, _call: CallId, *, now: float) -> None:
+def find_no_answer(_answers: CallAnswers, _call: CallId, **_facts: float) -> None:
     """Take each repeated call for a new one."""
 
 
@@ -117,11 +117,6 @@ def undo_after_errors(change: Change) -> None:
         undo(change)
 
 
-def confirm_nothing(_key: Activation, _seen: bytes | None) -> bool:
-    """Let an error leave although the state that it reports is not kept."""
-    return False
-
-
 keep, undo = Activation.wait_kept, Change.undo
 
 
@@ -133,7 +128,6 @@ keep, undo = Activation.wait_kept, Change.undo
         ((Activation, "wait_kept"), keep_later, "was lost"),
         ((Change, "undo"), undo_nothing, "was refused"),
         ((Change, "undo"), undo_after_errors, "was cancelled"),
-        ((Activation, "begin_confirming"), confirm_nothing, "was taken back"),
     ],
 )
 def test_each_rule_that_is_left_out_is_missed_within_200_seeds(
