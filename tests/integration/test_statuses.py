@@ -210,6 +210,9 @@ def test_failures_end_with_status_1(
         (["trace", "k", "--service", "nope"], "nope"),
         (["call", "hello", "nope"], "nope"),
         (["state", "list", "nope"], "nope"),
+        (["state", "show", "hello", "k"], "has no state"),
+        (["state", "delete", "hello", "k"], "no own_keys"),
+        (["state", "export", "nope"], "nope"),
         (["keys", "use", "00000000"], ""),
         (["keys", "remove", key_id(bytes.fromhex(KEY)).hex()], ""),
     ):
