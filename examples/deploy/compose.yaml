@@ -11,6 +11,7 @@ x-node: &node
     dockerfile: examples/deploy/Dockerfile
   environment: &environment
     SWIMRING_SECRET: ${SWIMRING_SECRET:?export SWIMRING_SECRET=$$(openssl rand -hex 32)}
+    SWIMRING_ENCRYPT: require # from a release without it: roll with auto first, then a second time with require
     SWIMRING_LISTEN: 0.0.0.0:7979
     SWIMRING_JOIN: n1:7979,n2:7979,n3:7979
     SWIMRING_EXPECT: "2" # more than half of the nodes: one cluster after a common start

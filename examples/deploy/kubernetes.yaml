@@ -53,6 +53,8 @@ spec:
             - { name: SWIMRING_EXPECT, value: "2" } # more than half of the replicas
             - { name: SWIMRING_PROFILE, value: lan }
             - { name: SWIMRING_SECRET_FILE, value: /run/secrets/ring/ring.secret }
+            # From a release without this setting: roll with auto first, then a second time with require.
+            - { name: SWIMRING_ENCRYPT, value: require }
             - { name: SWIMRING_STORAGE_FILE, value: /run/secrets/storage/url } # not needed without durable keys
             - { name: SWIMRING_ADMIN, value: "0.0.0.0:8079" } # the kubelet asks at the address of the pod
           ports:

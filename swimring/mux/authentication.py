@@ -3,6 +3,9 @@
 The dialler's hello has a nonce and the ids of its keys. The listener picks a key that both sides have, and its hello
 carries the proof. The dialler answers with a PROOF frame. Neither side reveals a key. Authentication does not encrypt
 the connection; TLS does.
+
+The proof covers the nonces but not the features. So a side that can derive TLS from the secret announces that at the
+end of its nonce, where a relay cannot remove it, as TLS 1.3 does against downgrades (RFC 8446, section 4.1.3).
 """
 
 from __future__ import annotations
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 NONCE_SIZE: Final = 32
 KEY_ID_SIZE: Final = 4
 PROOF_SIZE: Final = 32
+TLS_MARK: Final = b"SWIMTLS\x01"
+"""The end of the nonce of a side that would use derived TLS on this connection."""
 
 
 @value_class
@@ -34,6 +39,10 @@ class Secret:
     """32 random bytes, drawn for this connection."""
     required: bool = True
     """Whether to refuse a peer without a proof. False while a running cluster is given its secret."""
+    inside_tls: bool = False
+    """Whether the connection has TLS that is derived from the secret."""
+    requires_tls: bool = False
+    """Whether to refuse the peer unless the connection has that."""
 
     def __repr__(self) -> str:
         return f"<Secret of {len(self.keys)} keys>"
@@ -47,10 +56,12 @@ class Secret:
         """Return the first of our keys that the peer has, or None for a peer that is accepted without a proof.
 
         Raises:
-            HelloRefused: a proof is required, and the peer has no secret or none of our keys.
+            HelloRefused: a proof is required, and the peer has no secret or none of our keys; or the connection is not
+                encrypted as it should be.
         """
         for key in self.keys:
             if peer.nonce and key_id(key) in peer.key_ids:
+                self._check_encryption(peer)
                 return key
         if not self.required:
             return None
@@ -60,6 +71,24 @@ class Secret:
         offered = ", ".join(each.hex() for each in peer.key_ids)
         known = ", ".join(each.hex() for each in self.key_ids)
         raise HelloRefused(RefusalCode.SECRET, f"{peer.node} has another secret: key {offered}; known here: {known}")
+
+    def _check_encryption(self, peer: Hello) -> None:
+        can_encrypt = peer.nonce.endswith(TLS_MARK)
+        if self.inside_tls:
+            if can_encrypt:
+                return
+            # Anyone can open TLS to a listener, and pass on the hello and the proof of a dialler that is plain.
+            reason = f"{peer.node} does not encrypt: a relay has put TLS around its connection"
+        elif can_encrypt and self.nonce.endswith(TLS_MARK):
+            reason = "both sides can encrypt, so a connection in plain text is refused"
+        elif self.requires_tls:
+            reason = (
+                f"encryption is required, and {peer.node} connects in plain text: "
+                "it needs a current release, the extra 'seal', and --encrypt auto or require"
+            )
+        else:
+            return
+        raise HelloRefused(RefusalCode.PLAIN, reason)
 
 
 def make_proof(key: bytes, *, dialler: Hello, listener: Hello, by_dialler: bool) -> bytes:

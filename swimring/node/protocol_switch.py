@@ -8,6 +8,7 @@ which is cheaper for both sides than a queue: the oldest one that has sent nothi
 from __future__ import annotations
 
 import logging
+import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -15,14 +16,14 @@ import trio
 
 from swimring import mux, swim
 from swimring._internal.value_class import value_class
-from swimring.certificates import TLS_REQUIRED
+from swimring.certificates import OTHER_SECRET, TLS_REQUIRED, Certificates, is_end
 from swimring.instrument import Instrument, Instruments
 from swimring.net import TlsStream, accept_tls
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from swimring.certificates import Certificates
+    from swimring.derived_certificates import DerivedCertificates
     from swimring.identity import Address
     from swimring.net import StreamListener
 
@@ -61,7 +62,7 @@ class ProtocolSwitch:
         protocols: Mapping[int, ProtocolHandler],
         *,
         instruments: Instruments,
-        certificates: Certificates | None = None,
+        certificates: Certificates | DerivedCertificates | None = None,
     ) -> None:
         """``protocols`` maps first bytes to handlers. With ``certificates``, a TLS handshake may come before."""
         self._listener = listener
@@ -102,7 +103,7 @@ class ProtocolSwitch:
             await trio.aclose_forcefully(stream)
 
     async def _identify(self, stream: trio.abc.Stream, remote: Address, scope: trio.CancelScope) -> None:
-        received, fault = b"", ""
+        received, fault, kind = b"", "", "tls"
         try:
             with scope:
                 received = bytes(await stream.receive_some(_FIRST_READ))
@@ -112,7 +113,7 @@ class ProtocolSwitch:
         except trio.BrokenResourceError as error:
             if not received:
                 raise
-            fault = f"TLS: {error}"
+            fault, kind = f"TLS: {error}", self._kind_of_failure(error)
         finally:
             evicted = scope not in self._unidentified
             self._unidentified.pop(scope, None)
@@ -122,12 +123,21 @@ class ProtocolSwitch:
             fault = "TLS: the handshake took too long"
         protocol = self._protocols.get(received[0]) if received else None
         if fault:
-            self._refuse(fault, remote, kind="tls")
+            self._refuse(fault, remote, kind=kind)
         elif protocol is not None:
             await self._serve(protocol, stream, remote, received)
         else:
             kind, reason = _reason(received)
             self._refuse(reason, remote, kind=kind)
+
+    def _kind_of_failure(self, error: trio.BrokenResourceError) -> str:
+        """Return the kind under which a failed TLS handshake is counted."""
+        if isinstance(self._certificates, Certificates):
+            return "tls"
+        if OTHER_SECRET in str(error):
+            return "secret"
+        # A peer hangs up in the handshake when another connection has opened first, which is no fault.
+        return "tls" if isinstance(error.__cause__, ssl.SSLError) and not is_end(error.__cause__) else "silent"
 
     async def _serve(
         self, protocol: ProtocolHandler, stream: trio.abc.Stream, remote: Address, received: bytes
@@ -138,7 +148,8 @@ class ProtocolSwitch:
             return
         self._served[magic] += 1
         try:
-            required = self._certificates is not None and self._certificates.required
+            # Derived TLS is for calls only, whose hello refuses a plain connection. Gossip is sealed.
+            required = isinstance(self._certificates, Certificates) and self._certificates.required
             if required and not isinstance(stream, TlsStream):
                 self._refuse(TLS_REQUIRED, remote, kind="tls")
                 if protocol.refuse is not None:

@@ -318,6 +318,8 @@ class SimulatedNetwork:
 class HostNetwork(Network):
     """The network as one host sees it, during one life of that host."""
 
+    simulated = True
+
     def __init__(self, network: SimulatedNetwork, life: Life) -> None:
         """Attach ``life`` to ``network``."""
         self._network = network

@@ -87,6 +87,18 @@ async def in_between(to: int, passes: Callable[[int], bool]) -> AsyncIterator[st
             nursery.cancel_scope.cancel()
 
 
+async def test_a_member_with_a_secret_that_does_not_encrypt_is_found(cluster: str, tmp_path: Path) -> None:
+    file = tmp_path / "ring.secret"
+    file.touch(mode=0o600)
+    file.write_text("07" * 32)
+    secret = ("--secret-file", str(file))
+    with trio.fail_after(HANGS):
+        async with running(HELLO, "--cluster", cluster, "--join", "127.0.0.1:1", *secret, "--encrypt", "off") as node:
+            via = ("--join", await node.wait_address())
+            assert set(await bad(*via, *secret)) == {"tls"}
+            assert await bad(*via, *secret, "--encrypt", "off") == {}
+
+
 async def test_wrong_names_ports_clusters_and_secrets_have_different_findings(cluster: str, tmp_path: Path) -> None:
     own, other = tmp_path / "own.secret", tmp_path / "other.secret"
     for number, file in enumerate((own, other)):

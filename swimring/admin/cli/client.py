@@ -72,6 +72,7 @@ async def open_client(
                 cluster=cluster or options.cluster,
                 service=service,
                 secret=options.secret_keys(),
+                encrypt=options.encrypt,
                 tls=options.tls.settings(),
             ) as mesh:
                 scope.deadline, connected = math.inf, True

@@ -24,6 +24,7 @@ SecretFile = Annotated[
     Parameter(help="File with the secret of the cluster: one key on each line, in hex or base64."),
 ]
 Secret = Annotated[str | None, Parameter(show=False)]
+Encrypt = Annotated[str, Parameter(help="TLS from the secret: auto (with every peer that can), require or off.")]
 """Only the environment can set it. `config_sources` refuses it as a flag, because all users can read command lines."""
 Config = Annotated[
     str | None,
@@ -39,7 +40,7 @@ CERTIFICATES: Final = Group("Certificates", sort_key=3)
 @Parameter(name="*", group=CERTIFICATES)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Tls:
-    """Options for TLS. Without them connections are not encrypted."""
+    """Options for TLS with certificates, in place of the TLS that is derived from a secret."""
 
     tls_cert: Annotated[str | None, Parameter(help="File with the certificate of this program, in PEM.")] = None
     tls_key: Annotated[
@@ -89,6 +90,7 @@ class ClientOptions:
     ] = ()
     secret: Secret = field(default=None, repr=False)
     secret_file: SecretFile = None
+    encrypt: Encrypt = "auto"
     tls: Tls = NO_TLS
     config: Config = None
     within: Annotated[

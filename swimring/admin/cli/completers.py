@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 _WITHIN: Final = 1.5
 """Seconds that the shell waits for names. Without an answer it offers none."""
-_PLAIN: Final = ("cluster", "join", "secret", "secret_file")
+_PLAIN: Final = ("cluster", "join", "secret", "secret_file", "encrypt")
 _TLS: Final = ("tls_cert", "tls_key", "tls_ca", "tls_check_host")
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from swimring.builtin import NAMESPACE
+from swimring.derived_certificates import Encryption, read_encryption
 from swimring.errors import CallError, ConfigError, NotJoined
 from swimring.identity import Address
 from swimring.mux import FRAME_CODEC, WHY_PYTHON
@@ -26,6 +27,7 @@ from .doctor_checks import (
     mtu_findings,
     reach_findings,
     storage_findings,
+    tls_finding,
     udp_finding,
 )
 from .gossip_ping import GossipPinger, PingReply
@@ -144,7 +146,7 @@ def _refusal_finding(error: ConfigError | NotJoined, subject: str) -> Finding:
             return Finding(
                 check="node", subject=subject, verdict=BAD, found=str(error),
                 means="what listens there does not answer as a node does",
-                do="check that it is a node, that TLS is on or off on both sides, and whether it has a secret",
+                do="check that it is a node, and that both sides agree on the secret, --encrypt and certificates",
             )  # fmt: skip
 
 
@@ -155,6 +157,9 @@ class _ClusterChecks:
         self._mesh = mesh
         self._client = client
         self._pinger = GossipPinger(mesh.cluster, client.secret_keys())
+        self._encryption = read_encryption(
+            client.encrypt, has_secret=bool(client.secret_keys()), has_certificates=client.tls.settings() is not None
+        )
         self._members = [member for member in mesh.members if member.status.active]
         self._findings: dict[str, list[Finding]] = {}
         self._views: dict[str, dict[str, str]] = {}
@@ -199,3 +204,12 @@ class _ClusterChecks:
                 )
                 if storage := (report.get("ownership") or {}).get("storage"):
                     self._storages[member.name] = storage
+        if self._encryption is not Encryption.OFF:
+            findings.append(tls_finding(member.name, encrypted=await self._takes_tls(member)))
+
+    async def _takes_tls(self, member: Member) -> bool:
+        try:
+            async with open_client(replace(self._client, encrypt="require"), member, cluster=self._mesh.cluster):
+                return True
+        except NotJoined:
+            return False

@@ -27,7 +27,7 @@ class Finding:
     """Result of one check.
 
     Attributes:
-        check: dns, tcp, cluster, secret, node, udp, mtu, clock, reach, storage or codec.
+        check: dns, tcp, cluster, secret, node, tls, udp, mtu, clock, reach, storage or codec.
         subject: the address or member that was checked.
         verdict: good or bad.
         found: the observation.
@@ -115,6 +115,17 @@ def clock_finding(name: str, ahead: float) -> Finding:
         check="clock", subject=name, verdict=BAD, found=f"{ahead:+z.1f} s from here",
         means="encrypted gossip is rejected if clocks differ by minutes, and restarts of a node may be confused",
         do="let both machines follow a time server (chrony, systemd-timesyncd)",
+    )  # fmt: skip
+
+
+def tls_finding(name: str, *, encrypted: bool) -> Finding:
+    """Judge whether a member of a cluster with a secret takes the TLS that is derived from it."""
+    if encrypted:
+        return Finding(check="tls", subject=name, verdict=GOOD, found="calls are encrypted by the secret")
+    return Finding(
+        check="tls", subject=name, verdict=BAD, found="takes no TLS from the secret",
+        means="the network can read and change the calls and states of this member",
+        do="upgrade it, and start it without --encrypt off; if the network encrypts, give that option here, too",
     )  # fmt: skip
 
 
