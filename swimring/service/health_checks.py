@@ -7,8 +7,8 @@ import math
 from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
+from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.value_class import value_class
-from swimring.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 
 from .endpoint import NodeView

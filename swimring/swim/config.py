@@ -11,7 +11,7 @@ import math
 from dataclasses import dataclass, fields
 from typing import Final
 
-from swimring.durations import convert_fields
+from swimring._internal.durations import convert_fields
 from swimring.errors import ConfigError
 
 DATAGRAM_BUDGET: Final = 1400  # fits an Ethernet frame with room for IPv6, UDP and a tunnel

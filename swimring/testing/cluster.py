@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Sequence
     from contextlib import AbstractAsyncContextManager
 
-    from swimring.durations import Duration
+    from swimring._internal.durations import Duration
     from swimring.identity import KeyLike
     from swimring.service import Middleware, ResourceReplacement, Service
     from swimring.swim import Profile

@@ -6,13 +6,14 @@ Faults of links that take ``nodes`` affect packets that these nodes send and rec
 from __future__ import annotations
 
 import contextlib
+from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.durations import Duration, to_seconds
+from swimring._internal.durations import Duration, to_seconds
 
 from .database import SimulatedDatabase, StorageTrouble
 from .disk import DiskFault, Disks, DiskTrouble, DiskVerdict
@@ -26,17 +27,6 @@ if TYPE_CHECKING:
     from .history import History
     from .network import SimulatedNetwork
     from .sim_host import Clock
-
-
-class NodeWithClock(Protocol):
-    """A node whose clocks can be changed: a `SimNode`."""
-
-    name: str
-    clock: Clock
-
-
-NodesWithClocks: TypeAlias = NodeWithClock | Iterable[NodeWithClock]
-"""One simulated node, or several."""
 
 
 class FaultBlock(AbstractContextManager[None], AbstractAsyncContextManager[None]):
@@ -69,7 +59,7 @@ class FaultBlock(AbstractContextManager[None], AbstractAsyncContextManager[None]
         await trio.lowlevel.checkpoint()
 
 
-class Faults:
+class Faults(ABC):
     """The methods of `SimCluster` that begin a fault."""
 
     network: SimulatedNetwork
@@ -170,18 +160,19 @@ class Faults:
 
     # ------------------------------------------------------------------------------------------------------ clocks
 
-    def clock_skew(self, seconds: Duration, nodes: NodesWithClocks) -> FaultBlock:
+    @abstractmethod
+    def _clock_of(self, name: str) -> Clock: ...
+
+    def clock_skew(self, seconds: Duration, nodes: Nodes) -> FaultBlock:
         """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
         seconds = to_seconds(seconds, "seconds")
-        chosen = _each(nodes)
-        clocks = [node.clock for node in chosen]
-        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", [node.name for node in chosen])
+        clocks = [self._clock_of(name) for name in names_of(nodes)]
+        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", names_of(nodes))
 
-    def clock_drift(self, rate: float, nodes: NodesWithClocks) -> FaultBlock:
+    def clock_drift(self, rate: float, nodes: Nodes) -> FaultBlock:
         """Let the boot clocks of ``nodes`` gain ``rate`` seconds a second: 0.001 gains 1 ms a second."""
-        chosen = _each(nodes)
-        clocks = [node.clock for node in chosen]
-        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", [node.name for node in chosen])
+        clocks = [self._clock_of(name) for name in names_of(nodes)]
+        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", names_of(nodes))
 
     # ------------------------------------------------------------------------------------------------------- disks
 
@@ -246,10 +237,6 @@ class Faults:
 def names_of(nodes: Nodes) -> list[str]:
     """Return the names of one node, or of several."""
     return [node.name for node in nodes] if isinstance(nodes, Iterable) else [nodes.name]
-
-
-def _each(nodes: NodesWithClocks) -> list[NodeWithClock]:
-    return list(nodes) if isinstance(nodes, Iterable) else [nodes]
 
 
 @contextlib.contextmanager

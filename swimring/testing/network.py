@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swimring.durations import Duration, to_seconds
+from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.net import Binding, Network

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import trio
 
-from swimring.durations import Duration, to_seconds
+from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import CallError, ConfigError
 from swimring.node import Node, NodeProcess, open_node
 from swimring.ring import MAX_WEIGHT, HashRing, ring_seed

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import trio
 
-from swimring.durations import Duration, to_seconds
+from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
 from swimring.node import NodeSettings, open_node
@@ -568,6 +568,9 @@ class SimCluster(BaseCluster[SimNode], Faults):
             async with trio.open_nursery() as nursery:
                 for node in nodes:
                     nursery.start_soon(restart, node)
+
+    def _clock_of(self, name: str) -> Clock:
+        return self._nodes[name].clock
 
     def seeds_for(self, node: SimNode) -> tuple[Address, ...]:
         """Return the addresses of n1 to n3 without that of ``node``, whether these nodes exist or not."""

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from swimring.durations import Duration, to_seconds
+from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 
 from .trio_internals import scheduler

@@ -158,7 +158,7 @@ async def lose_the_answers_of_a_save(cluster, counters):
             await trio.sleep(0.15)
         with cluster.storage_away():
             await trio.sleep(6)
-    assert await node.call(counters.read, "k") == 2
+    assert cluster.database.rows["counter", b"k"].sequence == 2
     return errors
 
 
@@ -179,11 +179,8 @@ def test_a_failed_save_that_counts_as_a_refusal_is_found(monkeypatch):
     keep = DurableBackend.keep
     monkeypatch.setattr(DurableBackend, "keep", keep_or_refuse)
     monkeypatch.setattr(DurableBackend, "_on_result", lambda *_: None)  # as after a refusal, the key stays open
-    try:
-        errors = simulate(lose_the_answers_of_a_save)
-    except* (AssertionError, OwnershipLost, Overloaded):
-        errors = []
-    assert not any(isinstance(error, OwnershipLost) for error in errors)
+    (error,) = simulate(lose_the_answers_of_a_save)
+    assert isinstance(error, Overloaded)
 
 
 def test_a_storage_that_takes_no_writes_ends_a_call_with_its_cause(monkeypatch):

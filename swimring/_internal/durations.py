@@ -6,7 +6,7 @@ from dataclasses import fields
 from datetime import timedelta
 from typing import Any, SupportsFloat, TypeAlias, overload
 
-from .errors import ConfigError
+from swimring.errors import ConfigError
 
 Duration: TypeAlias = float | timedelta
 
