@@ -443,3 +443,23 @@ async def test_a_load_that_needs_its_own_key_is_refused_at_once(network, circle)
         await b.wait_ring("pages", nodes=2)
         with trio.fail_after(0.5), pytest.raises(InvalidRequest, match="would wait for itself"):
             await pages.get(a, 0)
+
+
+def test_a_value_that_an_earlier_version_of_its_type_has_left_is_loaded_again(seed):
+    async def load_number(_key):
+        return 7
+
+    async def load_text(_key):
+        return "seven"
+
+    old, new = Cache("c", int, load=load_number, fresh_for=60), Cache("c", str, load=load_text, fresh_for=60)
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            [first] = await cluster.start(1, old)
+            assert await old.get(first.node, "k") == 7
+            [second] = await cluster.start(1, new)
+            await first.drain()
+            return await new.get(second.node, "k")
+
+    assert run_simulation(scenario, seed=seed) == "seven"
