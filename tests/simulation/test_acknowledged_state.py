@@ -13,7 +13,7 @@ from swimring.gossip.seed_caller import SeedCaller
 from swimring.node import lifecycle
 from swimring.ownership.replicated import overwrites
 from swimring.ownership.replicated.backend import ReplicatedBackend
-from swimring.recipes import KeyValue, Locks
+from swimring.recipes import KeyValue, Locks, Schedule, schedule
 from swimring.state import ReplicaStore
 from swimring.testing import SimNode, open_sim_cluster, run_simulation
 
@@ -113,6 +113,48 @@ def test_no_crash_takes_back_what_a_new_owner_has_answered(seed: int) -> None:
 def test_a_read_is_taken_back_if_a_restored_copy_is_not_replicated(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ReplicatedBackend, "_replicate_restored", skip)
     assert any(run_simulation(read_around_two_crashes, seed, seed=seed) == (2, 1) for seed in range(20))
+
+
+# ------------------------------------------------------------------------------------------------ the status of a job
+
+
+async def status_around_a_crash() -> list[bool]:
+    """End a run while its owner reaches no replica. Return whether it has ended, by each status that was answered."""
+    jobs, began, may_end = Schedule("jobs"), trio.Event(), trio.Event()
+
+    @jobs.run("job", every=86_400)
+    async def job(run: schedule.Run) -> None:
+        began.set()
+        await may_end.wait()
+        if run.attempt > 1:
+            await trio.sleep_forever()
+
+    async with open_sim_cluster(rules=()) as cluster:
+        nodes = await cluster.start(2, jobs)
+        await cluster.settled()
+        owner = cluster.owner_of("job", jobs)
+        [other] = [node for node in nodes if node is not owner]
+        await jobs.start(owner.node, "job")
+        await began.wait()
+        await trio.sleep(1)
+        answers = []
+        with cluster.one_way(owner, other):
+            may_end.set()
+            await trio.sleep(0.01)
+            with trio.move_on_after(0.05):
+                answers.append(await jobs.status(owner.node, "job"))
+            owner.freeze()
+        answers.append(await jobs.status(other.node, "job"))
+        return [status.last is not None for status in answers]
+
+
+def test_no_crash_takes_back_the_status_of_a_job(seed: int) -> None:
+    assert run_simulation(status_around_a_crash, seed=seed) == [False]
+
+
+def test_a_status_is_taken_back_if_it_is_answered_before_it_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedule, "keep", lambda *_, **__: skip())
+    assert run_simulation(status_around_a_crash, seed=0) == [True, False]
 
 
 # -------------------------------------------------------------------------------------------- a state that gives way
