@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict, cast
 
@@ -205,3 +206,29 @@ def test_a_function_that_fails_has_no_state_for_members_that_know_no_deletions(e
         raise error
 
     assert Service("counter").own_keys(Count, initial=initial).first_state() == b""
+
+
+@pytest.mark.parametrize(
+    ("kind", "initial", "missing"),
+    [
+        (dict[str, list[int]], lambda: defaultdict(list), []),
+        (dict[str, int], Counter, 0),
+        (defaultdict[str, int], lambda: defaultdict(lambda: 5), 5),
+        (defaultdict[str, int], None, 0),
+    ],
+)
+def test_a_state_that_is_a_map_has_the_same_missing_values_at_first_and_when_restored(kind, initial, missing):
+    owned = Service("app").own_keys(kind, initial=initial)
+    first = owned.make("k")
+    first["a"] = first["a"]
+    restored, _unknown = owned.load(owned.dump(first))
+    assert (restored, type(restored)) == ({"a": missing}, type(first))
+    assert restored["b"] == missing
+
+
+def test_restoring_a_map_does_not_run_an_initial_that_is_async():
+    async def load():
+        raise AssertionError
+
+    owned = Service("app").own_keys(dict[str, int], initial=load)
+    assert owned.load(owned.dump({"a": 1}))[0] == {"a": 1}
