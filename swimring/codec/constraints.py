@@ -97,17 +97,26 @@ def _bounds(one: object) -> Iterator[Constraint]:
 
 
 def _by_pydantic(part: object) -> Callable[[Any], object]:
-    """Return a test that lets pydantic check one of its own constraints. Its expressions run in linear time."""
+    """Return a test that lets pydantic check one of its own constraints.
+
+    Its expressions run in linear time. One that its engine does not have, such as a look-ahead, is left to `re`.
+    """
 
     @cache
     def adapter(kind: Any) -> Any:
         from pydantic import TypeAdapter  # noqa: PLC0415 - the program has imported it
+        from pydantic_core import SchemaError  # noqa: PLC0415 - the same
 
         annotation: Any = Annotated[Any if hasattr(part, "func") else kind, part]
-        return TypeAdapter(annotation)
+        try:
+            return TypeAdapter(annotation)
+        except SchemaError:
+            return TypeAdapter(annotation, config={"regex_engine": "python-re"})
 
     def holds(value: Any) -> bool:
-        adapter(value.__class__).validate_python(value)
+        # A float may be given as an int, and a str as an object of a class that pydantic does not know.
+        kind = float if isinstance(value, int) else str if isinstance(value, str) else value.__class__
+        adapter(kind).validate_python(value)
         return True
 
     return holds
@@ -126,7 +135,8 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
                 if one.holds(value):
                     continue
             except Exception as error:  # noqa: BLE001 - a predicate of the program refuses with any error
-                reason = f": {error.errors()[0]['msg']}" if hasattr(error, "errors") else ""
+                problems = error.errors() if is_from(type(error), "pydantic_core") and hasattr(error, "errors") else ()
+                reason = f": {problems[0]['msg']}" if problems else ""
             except BaseException as error:
                 check_exit(error, value, allowed)
                 raise
