@@ -143,7 +143,7 @@ async def test_models_have_the_json_of_pydantic_and_attrs_classes_and_times_that
 
 BAD_BODIES = [
     ("buy", {}, "body.item"),
-    ("buy", None, "body"),
+    ("buy", None, "body.item"),
     ("buy", [], "body"),
     ("buy", b"{", "body.1"),
     ("buy", {"item": 7}, "body.item"),
@@ -153,7 +153,7 @@ BAD_BODIES = [
     ("buy", {"item": "tea", "user": "root"}, "body.user"),
     ("buy?n=2", {"item": "tea"}, "query.n"),
     ("buy?key=a&key=b", {"item": "tea"}, "query.key"),
-    ("buy?key=caf%E9", {"item": "tea"}, "query."),
+    ("buy?key=caf%E9", {"item": "tea"}, "query.key"),
     ("copy", {"receipt": RECEIPT | {"at": "2020-01-01T00:00:00"}}, "body.receipt.at"),
     ("copy", {"receipt": RECEIPT | {"parts": [RECEIPT | {"extra": 1}]}}, "body.receipt.parts.0.extra"),
     ("copy", {"receipt": RECEIPT | {"where": [True, 1]}}, "body.receipt.where.0"),
@@ -194,6 +194,7 @@ async def test_what_the_wire_cannot_carry_is_the_mistake_of_the_client(network):
         b'{"\\ud800": 1}',
         b'{"value": 1%s}' % (b"0" * 3000),
         b'{"key": 1}',
+        b'{"cmd": 1}',
         b"\xff",
         deep,
         b"[" * 10**5,
@@ -208,6 +209,15 @@ async def test_what_the_wire_cannot_carry_is_the_mistake_of_the_client(network):
             refused = await web.post("/api/shop/echo", {"value": 1}, content_type=kind)
             assert (refused.status, "curl --json" in refused.json["detail"]) == (415, True)
         assert ran == []
+
+
+@simulated
+async def test_a_read_of_a_state_does_not_run_without_a_key(network):
+    async with served(network, prices) as web:
+        refused = (await web.post("/api/prices/get")).json
+        assert (refused["status"], refused["maybe_executed"], "?key=" in refused["detail"]) == (400, False, True)
+        paths = (await web.fetch("GET", "/openapi.json")).json["paths"]
+        assert paths["/api/prices/get"]["post"]["parameters"][0]["required"]
 
 
 @simulated
