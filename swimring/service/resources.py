@@ -53,7 +53,10 @@ class Resource(Generic[T]):
         opening = getattr(opened, "opening", None)
         if opening is not None:
             raise ConfigError(f"resource {opening}", self, "its opener uses what is declared before it")
-        why = f"a node that offers {self.service} has it; a unit test sets `resources = {{...}}` on its node"
+        why = (
+            f"a service of the node has to declare it: app.resource({self.name}); "
+            "a unit test sets `resources = {...}` on its node"
+        )
         raise ConfigError(f"resource {self}", f"not open on {getattr(node, 'name', node)}", why)
 
     def find(self, place: object) -> T | None:

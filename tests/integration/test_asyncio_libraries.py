@@ -16,7 +16,7 @@ import asyncpg
 import pytest
 import trio
 
-from swimring import HandlerFailed, Request, Service, asyncio_loop, open_node
+from swimring import ConfigError, HandlerFailed, Request, Service, asyncio_loop, open_node
 
 PAGE = Path(__file__).parents[2] / "docs" / "howto" / "use-asyncio-libraries.md"
 ALONE = {"listen": "127.0.0.1:0", "join": ["127.0.0.1:1"]}
@@ -37,6 +37,12 @@ async def loop():
     app.resource(asyncio_loop)
     async with open_node(app, **ALONE) as node:
         yield asyncio_loop.of(node)
+
+
+async def test_a_loop_that_no_service_declares_names_the_missing_line():
+    async with open_node(Service("app"), **ALONE) as node:
+        with pytest.raises(ConfigError, match=r"app\.resource\(asyncio_loop\)"):
+            asyncio_loop.of(node)
 
 
 async def test_the_page_reads_from_postgres_and_a_cancelled_call_cancels_its_query(shop, postgres, monkeypatch):

@@ -366,7 +366,7 @@ def test_a_unit_test_gives_its_node_the_resources() -> None:
     shop = Shop()
     node: Any = SimpleNamespace(name="n", resources={shop.stock: {"tea": 1}})
     assert shop.stock.of(Request(node=node)) == {"tea": 1}
-    with pytest.raises(ConfigError, match=r"pool of shop: found .not open on n.; a node that offers shop has it"):
+    with pytest.raises(ConfigError, match=r"pool of shop: found .not open on n.; .*app\.resource\(pool\)"):
         shop.pool.of(node)
     assert shop.pool.find(object()) is None
 
