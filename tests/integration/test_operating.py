@@ -107,4 +107,6 @@ async def test_a_setting_for_all_is_set_listed_and_unset(cluster: str) -> None:
             assert (status, "use log-level, rate/SERVICE" in error) == (1, True)
             assert (await swimring_json("config", "unset", "rate/hello/*", *other))["ignored_by"] == []
             assert (await swimring("call", "hello", "visit", "--key", "k1", *via))[0] == 0
+            for name, doubt in [("rate/helo", "no node offers helo"), ("rate/hello/visit", "not a command")]:
+                assert doubt in (await swimring("config", "set", name, "0", *via))[1]
             assert (await swimring("config", "unset", "weight", *via))[0] == 1

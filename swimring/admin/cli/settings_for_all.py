@@ -104,10 +104,22 @@ def _change(fields: dict[str, Any], text: str, client: ClientOptions, *, as_json
             print_json({**fields, "ignored_by": ignoring})
             return
         print_text(text)
+        if fields["value"] is not None and (doubt := _doubt(fields["name"], mesh)):
+            print_text(doubt)
         if ignoring:
             print_text(f"these nodes run an earlier release, and ignore it: {', '.join(ignoring)}")
 
     run_with_client(run, client)
+
+
+def _doubt(name: str, mesh: Mesh) -> str | None:
+    """Return why a limit may have no effect. It is set all the same, as its service or caller may come later."""
+    kind, service, part = [*name.split("/", 2), "", ""][:3]
+    if service and service not in mesh.services:
+        return f"no node offers {service} at the moment; the services are: {', '.join(mesh.services)}"
+    if kind == "rate" and part and set(part).isdisjoint("*?[") and all(part != one.name for one in mesh.members):
+        return f"this limits the caller named {part}, not a command. Clients have names such as web-1f3a9c20"
+    return None
 
 
 async def _ask(mesh: Mesh, client: ClientOptions, fields: dict[str, Any]) -> Any:
