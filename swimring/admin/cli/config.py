@@ -9,14 +9,18 @@ from cyclopts import Parameter
 from swimring.admin.config import AUTO, OFF
 from swimring.admin.http import check_host_name, create_routes
 from swimring.admin.importer import load_services
+from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.node import NodeSettings, check_settings, check_workers
 from swimring.observe import check_logging
+from swimring.ownership import durable_keys_of
 
 from .client_options import AsJson, Target
 from .config_sources import sources
+from .default_storage import with_default_storage
 from .node_options import DEFAULT_ADMIN, DEFAULT_NODE, AdminOptions, NodeOptions
 from .output import print_json, print_table, print_text
+from .public_ports import PublicPorts
 
 if TYPE_CHECKING:
     from swimring.admin.config import Setting
@@ -59,10 +63,13 @@ def check(
         ConfigError: a setting is wrong. Only the first one is reported.
     """
     services = () if target is None else load_services(target)
-    settings: NodeSettings = {**node.settings()}
+    settings: NodeSettings = {**with_default_storage(node.settings(), services)}
     if not services and settings["cluster"] is None:
         settings["cluster"] = "unnamed"  # the default is the name of the service
-    check_settings(services, **settings)
+    if check_settings(services, **settings).storage is None and durable_keys_of(one.owned for one in services):
+        raise ConfigError("storage", None, "off loopback, durable keys need --storage: a file or a postgresql:// URL")
+    if services:
+        PublicPorts(admin, services)
     check_workers(node.workers)
     check_logging(admin.log_level, admin.log_format)
     create_routes(write=admin.admin_write, token_file=admin.admin_token_file)

@@ -27,12 +27,14 @@ _EXAMPLES: Final = {
     "    swimring call $name say --key lobby who=me text=hi  # in another terminal",
     "web": "curl --json '{\"choice\": \"tea\"}' 'localhost:8000/api/$name/vote?key=drinks'  # or open localhost:8000",
 }
-_PROJECT: Final = {"extras": "cli", "files": "app.py", "settings": "", "variables": ""}
+_PROJECT: Final = {"extras": "cli", "files": "app.py", "settings": "", "variables": "", "container": ""}
 _WEB_PROJECT: Final = {
     "extras": "cli,web",
     "files": "app.py index.html",
     "settings": '\nhttp = "127.0.0.1:8000"\nweb = "app:web"',
     "variables": " SWIMRING_HTTP=0.0.0.0:8000",
+    # The user of the image may write to /var/tmp, and so to a new volume in that place.
+    "container": " --publish 127.0.0.1:8000:8000 --volume polls:/var/tmp --env SWIMRING_STORAGE=/var/tmp/polls.sqlite",
 }
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
 

@@ -38,33 +38,41 @@ class PublicPorts:
         tags: what the node has to announce.
     """
 
-    def __init__(self, options: AdminOptions, services: Sequence[Service], sockets: ExitStack) -> None:
-        """Bind the sockets, which take no clients yet; see `bind_public_ports`."""
+    def __init__(self, options: AdminOptions, services: Sequence[Service]) -> None:
+        """Check the options and import the web program; raises as `bind_public_ports`."""
         self._services = services
         self.tags: dict[str, str] = {}
         self._web: tuple[Any, socket.socket] | None = None
         self._dns: tuple[socket.socket, socket.socket] | None = None
+        self._web_at: tuple[Any, Address] | None = None
+        self._dns_at: Address | None = None
         try:
             self._allowed = [ip_network(network, strict=False) for network in options.dns_allow]
         except ValueError as error:
             raise ConfigError("dns-allow", options.dns_allow, "networks such as 10.0.0.0/8") from error
         if options.http is not None:
             address = _parse(options.http, _HTTP_PORT, "http")
-            program = _program(options.web, services, address)
-            bound = sockets.enter_context(_bind(address, socket.SOCK_STREAM, "http"))
-            self._web, self.tags = (program, bound), {HTTP_TAG: str(bound.getsockname()[1])}
+            self._web_at = _program(options.web, services, address), address
         elif options.web is not None:
             raise ConfigError("http", None, "--web needs the address to serve at, such as --http 127.0.0.1:8000")
         if options.dns is not None:
             import swimring.admin.dns_zone  # noqa: F401, PLC0415 - needs the extra
 
-            address = _parse(options.dns, _DNS_PORT, "dns")
-            if not (is_loopback(address.host) or self._allowed):
+            self._dns_at = _parse(options.dns, _DNS_PORT, "dns")
+            if not (is_loopback(self._dns_at.host) or self._allowed):
                 raise ConfigError(
                     "dns", options.dns, "off loopback, name the clients to answer: --dns-allow 10.0.0.0/8"
                 )
-            tcp = sockets.enter_context(_bind(address, socket.SOCK_STREAM, "dns"))
-            same = Address(address.host, tcp.getsockname()[1])
+
+    def bind(self, sockets: ExitStack) -> None:
+        """Bind the sockets, which take no clients yet."""
+        if self._web_at is not None:
+            program, address = self._web_at
+            bound = sockets.enter_context(_bind(address, socket.SOCK_STREAM, "http"))
+            self._web, self.tags = (program, bound), {HTTP_TAG: str(bound.getsockname()[1])}
+        if self._dns_at is not None:
+            tcp = sockets.enter_context(_bind(self._dns_at, socket.SOCK_STREAM, "dns"))
+            same = Address(self._dns_at.host, tcp.getsockname()[1])
             self._dns = sockets.enter_context(_bind(same, socket.SOCK_DGRAM, "dns")), tcp
 
     @asynccontextmanager
@@ -97,8 +105,10 @@ def bind_public_ports(options: AdminOptions, services: Sequence[Service]) -> Ite
         ConfigError: an option is wrong, or an address cannot be bound.
         MissingExtra: the extra ``web`` or ``dns`` is not installed.
     """
+    ports = PublicPorts(options, services)
     with ExitStack() as sockets:
-        yield PublicPorts(options, services, sockets)
+        ports.bind(sockets)
+        yield ports
 
 
 def _program(web: str | None, services: Sequence[Service], address: Address) -> Any:
