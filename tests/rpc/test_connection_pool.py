@@ -215,6 +215,33 @@ async def test_a_malformed_body_of_a_request_ends_the_connection(clock: MockCloc
         ]
 
 
+async def test_a_cancel_that_is_dropped_with_malformed_bytes_leaves_the_workers_running(clock: MockClock) -> None:
+    begun, in_backlog = [], trio.Event()
+
+    async def compute(incoming: IncomingCall) -> None:
+        begun.append(incoming.call_id)
+        clock.jump(0.01)
+        if len(begun) == 5:
+            in_backlog.set()
+
+    async with two_ends(compute) as (a, b, _):
+        ours, theirs = memory_stream_pair()
+        session = Session(me=NodeId("broken", 1), cluster="test", limits=PATIENT, dialled=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(b.pool.serve_stream, theirs, SOMEWHERE, b"")
+            await ours.send_all(session.bytes_to_send())
+            session.receive(bytes(await ours.receive_some()))
+            for _ in range(30):
+                session.request(CallHeader(ns="s", cmd="c", key="k"), b"\xa0")
+            await ours.send_all(session.bytes_to_send())
+            await in_backlog.wait()
+            cancelled = begun[0] + 20 * (begun[1] - begun[0])
+            session.cancel(cancelled, range(0), "not needed")
+            await ours.send_all(session.bytes_to_send() + bytes.fromhex("000000 77 00 00000000000000"))
+        await (await a.to(b)).request(OutgoingCall("s", "c", "k"))
+        assert cancelled not in begun
+
+
 async def test_a_connection_without_a_hello_is_closed_after_five_seconds(clock: MockClock) -> None:
     async with two_ends() as (_a, b, _):
         _ours, theirs = memory_stream_pair()
