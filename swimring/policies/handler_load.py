@@ -10,7 +10,7 @@ import math
 from collections import deque
 from typing import Final
 
-from .admission import LATE, PATIENCE, PROOF_LASTS, Departures
+from .admission import LATE, PATIENCE, PROOF_LASTS, SIMILAR, Departures
 
 _RUN: Final = 16
 """Answers that the means cover, and that have to be slow in a row."""
@@ -21,7 +21,7 @@ _LEAST_BOUND: Final = 16
 class HandlerLoad:
     """The calls of one handler that have begun to wait in it."""
 
-    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_took", "under_way", "until")
+    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_time", "_took", "under_way", "until")
 
     def __init__(self) -> None:
         """Start without calls."""
@@ -33,6 +33,7 @@ class HandlerLoad:
         self._ahead = self._took = 0.0
         self._last: deque[float] = deque(maxlen=_RUN)
         self._quickest = math.inf  # since the last proof
+        self._time = 0.0  # the longest of a late call in this proof
         self._departures = Departures()
 
     def answered(self, *, ahead: int, took: float) -> None:
@@ -50,6 +51,7 @@ class HandlerLoad:
             if not (cancelled and self._departures.gave_up(waited=took, time=time, now=now)):
                 return False
             time = took
+        self._time = max(self._time, time) if now < self.until else time
         if ahead * self._took < self._ahead * took:  # else steady time-outs would raise the bound
             self._ahead += (ahead - self._ahead) / _RUN
             self._took += (took - self._took) / _RUN
@@ -63,7 +65,10 @@ class HandlerLoad:
 
         Refusals prolong this proof, because each new one costs the answers of a whole deadline.
         """
-        time = min(time, self._departures.patience(time, now=now))
+        patience = self._departures.patience(time, now=now)
+        if patience == math.inf and time > SIMILAR * self._time:
+            return False  # the rate was measured with few calls under way, and a batch may get a far higher one
+        time = min(time, patience)
         bound = self._ahead / self._took * time * PATIENCE if self._took else math.inf
         if self.under_way < max(bound, _LEAST_BOUND):
             return False

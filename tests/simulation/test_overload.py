@@ -222,6 +222,20 @@ def test_late_short_calls_prove_nothing_about_a_batch_in_the_same_line(seed):
     run_simulation(scenario, seed=seed)
 
 
+def test_a_short_call_that_is_late_in_a_handler_proves_nothing_about_a_batch(seed):
+    async def scenario():
+        async with serving(Work()) as (seen, _, caller):
+            for wait in (0.001, *[0.5] * 16):
+                assert await outcome_of(caller, {"key": "k", "wait": wait}) == "ok"
+            assert await outcome_of(caller, {"key": "k", "wait": 0.5}, within=0.4) == "TooSlowError"
+            await trio.sleep(0.1)
+            calls = [partial(outcome_of, caller, {"key": f"k{one}", "wait": 0.5}, within=20) for one in range(100)]
+            assert set(await together(*calls)) == {"ok"}
+            assert not seen.refused
+
+    run_simulation(scenario, seed=seed)
+
+
 def test_a_handler_that_is_always_slow_is_not_refused(seed):
     async def scenario():
         async with serving(Work()) as (seen, _, caller):
