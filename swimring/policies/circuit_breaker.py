@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 FIRST_PAUSE: Final = 0.5
 LONGEST_PAUSE: Final = 30.0
-"""Seconds for which it is open. Each probe that fails doubles them."""
+"""Seconds for which it is open. Each probe that fails doubles them. No probe keeps out the next for longer."""
 _JITTER: Final = 0.25
 
 
@@ -27,6 +27,7 @@ class CircuitBreaker:
         self._rng = rng
         self._pause = self._until = 0.0
         self._is_probing = False
+        self._probed_at = 0.0
 
     @property
     def is_open(self) -> bool:
@@ -37,11 +38,13 @@ class CircuitBreaker:
         """Return the seconds after which a call may try to pass; 0 if one may pass, for which `begin` follows."""
         if not self._pause:
             return 0.0
-        return FIRST_PAUSE if self._is_probing else max(0.0, self._until - now)
+        if self._is_probing and now < self._probed_at + LONGEST_PAUSE:  # without a deadline it may never end
+            return FIRST_PAUSE
+        return max(0.0, self._until - now)
 
-    def begin(self) -> bool:
+    def begin(self, *, now: float) -> bool:
         """Let a call pass; return whether it is the probe. `end` has to follow."""
-        self._is_probing = self.is_open
+        self._is_probing, self._probed_at = self.is_open, now
         return self._is_probing
 
     def end(self, *, is_probe: bool, failed: bool | None, key: object, now: float) -> None:

@@ -12,7 +12,7 @@ from swimring.policies import CircuitBreaker
 def after(*outcomes):
     breaker = CircuitBreaker(window=5, failures=3, rng=random.Random(0))
     for key, failed in outcomes:
-        breaker.end(is_probe=breaker.begin(), failed=failed, key=key, now=0)
+        breaker.end(is_probe=breaker.begin(now=0), failed=failed, key=key, now=0)
     return breaker
 
 
@@ -37,15 +37,15 @@ def test_pauses_double_up_to_thirty_seconds_and_a_good_probe_closes_it():
         assert 0.75 * pause <= wait <= 1.25 * pause
         now += wait + 1e-9
         assert not breaker.wait(now=now)
-        assert breaker.begin()
+        assert breaker.begin(now=now)
         assert breaker.wait(now=now)
         breaker.end(is_probe=True, failed=True, key=None, now=now)
-    breaker.end(is_probe=breaker.begin(), failed=False, key=None, now=now + 60)
+    breaker.end(is_probe=breaker.begin(now=now + 60), failed=False, key=None, now=now + 60)
     assert not breaker.is_open
 
 
 def test_a_probe_that_is_cancelled_leaves_its_place_to_the_next_call():
     breaker = after(*[(None, True)] * 3)
-    breaker.end(is_probe=breaker.begin(), failed=None, key=None, now=1)
+    breaker.end(is_probe=breaker.begin(now=1), failed=None, key=None, now=1)
     assert breaker.is_open
     assert not breaker.wait(now=1)

@@ -209,6 +209,24 @@ def test_the_breaker_of_a_handler_opens_while_its_dependency_fails(seed, fault, 
     run_simulation(scenario, seed=seed)
 
 
+def test_a_probe_that_hangs_without_a_deadline_does_not_keep_the_breaker_open(seed):
+    async def scenario():
+        async with ward_of(1, {"breaker": True}) as (ward, caller, _), trio.open_nursery() as nursery:
+            ward.faults["n1"] = "fails"
+            assert {await outcome_of(caller, {"key": f"k{number}"}) for number in range(11)} == {"HandlerFailed"}
+            await trio.sleep(1)
+            ward.faults["n1"] = "hangs"
+            nursery.start_soon(caller.call, ward.work, "k")
+            await trio.sleep(1)
+            ward.faults.clear()
+            assert await outcome_of(caller, {"key": "k"}, within=0.2) == "CircuitOpen"
+            await trio.sleep(30)
+            assert await outcome_of(caller, {"key": "k"}) == "ok"
+            nursery.cancel_scope.cancel()
+
+    run_simulation(scenario, seed=seed)
+
+
 @pytest.mark.parametrize(("faults", "keys"), [({"n1": "declines"}, "abc"), ({"a": "fails"}, "aaab")])
 def test_declared_errors_and_one_bad_key_leave_the_breaker_of_a_handler_closed(faults, keys):
     async def scenario():
