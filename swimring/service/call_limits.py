@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -70,7 +71,7 @@ def read_limit_overrides(settings: Mapping[str, object]) -> dict[str, LimitOverr
             overrides.at_once[part] = _check_at_once(name, value)
         elif kind == "queue_for":
             overrides.queue_for = _check_queue_for(name, value)
-        elif isinstance(value, (int, float)) and not isinstance(value, bool) and 0 <= value < math.inf:
+        elif isinstance(value, (int, float)) and not isinstance(value, bool) and _fits_float(value):
             overrides.rates[part] = Rate(value, per="service" if part is None else "peer")
         else:
             raise ConfigError(name, value, "calls a second; 0 blocks")
@@ -84,6 +85,11 @@ def _check_at_once(setting: str, value: object) -> int:
 
 
 def _check_queue_for(setting: str, value: object) -> float:
-    if isinstance(value, bool) or not (isinstance(value, (int, float)) and value >= 0):
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or not (_fits_float(value) or value == math.inf):
         raise ConfigError(setting, value, "seconds, 0 or more")
     return value
+
+
+def _fits_float(value: float) -> bool:
+    """Return whether ``value`` is 0 or more, and finite as a float. A larger int raises in each sum with a time."""
+    return 0 <= value <= sys.float_info.max

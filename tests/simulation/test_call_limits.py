@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import AsyncIterator  # noqa: TC003 - handlers are compiled from their annotations
 from contextlib import asynccontextmanager
@@ -128,6 +129,34 @@ def test_queue_for_ends_the_wait_behind_a_handler_that_hangs_and_middleware_sees
     async def _(server, caller, other, refused):
         assert await burst(caller, 3, {"wait": 5}, within=None) == {"ok": 1, "Overloaded": 2}
         assert errors == ["load", "load"]
+
+
+def test_a_refused_call_whose_deadline_is_lifted_ends_with_the_refusal():
+    @with_nodes(Work(at_once=1, queue_for=0.05), load_control=False)
+    async def _(server, caller, other, refused):
+        async def lift(scope):
+            await trio.sleep(0.5)
+            scope.deadline = math.inf
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(partial(outcome_of, other, {"key": "a", "wait": 100}, within=None))
+            await trio.sleep(0.1)
+            with trio.fail_after(60), trio.move_on_after(1) as scope:
+                nursery.start_soon(lift, scope)
+                assert await outcome_of(caller, {"key": "b"}, within=None) in {"Overloaded", "DeadlineExceeded"}
+            nursery.cancel_scope.cancel()
+
+
+def test_middleware_may_run_a_bounded_handler_twice_at_once():
+    work = Work(at_once=5)
+
+    @work.service.middleware
+    async def twice(request, call_next):
+        return sum(await together(*[partial(call_next, request)] * 2))
+
+    @with_nodes(work)
+    async def _(server, caller, other, refused):
+        assert await caller.call(work.work, "k", wait=0.1) == 2
 
 
 def test_a_call_that_takes_effect_once_does_so_after_refusals():
@@ -258,6 +287,9 @@ def test_an_override_limits_the_callers_that_match_and_the_longest_pattern_wins(
         for wrong in ({"rate": 1}, {"rate/work": -1}, {"rate/work": "5"}, {"at_once/work": 0}, {"queue_for/work/x": 1}):
             with pytest.raises(ConfigError):
                 server.override_limits(wrong)
+        for name in ("rate/work", "queue_for/work"):  # no float holds it, and a setting for all would end every node
+            with pytest.raises(ConfigError):
+                server.override_limits({name: 10**400})
         assert await burst(caller, 1) == {"Blocked": 1}
         server.override_limits({})
         assert await burst(caller, 3) == {"ok": 3}
