@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from io import TextIOWrapper
 from typing import Any, Final
@@ -64,12 +65,14 @@ def _handle_unwritable_stdout(error: BaseException) -> int:
 
 
 def _run(arguments: list[str] | None) -> int:
-    from cyclopts import CycloptsError  # noqa: PLC0415 - fails without the extra, which `main` reports
+    from cyclopts import CycloptsError, UnusedCliTokensError  # noqa: PLC0415 - `main` reports a missing extra
 
     from .app import app  # noqa: PLC0415 - the same
 
     try:
         status: Any = app(arguments, result_action="return_value", exit_on_error=False, print_error=False)
+    except UnusedCliTokensError as error:  # its own text is "Unused Tokens: [...]"
+        return _print_error(ValueError(f"too many arguments: {shlex.join(error.unused_tokens or ())}; see --help"))
     except (CycloptsError, SwimringError) as error:
         return _print_error(error)
     return status if isinstance(status, int) else 0
