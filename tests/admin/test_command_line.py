@@ -41,6 +41,7 @@ __all__ = ["run"]
         (["frob"], "Unknown command"),
         (["members", "--frob"], "Unknown option"),
         (["lookup"], "requires an argument"),
+        (["state", "import", "a.jsonl", "b c.jsonl"], "too many arguments: 'b c.jsonl'; see --help"),
         (["lookup", "k", "--replicas", "many"], "Invalid value"),
         (["call", "hello"], "CMD requires an argument"),
         (["call", "hello", "greet", "World"], "write NAME=VALUE"),
@@ -239,6 +240,15 @@ def test_output_of_node_processes_keeps_its_colours_and_no_other_escape_sequence
     ProcessOutput(label_width=2).print_line("n1", "\x1b[31mred\x1b[0m \x1b[2J\x1b]0;title\x07")
     assert "\x1b[31mred\x1b[0m" in shown.getvalue()
     assert "\\x1b[2J\\x1b]0;title\\x07" in shown.getvalue()
+
+
+def test_logs_of_workers_stay_json_in_a_pipe(capsys: pytest.CaptureFixture[str]) -> None:
+    output = ProcessOutput(label_width=2)
+    for line in ('{"level": "info", "msg": "Zo\\u00eb \\u001b"}\n', "{'printed': 1}\n", "[1]\n"):
+        output.print_line("1", line)
+    record, *others = capsys.readouterr().out.splitlines()
+    assert json.loads(record) == {"level": "info", "msg": "Zoë \x1b", "worker": "1"}
+    assert others == ["1  | {'printed': 1}", "1  | [1]"]
 
 
 def test_control_characters_in_errors_are_escaped(run: Run) -> None:

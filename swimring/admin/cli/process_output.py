@@ -1,10 +1,12 @@
 """Output of several node processes in one terminal: each line has the name and colour of its node.
 
 With ``--json`` a line is ``{"event": "said", "node": …, "line": …}``, and other events have their own fields.
+Without it, a line of the log in JSON stays JSON in a pipe, with the name in the field ``worker``.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from typing import TYPE_CHECKING, Any, Final
@@ -14,7 +16,7 @@ from rich.text import Text
 
 from swimring._internal.control_characters import escape_control
 
-from .output import print_json
+from .output import print_json, print_text
 
 if TYPE_CHECKING:
     from swimring.node import NodeProcess
@@ -52,6 +54,9 @@ class ProcessOutput:
         if self._as_json:
             print_json({"event": "said", "node": label, "line": Text.from_ansi(line.rstrip()).plain})
             return
+        if not self.in_terminal and (record := _read_record(line)) is not None:
+            print_text(json.dumps({**record, "worker": label}))  # a collector of logs cannot read it behind a prefix
+            return
         colour = self._colours.setdefault(label, _COLOURS[len(self._colours) % len(_COLOURS)])
         prefix = Text(f"{label:{self._label_width}} | ", style=colour)
         parts = _COLOUR.split(line.rstrip())  # with the colours at odd indexes
@@ -77,3 +82,11 @@ class ProcessOutput:
     def print_ended(self, process: NodeProcess, text: str) -> None:
         """Print that a process has ended."""
         self.print_event(text, event="ended", node=process.label, status=process.status)
+
+
+def _read_record(line: str) -> dict[str, Any] | None:
+    """Return the fields of a line that is a JSON object."""
+    try:
+        return dict(json.loads(line)) if line.startswith("{") else None
+    except (ValueError, RecursionError):
+        return None
