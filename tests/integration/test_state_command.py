@@ -17,7 +17,8 @@ HEADER, *ENTRIES, END = SAMPLE.read_text().splitlines()
 
 @pytest.fixture(scope="module")
 def address():
-    with nodes_of("tests.support.order_service:app", {"a": [], "b": []}, cluster=f"state-{os.getpid()}") as nodes:
+    target = "tests.support.order_service:with_prices"
+    with nodes_of(target, {"a": [], "b": []}, cluster=f"state-{os.getpid()}") as nodes:
         yield nodes["a"].address
 
 
@@ -47,6 +48,18 @@ def test_an_export_has_what_was_imported(state):
     assert reminder["due"].startswith(("2131-05-04T10:30:00", "2131-05-04T10:29:59.9"))
     assert (reminder["id"], reminder["data"]) == ("7", {"why": "unpaid"})
     assert len(state("export", "orders", "--prefix", "pl")[1].splitlines()) == 3
+
+
+def test_one_file_moves_several_services_in_the_given_order(state, run, address, tmp_path):  # noqa: F811 - the fixture
+    state("import", SAMPLE)
+    assert run("call", "prices", "put", "--key", "tea", "value=3", "--join", address)[0] == 0
+    status, out, err = state("export", "prices", "orders")
+    assert (status, err) == (0, "exported 1 key of prices\nexported 3 keys of orders\n")
+    (file := tmp_path / "all").write_text(out)
+    state("delete", "prices", "tea")
+    assert state("import", file)[1].startswith("imported 1 key, skipped 3")
+    assert json.loads(state("show", "prices", "tea")[1])["state"]["value"] == 3
+    assert state("export", "orders", "pirces")[:2] == (2, "")
 
 
 def test_an_import_skips_keys_that_exist_unless_it_replaces_them(state, tmp_path):

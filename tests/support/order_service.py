@@ -7,6 +7,7 @@ from decimal import Decimal
 import trio
 
 from swimring import Reminder, Request, Service
+from swimring.recipes import KeyValue
 
 
 @dataclass
@@ -41,3 +42,4 @@ def declare(kind=Order, **options):
 
 
 app = declare()
+with_prices = [app, KeyValue("prices", int)]
