@@ -67,6 +67,11 @@ _FROZEN_IMPORT: Final = ("<frozen importlib", "<frozen zipimport")
 _PACKAGES: Final = ("site-packages", "dist-packages")
 _STANDARD: Final = tuple({sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")})
 _SWIMRING: Final = str(Path(__file__).parents[1])
+_WRAPPERS: Final = frozenset(
+    str(Path(__file__).with_name(name)) for name in ("determinism_guard.py", "host_answers.py")
+)
+_REAL_WAITS: Final = frozenset(str(Path(folder, name)) for folder in _STANDARD for name in ("threading.py", "queue.py"))
+"""Modules that block until the clock shows a time, which a virtual clock would never do."""
 
 
 @functools.lru_cache(maxsize=4096)
@@ -117,6 +122,24 @@ def find_refused_call(frame: FrameType | None, primitive: str, *, strict: bool, 
             called = _outer_name(frame, primitive) or called
         frame = frame.f_back
     return user or library
+
+
+def is_called_by_program(frame: FrameType | None, *, until: CodeType) -> bool:
+    """Return whether the user's code or a library makes the call in ``frame``, and not for an import or a test tool."""
+    by_program = by_user = False
+    while frame is not None and frame.f_code is not until:
+        file = frame.f_code.co_filename
+        if file.startswith(_FROZEN_IMPORT):
+            return False
+        if not by_user and file not in _WRAPPERS:
+            # Generated code, such as the `__init__` of a dataclass, counts as code of its module.
+            origin = origin_of(frame.f_globals.get("__file__") or file if file.startswith("<") else file)
+            if origin is Origin.MACHINERY or (not by_program and (origin is Origin.OURS or file in _REAL_WAITS)):
+                return False
+            by_user = origin is Origin.USER
+            by_program = by_program or origin is not Origin.STANDARD
+        frame = frame.f_back
+    return by_program
 
 
 _started_by: Final[WeakKeyDictionary[trio.lowlevel.Task, ReferenceType[trio.lowlevel.Task]]] = WeakKeyDictionary()

@@ -9,7 +9,7 @@ import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
@@ -23,10 +23,12 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator
     from types import TracebackType
 
-    from .cluster_node import Nodes
+    from .cluster_node import ClusterNode
     from .history import History
-    from .network import SimulatedNetwork
+    from .network import SimProcess, SimulatedNetwork
     from .sim_host import Clock
+
+    Nodes: TypeAlias = ClusterNode | SimProcess | Iterable[ClusterNode | SimProcess]
 
 
 class FaultBlock(AbstractContextManager[None], AbstractAsyncContextManager[None]):

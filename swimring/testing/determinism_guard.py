@@ -4,9 +4,10 @@ No single technique catches all of them, so there are three:
 
 - an audit hook for files, sockets and processes;
 - functions of the standard library that are replaced during a simulation, also in modules of the user that have
-imported
-  them by name;
+  imported them by name;
 - methods of `datetime`, a built-in type, which are replaced in place.
+
+Only a strict guard refuses the clocks and random numbers that `host_answers` simulates.
 
 Two kinds are not caught: functions that were stored elsewhere before the simulation, such as in a default argument, and
 calls inside of extension modules.
@@ -32,6 +33,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from swimring.errors import ConfigError
 
 from .call_sites import Origin, find_refused_call, find_waiting_call, origin_of
@@ -46,7 +49,7 @@ _CLOCK: Final = "the clock of a simulation is trio.current_time(), a node's is r
 _SLEEP: Final = "await trio.sleep(...), which takes no time here"
 _DICE: Final = "draw from request.node.host.rng or .entropy(size), or from the module random, which are seeded here"
 _FILE: Final = "keep it in request.node.store, whose disk is simulated here"
-_SOCKET: Final = "nodes talk over the simulated network: by calls, or by cluster.network.at(host)"
+_SOCKET: Final = "use the simulated network: calls, cluster.network.at(host), or without strict the sockets of Trio"
 _THREAD: Final = "virtual time would jump past it: await instead"
 
 _CLOCKS: Final = (
@@ -99,8 +102,14 @@ class DeterminismGuard:
     def __init__(self, until: CodeType) -> None:
         """Check calls in this thread that come from the code ``until``."""
         self.caught: NotRepeatable | None = None
+        self.strict = False
+        """Whether clocks, random numbers and Trio's sockets are refused, and not simulated."""
         self._until = until
         self._thread = threading.get_ident()
+
+    def applies(self) -> bool:
+        """Return whether the caller is in the thread of the simulation, and outside of `allow`."""
+        return not _allowed.get() and threading.get_ident() == self._thread
 
     def ask(self, primitive: str, instead: str, *, strict: bool, forgiving: bool = False) -> None:
         """Check whether ``primitive`` may be called; `find_refused_call` describes ``strict``.
@@ -110,7 +119,7 @@ class DeterminismGuard:
         Raises:
             NotRepeatable: it may not. The guard keeps the first refusal, because the code under test may catch it.
         """
-        if _allowed.get() or threading.get_ident() != self._thread:
+        if not self.applies():
             return
         culprit = find_refused_call(sys._getframe(2), primitive, strict=strict, until=self._until)  # noqa: SLF001
         if culprit is not None and culprit.origin is not Origin.USER:
@@ -158,16 +167,39 @@ def ask(primitive: str, instead: str = _THREAD) -> None:
         _guard.ask(primitive, instead, strict=True)
 
 
+def is_answering() -> bool:
+    """Return whether the caller gets simulated clocks, random numbers and sockets."""
+    guard = _guard  # the simulation may end while another thread is here
+    return guard is not None and not guard.strict and guard.applies()
+
+
 @contextlib.contextmanager
-def guarded(until: CodeType) -> Iterator[DeterminismGuard]:
-    """Check all calls that come from ``until`` within the block; at its end, raise a refusal that was caught."""
+def refusing(*, strict: bool) -> Iterator[None]:
+    """With ``strict``, let the running simulation refuse clocks, random numbers and sockets within the block."""
+    guard = _guard
+    if guard is None or guard.strict or not strict:
+        yield
+        return
+    guard.strict = True
+    try:
+        yield
+    finally:
+        guard.strict = False
+
+
+@contextlib.contextmanager
+def guarded(until: CodeType, dates: Callable[[Any], Callable[..., Any]]) -> Iterator[DeterminismGuard]:
+    """Check all calls that come from ``until`` within the block; at its end, raise a refusal that was caught.
+
+    ``dates`` returns the function to call in place of a bound `datetime.now` or `utcnow`.
+    """
     global _guard  # noqa: PLW0603 - an audit hook cannot be removed, and gets no argument
     _hook_once()
     with contextlib.ExitStack() as undo:
         guard = _guard = DeterminismGuard(until)
         undo.callback(_forget)
         _watch_functions(undo)
-        _watch_datetime(undo)
+        _watch_datetime(undo, dates)
         try:
             yield guard
         except BaseException as error:
@@ -195,8 +227,16 @@ def _hook_once() -> None:
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
     if _guard is not None and event in _EVENTS and (event != "open" or _is_file(args[0])):
+        if event == "socket.getaddrinfo" and not _guard.strict and _is_numeric_look_up():
+            return
         instead = _EVENTS[event]
         _guard.ask(event, instead, strict=instead is not _NOT_STRICT)
+
+
+def _is_numeric_look_up() -> bool:
+    """Return whether Trio calls `socket.getaddrinfo` only to parse an address, as it does before each look-up."""
+    caller = sys._getframe(2).f_back  # noqa: SLF001
+    return caller is not None and caller.f_code is trio.socket.getaddrinfo.__code__
 
 
 def _is_file(path: object) -> bool:
@@ -252,6 +292,7 @@ class _Watched:
     instead: str
     strict: bool = False
     forgiving: bool = False
+    simulated: bool = False
     matters: Callable[..., bool] = lambda *_args, **_kwargs: True
     called: str = ""
 
@@ -269,13 +310,13 @@ def _watched() -> Iterator[_Watched]:
 
 def _all_watched() -> Iterator[_Watched]:
     for name in _CLOCKS:
-        yield _Watched(module=time, name=name, instead=_CLOCK)
+        yield _Watched(module=time, name=name, instead=_CLOCK, simulated=not name.startswith(("process", "thread")))
     yield _Watched(module=os, name="times", instead=_CLOCK)
     for name, place in _CONVERSIONS.items():
-        yield _Watched(module=time, name=name, instead=_CLOCK, matters=functools.partial(_lacks, place))
+        yield _Watched(module=time, name=name, instead=_CLOCK, simulated=True, matters=functools.partial(_lacks, place))
     yield _Watched(module=time, name="sleep", instead=_SLEEP)
     for module, name in ((os, "urandom"), (os, "getrandom"), (random, "_urandom"), (uuid, "uuid1"), (uuid, "uuid4")):
-        yield _Watched(module=module, name=name, instead=_DICE)
+        yield _Watched(module=module, name=name, instead=_DICE, simulated=name != "uuid1")
     for name in _LOOKS:
         yield _Watched(module=os, name=name, instead=_FILE, matters=lambda path, *_args, **_kwargs: _is_file(path))
     for module, name in ((socket, "socketpair"), (os, "pipe"), (os, "pipe2")):
@@ -294,7 +335,7 @@ def _guarding(original: Callable[..., Any], watched: _Watched) -> Callable[..., 
 
     @functools.wraps(original)
     def guarding(*args: Any, **kwargs: Any) -> Any:
-        if _guard is not None and watched.matters(*args, **kwargs):
+        if _guard is not None and (_guard.strict or not watched.simulated) and watched.matters(*args, **kwargs):
             _guard.ask(called, watched.instead, strict=watched.strict, forgiving=watched.forgiving)
         return original(*args, **kwargs)
 
@@ -307,7 +348,11 @@ def _seeding(original: Callable[..., None], primitive: str) -> Callable[..., Non
     @functools.wraps(original)
     def seed(*args: Any, **kwargs: Any) -> None:
         given = [*args, *kwargs.values()]
-        if _guard is not None and all(each is None or isinstance(each, random.Random) for each in given):
+        if (
+            _guard is not None
+            and _guard.strict
+            and all(each is None or isinstance(each, random.Random) for each in given)
+        ):
             _guard.ask(f"{primitive} without a seed", _DICE, strict=False)
         original(*args, **kwargs)
 
@@ -317,16 +362,16 @@ def _seeding(original: Callable[..., None], primitive: str) -> Callable[..., Non
 # ------------------------------------------------------------------------------------------------------------ datetime
 
 
-def _watch_datetime(undo: contextlib.ExitStack) -> None:
+def _watch_datetime(undo: contextlib.ExitStack, dates: Callable[[Any], Callable[..., Any]]) -> None:
     """Replace `now` and `utcnow` in the type itself, because `isinstance` would not accept a replaced type."""
     attributes = gc.get_referents(vars(datetime.datetime))[0]  # the dictionary behind the read-only view, in CPython
     for name in ("now", "utcnow"):
         original = attributes[name]
 
         def guarding(cls: type, /, *args: Any, _original: Any = original, _name: str = name, **kwargs: Any) -> Any:
-            if _guard is not None:
+            if _guard is not None and _guard.strict:
                 _guard.ask(f"datetime.datetime.{_name}", _CLOCK, strict=False)
-            return _original.__get__(None, cls)(*args, **kwargs)
+            return dates(_original.__get__(None, cls))(*args, **kwargs)
 
         undo.callback(_set_attribute, attributes, name, original)
         _set_attribute(attributes, name, classmethod(guarding))

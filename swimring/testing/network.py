@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import errno
 import functools
+import inspect
 import socket
-from contextlib import AbstractContextManager, asynccontextmanager
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -24,6 +25,8 @@ from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.net import Binding, Network
 
+from .determinism_guard import is_answering
+from .host_answers import register
 from .network_core import Counters, HostStatistics, Life, NetworkCore, Trace
 from .packet_faults import (
     Cut,
@@ -40,13 +43,15 @@ from .packet_faults import (
     chance,
     host_set,
 )
-from .sim_host import SimulatedHost
+from .sim_host import Clock, SimulatedHost
 from .simulation import current_seed, dice
 from .sockets import SimulatedDatagrams, SimulatedListener
 from .streams import SimulatedStream, connect_streams
+from .task_gate import TaskGate, belonging_to
+from .trio_sockets import HostSockets, SocketLayer
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from swimring.net import Datagrams
 
@@ -92,6 +97,8 @@ class SimulatedNetwork:
         self._listeners: dict[Address, SimulatedListener] = {}
         self._loopback_only: set[Address] = set()
         self._names: dict[str, tuple[str, ...]] = {}
+        self._latest: dict[str, HostNetwork] = {}
+        self.processes: ProcessTable
         self._groups: dict[Address, list[GroupMember]] = {}
 
     def __repr__(self) -> str:
@@ -119,7 +126,22 @@ class SimulatedNetwork:
         """
         skew = to_seconds(skew, "skew")
         number = self.at(name).life.number
-        return SimulatedHost(name, seed=self.seed, life=number, skew=skew, drift=drift)
+        machine = SimulatedHost(name, seed=self.seed, life=number, skew=skew, drift=drift)
+        register(machine)
+        return machine
+
+    async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
+        """Start ``function(*args)`` as the process of ``host``, whose sockets, clocks and random numbers it gets.
+
+        Returns when the function has called ``task_status.started()``, if it has that parameter, else at once. The
+        process is killed when the network closes.
+
+        Raises:
+            ConfigError: a process runs on that host already, or no simulation is running.
+        """
+        process = SimProcess(self.processes, host, function, args)
+        await self.processes.launch(process)
+        return process
 
     def set_name(self, name: str, *hosts: str) -> None:
         """Let ``name`` resolve to ``hosts`` in this order; without hosts it is unknown."""
@@ -226,6 +248,16 @@ class SimulatedNetwork:
             return hosts
         raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a simulated host")
 
+    def sockets_of(self, host: str) -> HostSockets:
+        """Return the sockets of the latest life of ``host``. Unlike `at`, this does not revive a killed host."""
+        life = self._lives.get(host) or self.at(host).life
+        if host not in self._latest or self._latest[host].life is not life:
+            self._latest[host] = HostNetwork(self, life)
+        own = self._latest[host]
+        return HostSockets(
+            name=host, bind_listener=own.bind_listener, bind_datagrams=own.bind_datagrams, connect=own.connect
+        )
+
     def first_host(self, name: str) -> str:
         """Return the first host that `set_name` gave ``name``, else ``name``."""
         return next(iter(self._names.get(name, ())), name)
@@ -239,17 +271,27 @@ class SimulatedNetwork:
         return None if self._hidden(target, source) else self._listeners.get(target)
 
     def occupy(
-        self, key: Address, datagrams: SimulatedDatagrams, listener: SimulatedListener, *, loopback: bool
+        self, key: Address, datagrams: SimulatedDatagrams | None, listener: SimulatedListener | None, *, loopback: bool
     ) -> None:
-        """Bind a port for both protocols."""
-        self._datagrams[key] = datagrams
-        self._listeners[key] = listener
+        """Bind a port for one protocol or both."""
+        if datagrams is not None:
+            self._datagrams[key] = datagrams
+        if listener is not None:
+            self._listeners[key] = listener
         if loopback:
             self._loopback_only.add(key)
 
     def is_free(self, key: Address) -> bool:
         """Return whether the port is free for both protocols."""
         return key not in self._datagrams and key not in self._listeners
+
+    def is_free_for_datagrams(self, key: Address) -> bool:
+        """Return whether the port is free for datagrams."""
+        return key not in self._datagrams
+
+    def is_free_for_listener(self, key: Address) -> bool:
+        """Return whether the port is free for connections."""
+        return key not in self._listeners
 
     def vacate_datagrams(self, key: Address) -> None:
         """Free the port for datagrams."""
@@ -338,14 +380,15 @@ class HostNetwork(Network):
     async def reserve(self, address: Address) -> Binding:
         """Bind as `bind`, but refuse connections until `SimulatedListener.listen`."""
         await trio.lowlevel.checkpoint()
-        self._check_alive()
-        address = Address(self._network.resolve(address.host)[0], address.port)
-        if self._place(address).host != self.life.host:
-            raise OSError(errno.EADDRNOTAVAIL, f"cannot bind {address}: that is not {self.life.host}")
-        address = Address(address.host, address.port or self._free_port())
+        address = self._own(address, self._network.is_free)
+        return Binding(
+            address=address, datagrams=self.bind_datagrams(address)[1], listener=self.bind_listener(address)[1]
+        )
+
+    def bind_datagrams(self, address: Address) -> tuple[Address, SimulatedDatagrams]:
+        """Bind a port for datagrams only; return its address and the socket."""
+        address = self._own(address, self._network.is_free_for_datagrams)
         key = self._place(address)
-        if not self._network.is_free(key):
-            raise OSError(errno.EADDRINUSE, f"cannot bind {address}: Address already in use")
         datagrams = SimulatedDatagrams(
             self.life,
             address=address,
@@ -353,14 +396,32 @@ class HostNetwork(Network):
             send=functools.partial(self._send, address),
             on_close=functools.partial(self._network.vacate_datagrams, key),
         )
+        self._network.occupy(key, datagrams, None, loopback=address.host in _LOOPBACK)
+        return address, datagrams
+
+    def bind_listener(self, address: Address) -> tuple[Address, SimulatedListener]:
+        """Bind a port for connections only; return its address and a listener that does not listen yet."""
+        address = self._own(address, self._network.is_free_for_listener)
+        key = self._place(address)
         listener = SimulatedListener(
             self.life,
             address=address,
             capacity=_BACKLOG,
             on_close=functools.partial(self._network.vacate_listener, key),
         )
-        self._network.occupy(key, datagrams, listener, loopback=address.host in _LOOPBACK)
-        return Binding(address=address, datagrams=datagrams, listener=listener)
+        self._network.occupy(key, None, listener, loopback=address.host in _LOOPBACK)
+        return address, listener
+
+    def _own(self, address: Address, is_free: Callable[[Address], bool]) -> Address:
+        """Check that this host can bind ``address``; return it resolved, and with a free port in place of 0."""
+        self._check_alive()
+        address = Address(self._network.resolve(address.host)[0], address.port)
+        if self._place(address).host != self.life.host:
+            raise OSError(errno.EADDRNOTAVAIL, f"cannot bind {address}: that is not {self.life.host}")
+        address = Address(address.host, address.port or self._free_port())
+        if not is_free(self._place(address)):
+            raise OSError(errno.EADDRINUSE, f"cannot bind {address}: Address already in use")
+        return address
 
     async def connect(self, address: Address) -> SimulatedStream:
         """Connect to ``address``, of a name to its first host. A cut lets the attempt hang for at most 127 s."""
@@ -456,6 +517,162 @@ class HostNetwork(Network):
             raise OSError(errno.ENETDOWN, f"this life of {self.life.host} is over")
 
 
+class SimProcess:
+    """A program on a simulated host of its own, over all its lives; `SimulatedNetwork.run` starts it.
+
+    An error of the program fails the test, unless the process was killed before.
+
+    Attributes:
+        name: the name of the host.
+        clock: the clocks of the host.
+        started: the value that the current life has passed to ``task_status.started``.
+    """
+
+    def __init__(
+        self, table: ProcessTable, name: str, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...]
+    ) -> None:
+        """Create a process that is not running."""
+        self.name = name
+        self.clock = Clock()
+        self.started: Any = None
+        self._table = table
+        self._function = function
+        self._args = args
+        self._running = self._paused = False
+        self._result: Any = None
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+        self._ended.set()
+
+    def __repr__(self) -> str:
+        return f"<SimProcess {self.name}, {'paused' if self.paused else 'running' if self.running else 'down'}>"
+
+    @property
+    def running(self) -> bool:
+        """Whether the function has begun, and has neither returned nor been killed."""
+        return self._running
+
+    @property
+    def paused(self) -> bool:
+        """Whether the process runs, but is stopped."""
+        return self._paused
+
+    def crash(self) -> None:
+        """Kill the process, as SIGKILL does: peers get resets, and new connections are refused."""
+        self._check_running()
+        self._table.network.crash(self.name)
+
+    def freeze(self) -> None:
+        """Lose the machine: peers receive nothing, not even resets."""
+        self._check_running()
+        self._table.network.freeze(self.name)
+
+    def pause(self) -> None:
+        """Stop the process, as SIGSTOP does. Its kernel still accepts connections and fills buffers."""
+        self._check_running()
+        if not self._paused:
+            self._paused = True
+            self._table.gate.stop(self.name)
+            self._table.note(f"pause {self.name}")
+
+    def resume(self) -> None:
+        """Continue a stopped process. Does nothing if it is not stopped."""
+        if self._paused:
+            self._paused = False
+            self._table.gate.resume(self.name)
+            self._table.note(f"resume {self.name}")
+
+    async def restart(self) -> None:
+        """Call the function again with the same arguments; return as `SimulatedNetwork.run` does.
+
+        Raises:
+            ConfigError: the process is running.
+        """
+        if not self._running:
+            self._table.note(f"restart {self.name}")
+        await self._table.launch(self)
+
+    async def wait(self) -> Any:
+        """Wait until the current life has ended; return the result of the function, or None if it was killed."""
+        await self._ended.wait()
+        return self._result
+
+    def _check_running(self) -> None:
+        if not self._running:
+            raise ConfigError("process", self.name, "this process is not running")
+
+    def abort(self, *, silently: bool) -> None:
+        """Cancel all tasks; the network calls this when the life of the host ends."""
+        if self._running:
+            self._running = self._paused = False
+            self._scope.cancel()
+            self._table.gate.resume(self.name)  # the tasks of a stopped process could not end
+            self._table.note(f"{self.name} {'machine lost' if silently else 'killed'}")
+
+    async def live(self, *, task_status: trio.TaskStatus[Any]) -> None:
+        """Run one life from start to end."""
+        network = self._table.network
+        network.host(self.name).clock = self.clock
+        life = network.at(self.name).life
+        life.opened(self)  # before its sockets: the tasks then end by cancellation, not by socket errors
+        self._running, self._result, self._ended = True, None, trio.Event()
+        try:
+            with trio.CancelScope() as self._scope:
+                if "task_status" in inspect.signature(self._function).parameters:
+                    self._result = await self._function(*self._args, task_status=task_status)
+                else:
+                    task_status.started()
+                    self._result = await self._function(*self._args)
+        except Exception:
+            if self._running:  # errors of a killed process have no effect outside of it
+                raise
+        finally:
+            self._running = False
+            if life.alive:
+                life.end(silently=False)
+            self._ended.set()
+
+
+class ProcessTable:
+    """The processes of one network, by host.
+
+    Attributes:
+        gate: holds back the tasks of stopped processes. A cluster replaces it by the gate of its nodes.
+        note: records a fault. A cluster replaces it, for its history.
+    """
+
+    def __init__(self, network: SimulatedNetwork, nursery: trio.Nursery, undo: ExitStack) -> None:
+        """Run processes in ``nursery``; ``undo`` is closed after that nursery."""
+        self.network = network
+        self.gate = TaskGate(network.core.deliveries)
+        self.note: Callable[[str], None] = lambda _text: None
+        self.by_host: dict[str, SimProcess] = {}
+        self._unused_gate: TaskGate | None = self.gate
+        self._nursery = nursery
+        self._undo = undo
+
+    async def launch(self, process: SimProcess) -> None:
+        """Start a life of ``process``, after the tasks of the last process on its host have ended."""
+        current_seed()  # raises outside of a simulation, where the sockets of the program would be real
+        before = self.by_host.get(process.name, process)
+        if before.running:
+            raise ConfigError("host", process.name, "a process runs there: crash it first, or choose another host")
+        await before.wait()
+        if self.gate is self._unused_gate:  # only on demand, since Trio has one run queue for all networks
+            self._undo.enter_context(self.gate.installed())
+            self._unused_gate = None
+        self.network.at(process.name)  # raises if no host can have this name
+        self.by_host[process.name] = process
+        with belonging_to(process.name):
+            process.started = await self._nursery.start(process.live, name=f"simulated {process.name}")
+
+    def kill_all(self) -> None:
+        """Kill the processes that still run."""
+        for process in self.by_host.values():
+            if process.running:
+                process.crash()
+
+
 class _BothWays:
     """A cut in both directions."""
 
@@ -491,7 +708,14 @@ async def open_simulated_network(
         fragmentation=fragmentation,
         resolution=resolution,
     )
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(network.core.deliveries.run)
-        yield network
-        nursery.cancel_scope.cancel()
+    with ExitStack() as undo:
+        if is_answering():
+            undo.enter_context(SocketLayer(network.resolve, network.sockets_of).installed())
+        async with trio.open_nursery() as nursery:
+            network.processes = ProcessTable(network, nursery, undo)
+            nursery.start_soon(network.core.deliveries.run)
+            try:
+                yield network
+            finally:  # also if the test failed: a paused process would never end by itself
+                network.processes.kill_all()
+            nursery.cancel_scope.cancel()

@@ -32,6 +32,7 @@ from swimring.swim import Profile, Resynced, Status
 from .cluster_faults import Faults
 from .cluster_node import BaseCluster
 from .database import SimulatedDatabase
+from .determinism_guard import refusing
 from .disk import Disks
 from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultStep, plan_faults
 from .history import History
@@ -43,7 +44,7 @@ from .simulation import dice
 from .task_gate import TaskGate, belonging_to
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
     from contextlib import AbstractAsyncContextManager
     from datetime import timedelta
 
@@ -55,7 +56,7 @@ if TYPE_CHECKING:
     from .cluster_node import Beside
     from .disk import SimulatedDisk
     from .load import Action, Check, Load
-    from .network import SimulatedNetwork
+    from .network import SimProcess, SimulatedNetwork
     from .network_core import Life
     from .packet_faults import Latency
 
@@ -397,7 +398,8 @@ class SimCluster(BaseCluster[SimNode], Faults):
         self.database = SimulatedDatabase(network.seed)
         self.history = History()
         self.history.on_fault = self.changed
-        self.gate = gate
+        self.gate = network.processes.gate = gate
+        network.processes.note = self.history.note_fault
         self.name = name
         self.secret = secret
         self.seal = seal
@@ -477,6 +479,16 @@ class SimCluster(BaseCluster[SimNode], Faults):
         while len(started) < count:
             await self.launch(add())
         return started
+
+    async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
+        """Start any async function as a process on a host of its own; see `SimulatedNetwork.run`.
+
+        Raises:
+            ConfigError: a process runs on that host already, or the name is one for nodes.
+        """
+        if host.startswith("n") and host[1:].isdigit():
+            raise ConfigError("host", host, "n1, n2 and so on are the hosts of nodes: choose another name")
+        return await self.network.run(host, function, *args)
 
     async def launch(self, node: SimNode) -> None:
         """Start one life of ``node``."""
@@ -570,7 +582,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
                     nursery.start_soon(restart, node)
 
     def _clock_of(self, name: str) -> Clock:
-        return self._nodes[name].clock
+        return (self._nodes.get(name) or self.network.processes.by_host[name]).clock
 
     def seeds_for(self, node: SimNode) -> tuple[Address, ...]:
         """Return the addresses of n1 to n3 without that of ``node``, whether these nodes exist or not."""
@@ -743,6 +755,7 @@ async def open_sim_cluster(
     secret: bytes | Sequence[bytes] | None = None,
     seal: str = "require",
     rules: Iterable[Invariant] | None = None,
+    strict: bool = False,
 ) -> AsyncIterator[SimCluster]:
     """Open a cluster without nodes on its own network; the end of the block kills the nodes that still run.
 
@@ -754,11 +767,12 @@ async def open_sim_cluster(
         seal: which packets nodes seal and accept, as for `open_node`.
         rules: invariants that hold from the start, as for `SimCluster.check`, and after all nodes have ended; None for
             `nothing_leaks`.
+        strict: whether clocks, random numbers and Trio's sockets are refused instead of simulated.
     """
     chosen: tuple[Invariant, ...] = (nothing_leaks(),) if rules is None else tuple(rules)
     async with open_simulated_network(seed=seed, latency=latency) as network:
         gate = TaskGate(network.core.deliveries)
-        with gate.installed():
+        with gate.installed(), refusing(strict=strict):
             async with trio.open_nursery() as nursery:
                 cluster = SimCluster(network, gate, nursery, name=name, secret=secret, seal=seal)
                 if chosen:
@@ -767,6 +781,7 @@ async def open_sim_cluster(
                     yield cluster
                 finally:  # also if the test failed: a paused node would never end by itself
                     cluster.stop_checks()
+                    network.processes.kill_all()
                     for node in cluster.running:
                         node.crash()
             cluster.check_once(chosen)

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import random
 from typing import Final
 
 import trio
 
 from swimring.net import Host
 
-from .simulation import dice
-
 MEMORY: Final = 64 * 1024 * 1024
 """The memory that a simulated process reports, in bytes."""
 EPOCH_MS: Final = 1_750_000_000_000
 """The wall-clock time at virtual time zero, in milliseconds since 1970."""
+
+
+def dice(*purpose: object) -> random.Random:
+    """Return a random number generator that is seeded by ``purpose`` alone, which includes the seed of the run."""
+    return random.Random(" ".join(map(str, purpose)))  # noqa: S311 - it has to repeat
 
 
 class Clock:
@@ -41,6 +45,10 @@ class Clock:
         """Return milliseconds since 1970 by this clock."""
         return EPOCH_MS + int((trio.current_time() + self.skew) * 1000)
 
+    def wall_time(self) -> float:
+        """Return seconds since 1970 by this clock."""
+        return EPOCH_MS / 1000 + trio.current_time() + self.skew
+
     def boot_time(self) -> float:
         """Return seconds by the oscillator of this machine."""
         return self._boot_time_then + (trio.current_time() - self._changed_at) * (1 + self._drift)
@@ -62,6 +70,8 @@ class SimulatedHost(Host):
         self.name = name
         self.rng = dice("host", seed, name, life)
         self._entropy = dice("entropy", seed, name, life)
+        self.system_rng = dice("system", seed, name, life)
+        """The source of `os.urandom`. It is separate, so that the draws of a library do not shift those of the node."""
         self.clock = Clock(skew=skew, drift=drift)
 
     def __repr__(self) -> str:

@@ -20,7 +20,9 @@ import trio
 from swimring.errors import ConfigError
 
 from .call_sites import note_start
-from .determinism_guard import ask, guarded
+from .determinism_guard import ask, guarded, refusing
+from .host_answers import answered
+from .sim_host import dice as dice
 from .trio_internals import check_trio, scheduler, threads
 from .virtual_clock import VirtualClock
 
@@ -39,12 +41,12 @@ _running: list[int] = []
 """The seed of the running simulation, if there is one. There cannot be two: the replaced names are global."""
 
 
-def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int) -> T:
+def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int, strict: bool = False) -> T:
     """Run ``main(*args)`` to its end in virtual time, and return what it returns.
 
-    Whenever every task waits, the clock jumps to the next deadline, so that hours take milliseconds. Calls that would
-    not repeat (real files, sockets, threads, processes, clocks, the random numbers of the operating system) are refused
-    where they are made, except within `allow`.
+    Whenever every task waits, the clock jumps to the next deadline, so that hours take milliseconds. Clocks, random
+    numbers and Trio's sockets are those of a simulated host; with ``strict`` they are refused instead. Calls that would
+    not repeat (real files, sockets, threads, processes) are refused where they are made, except within `allow`.
 
     Raises:
         NotRepeatable: such a call was made, even if the code under test has caught the refusal.
@@ -59,7 +61,8 @@ def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int) -
     try:
         with (
             _seeded_scheduler(seed), _seeded_random(seed), _no_threads(), _cheap_sleep(clock), _cheap_scheduler(clock),
-            _few_system_calls(), _few_collections(), guarded(run_simulation.__code__),
+            _few_system_calls(), _few_collections(), answered(seed, run_simulation.__code__) as dates,
+            guarded(run_simulation.__code__, dates), refusing(strict=strict),
         ):  # fmt: skip
             return trio.run(main, *args, clock=clock)
     except BaseException as error:
@@ -67,11 +70,6 @@ def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int) -
         raise
     finally:
         _running.clear()
-
-
-def dice(*purpose: object) -> random.Random:
-    """Return a random number generator that is seeded by ``purpose`` alone, which includes the seed of the run."""
-    return random.Random(" ".join(map(str, purpose)))  # noqa: S311 - it has to repeat
 
 
 def current_seed() -> int:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from .packet_faults import Verdict
 
 _LARGEST_READ: Final = 65_536
+_HIDDEN_SPLIT: Final = 3
+"""A place within the header of a TLS record: the first piece never completes a record, whatever its length."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +53,7 @@ class _Pipe:
         self._destination = destination
         self._queue: deque[tuple[float, _Segment]] = deque()
         self.bytes_in_flight = 0
+        self.hidden = False
 
     def send(self, segment: _Segment) -> None:
         """Send one segment, which arrives after all earlier ones."""
@@ -83,7 +86,7 @@ class _Pipe:
         content = segment.content if isinstance(segment, _Data) else b""
         self.bytes_in_flight -= len(content)
         what = f"{type(segment).__name__.strip('_').lower()} {self._source}>{self._target}"
-        self._core.trace.record(trio.current_time(), what, content)
+        self._core.trace.record(trio.current_time(), what, b"" if self.hidden else content)
         self._destination.deliver(segment)
         if self._queue:
             self._core.deliveries.schedule(max(self._queue[0][0], trio.current_time()), self._deliver_first)
@@ -126,6 +129,13 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         self._life.opened(self)
 
     # ------------------------------------------------------------------------------------------------ sending
+
+    def hide_content(self) -> None:
+        """Keep the bytes that this end sends, and their number, out of the trace and of all draws.
+
+        This is for TLS: OpenSSL has random numbers of its own, and its signatures differ in length.
+        """
+        self._outgoing.hidden = True
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send all of ``data``; wait while buffers are full."""
@@ -171,7 +181,7 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
             await trio.lowlevel.checkpoint()
             if self._closed:
                 raise trio.ClosedResourceError("this stream was closed")
-            self._send_end()
+            self.send_end()
         finally:
             self._sending = False
 
@@ -207,14 +217,17 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         if not content:
             return 0
         rng = self.core.rng
-        split = rng.randrange(len(content)) if rng.random() < self._fragmentation else 0
+        split = 0
+        if rng.random() < self._fragmentation:
+            split = min(_HIDDEN_SPLIT, len(content) - 1) if self._outgoing.hidden else rng.randrange(len(content))
         if split:
             self._outgoing.send(_Data(content[:split]))
         self._outgoing.send(_Data(content[split:]))
         self._life.counters.stream_bytes_sent += len(content)
         return len(content)
 
-    def _send_end(self) -> None:
+    def send_end(self) -> None:
+        """End the data of this side as `send_eof` does, without a checkpoint."""
         if not self._end_sent and not self._broken:
             self._end_sent = True
             self._outgoing.send(_End())
@@ -230,15 +243,16 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
             raise trio.BusyResourceError("another task is receiving on this stream")
         self._receiving = True
         try:
-            if self._can_receive():
+            if self.can_receive():
                 await trio.lowlevel.checkpoint()
-            while not self._can_receive():
+            while not self.can_receive():
                 await self._readable.park()
         finally:
             self._receiving = False
         return self._take(most)
 
-    def _can_receive(self) -> bool:
+    def can_receive(self) -> bool:
+        """Return whether `receive_some` would not wait."""
         return bool(self._unread) or self._closed or self._broken or self._ended
 
     def _take(self, most: int) -> bytes:
@@ -291,7 +305,7 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
             self._unread.clear()
             self._outgoing.send(_Reset())
         else:
-            self._send_end()
+            self.send_end()
         self._wake()
 
     def abort(self, *, silently: bool) -> None:

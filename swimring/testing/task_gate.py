@@ -132,6 +132,11 @@ def host_of(task: trio.lowlevel.Task) -> str | None:
     return None
 
 
+def current_host() -> str | None:
+    """Return the host of the current task; None outside of tasks, too."""
+    return host_of(trio.lowlevel.current_task()) if trio.lowlevel.in_trio_task() else None
+
+
 def parent_host(task: trio.lowlevel.Task) -> str | None:
     """Return the host whose tasks have started ``task``."""
     return task.context.get(_host)

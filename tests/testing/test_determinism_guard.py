@@ -53,7 +53,7 @@ def run(act: Callable[[], Any]) -> Any:
         await trio.sleep(1)
         return found
 
-    return run_simulation(main, seed=1)
+    return run_simulation(main, seed=1, strict=True)
 
 
 def with_socket(use: Callable[[socket.socket], None]) -> None:
@@ -189,7 +189,7 @@ def test_real_input_and_output_of_trio_is_refused(name: str) -> None:
         await act()  # the line that is named
 
     with pytest.raises((NotRepeatable, ExceptionGroup)) as refusal:
-        run_simulation(main, seed=1)
+        run_simulation(main, seed=1, strict=True)
     error = refusal.value
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
@@ -247,7 +247,7 @@ async def with_a_node(cluster: SimCluster, endpoint: Any) -> Any:
 
 def in_a_cluster(endpoint: Any) -> Any:
     async def main() -> Any:
-        async with open_sim_cluster() as cluster:
+        async with open_sim_cluster(strict=True) as cluster:
             return await with_a_node(cluster, endpoint)
 
     return run_simulation(main, seed=1)

@@ -1,0 +1,114 @@
+"""Answer the clocks and random numbers of the standard library with those of the simulated host of the caller.
+
+Tests, services and installed packages get these answers. Trio, swimring, imports and the machinery of tests get the
+real values.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import functools
+import gc
+import os
+import random
+import sys
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+from .builtin_redirection import copy_of, is_builtin, redirected
+from .call_sites import is_called_by_program
+from .determinism_guard import is_answering
+from .sim_host import SimulatedHost
+from .task_gate import current_host
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import CodeType
+
+_hosts: Final[dict[str | None, SimulatedHost]] = {}
+"""The machines of the running simulation by name; that of the test is under None."""
+
+
+def register(host: SimulatedHost) -> None:
+    """Let ``host`` answer the tasks that belong to its name, if a simulation is running."""
+    if _hosts:
+        _hosts[host.name] = host
+
+
+def _read(host: SimulatedHost, clock: int) -> float:
+    return host.clock.wall_time() if clock == time.CLOCK_REALTIME else host.boot_time()
+
+
+def _given(host: SimulatedHost, seconds: float | None) -> float:
+    return host.clock.wall_time() if seconds is None else seconds
+
+
+_ANSWERS: Final[dict[tuple[Any, str], Callable[..., Any]]] = {
+    (time, "time"): lambda host, _real: host.clock.wall_time(),
+    (time, "time_ns"): lambda host, _real: round(host.clock.wall_time() * 1e6) * 1000,
+    (time, "monotonic"): lambda host, _real: host.boot_time(),
+    (time, "monotonic_ns"): lambda host, _real: round(host.boot_time() * 1e9),
+    (time, "perf_counter"): lambda host, _real: host.boot_time(),
+    (time, "perf_counter_ns"): lambda host, _real: round(host.boot_time() * 1e9),
+    (time, "clock_gettime"): lambda host, _real, clock: _read(host, clock),
+    (time, "clock_gettime_ns"): lambda host, _real, clock: round(_read(host, clock) * 1e9),
+    (time, "localtime"): lambda host, real, seconds=None: real(_given(host, seconds)),
+    (time, "gmtime"): lambda host, real, seconds=None: real(_given(host, seconds)),
+    (time, "ctime"): lambda host, real, seconds=None: real(_given(host, seconds)),
+    (time, "asctime"): lambda host, real, moment=None: real(moment or time.localtime(host.clock.wall_time())),
+    (time, "strftime"): lambda host, real, form, moment=None: real(
+        form, moment or time.localtime(host.clock.wall_time())
+    ),
+    (os, "urandom"): lambda host, _real, size: host.system_rng.randbytes(size),
+    (os, "getrandom"): lambda host, _real, size, flags=0: host.system_rng.randbytes(size),  # noqa: ARG005
+}
+"""Each answer gets the host, the real function, and the arguments of the call."""
+
+_DATES: Final[dict[str, Callable[..., Any]]] = {
+    "now": lambda host, real, tz=None: real.__self__.fromtimestamp(host.clock.wall_time(), tz),
+    "utcnow": lambda host, real: real.__self__.fromtimestamp(host.clock.wall_time(), datetime.UTC).replace(tzinfo=None),
+}
+
+
+def _seed(host: SimulatedHost, real: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+    """Seed a generator, or the module `random`, from the host if the caller gives no seed."""
+    if all(each is None or isinstance(each, random.Random) for each in (*args, *kwargs.values())):
+        real(*filter(None, args), host.system_rng.getrandbits(128))
+    else:
+        real(*args, **kwargs)
+
+
+@contextlib.contextmanager
+def answered(seed: int, until: CodeType) -> Iterator[Callable[[Any], Callable[..., Any]]]:
+    """Answer calls that come from ``until`` within the block; yield the same for a bound `datetime.now` or `utcnow`."""
+
+    def answering(real: Callable[..., Any], answer: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            if is_answering() and is_called_by_program(sys._getframe(), until=until):  # noqa: SLF001
+                return answer(_hosts.get(current_host()) or _hosts[None], real, *args, **kwargs)
+            return real(*args, **kwargs)
+
+        return call
+
+    with contextlib.ExitStack() as undo:
+        _hosts[None] = SimulatedHost("test", seed=seed)
+        undo.callback(_hosts.clear)
+        answers = [(getattr(*place, None), answer) for place, answer in _ANSWERS.items()]
+        answers += [(method, _DATES[method.__name__]) for method in _stored_methods(len(sys.modules))]
+        for function, answer in answers:
+            if is_builtin(function):
+                undo.enter_context(redirected(function, answering(copy_of(function), answer)))
+        for owner in (random.Random, random):
+            undo.callback(setattr, owner, "seed", vars(owner)["seed"])
+            setattr(owner, "seed", answering(vars(owner)["seed"], _seed))  # noqa: B010 - mypy forbids the assignment
+        yield lambda method: answering(method, _DATES[method.__name__])
+
+
+@functools.lru_cache(maxsize=1)
+def _stored_methods(_modules: int) -> list[Any]:
+    """Find references such as ``default_factory=datetime.now``, each of which is an object of its own.
+
+    The search visits all objects of the process, so it is repeated only when the number of modules has changed.
+    """
+    return [found for found in gc.get_referrers(datetime.datetime) if is_builtin(found) and found.__name__ in _DATES]
