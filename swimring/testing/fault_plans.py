@@ -73,3 +73,20 @@ def plan_faults(
         plan.append(FaultStep(at, fault, tuple(names if fault == ALL_AT_ONCE else sorted(nodes)), lasts))
         now = at + lasts
     return plan
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The steps of one call of `SimCluster.random_faults`, and the seconds that the call takes at least."""
+
+    steps: tuple[FaultStep, ...]
+    lasting: float
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """The parts of a test that a reduction varies, each in the order in which the test begins them."""
+
+    plans: tuple[Plan, ...]
+    calls: tuple[tuple[int, ...], ...]
+    """For each load, the numbers of its calls."""

@@ -6,6 +6,7 @@ The report of a failed test shows both: the faults as a list, and the events wit
 from __future__ import annotations
 
 import contextlib
+import math
 import textwrap
 from collections import deque
 from dataclasses import dataclass
@@ -13,11 +14,14 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring.instrument import Instrument, Span, SpanKind
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
 _KEPT_FAULTS: Final = 200
 _KEPT_EVENTS: Final = 50
+_KEPT_FOR_PICTURE: Final = 5_000
 _SHOWN: Final = 12
 _COLUMNS: Final = 6
 _PAGE_WIDTH: Final = 118
@@ -40,6 +44,56 @@ class Happening:
     text: str
 
 
+@dataclass(slots=True, kw_only=True)
+class Period:
+    """A life or a pause of a node, or a fault that lasts; ``kind`` is life, pause or fault."""
+
+    kind: str
+    node: str
+    """Empty for a fault."""
+    text: str
+    began: float
+    ended: float = math.inf
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Attempt:
+    """One attempt of a call from one node to another."""
+
+    caller: str
+    called: str
+    text: str
+    outcome: str
+    began: float
+    ended: float
+
+
+class AttemptRecorder(Instrument):
+    """Adds the attempts of the calls of one node to a history."""
+
+    traced = True
+
+    def __init__(self, history: History, node: str) -> None:
+        """Record the calls of the node with this name."""
+        self._history = history
+        self._node = node
+        self._began: dict[Span, float] = {}
+
+    def span_started(self, span: Span) -> bool:
+        """Follow calls and their attempts."""
+        if span.kind is SpanKind.ATTEMPT:
+            self._began[span] = trio.current_time()
+        return span.kind is not SpanKind.HANDLER
+
+    def span_ended(self, span: Span, outcome: str) -> None:
+        """Record an attempt."""
+        if (began := self._began.pop(span, None)) is not None:
+            text, now = f"{span.ns} {span.cmd}, key {span.key!r:.200}", trio.current_time()
+            self._history.attempts.append(
+                Attempt(caller=self._node, called=span.peer, text=text, outcome=outcome, began=began, ended=now)
+            )
+
+
 class History:
     """The last 200 faults of a cluster and the last 50 events of each node; older ones are dropped."""
 
@@ -48,6 +102,11 @@ class History:
         self._began = began
         self._faults: deque[Happening] = deque(maxlen=_KEPT_FAULTS)
         self._events: dict[str, deque[Happening]] = {}
+        self.periods: deque[Period] = deque(maxlen=_KEPT_FOR_PICTURE)
+        """The last 5,000 lives, pauses and faults that last, in the order in which they began."""
+        self.attempts: deque[Attempt] = deque(maxlen=_KEPT_FOR_PICTURE)
+        """The last 5,000 attempts of calls, if the cluster is `SimCluster.watched`."""
+        self._open: dict[tuple[str, str], Period] = {}
         self._in_force = 0
         self._disturbed_at = began
         self.on_fault: Callable[[], object] = _ignore
@@ -82,15 +141,31 @@ class History:
         events = self._events.setdefault(node, deque(maxlen=_KEPT_EVENTS))
         events.append(Happening(at=trio.current_time() - self._began, node=node, text=text))
 
+    def begin(self, kind: str, node: str, text: str) -> Period:
+        """Record the begin of a period."""
+        period = self._open[kind, node] = Period(
+            kind=kind, node=node, text=text, began=trio.current_time() - self._began
+        )
+        self.periods.append(period)
+        return period
+
+    def end(self, node: str, *kinds: str) -> None:
+        """Record the end of those periods of ``node`` that have one of the ``kinds``."""
+        for kind in kinds:
+            if period := self._open.pop((kind, node), None):
+                period.ended = trio.current_time() - self._began
+
     @contextlib.contextmanager
     def during(self, text: str) -> Iterator[None]:
         """Record the begin and the end of a fault that lasts as long as the block."""
         self._in_force += 1
+        period = self.begin("fault", "", text)
         self.note_fault(text)
         try:
             yield
         finally:
             self._in_force -= 1
+            period.ended = trio.current_time() - self._began
             self.note_fault(f"end of: {text}")
 
     def schedule(self) -> list[str]:

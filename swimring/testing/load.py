@@ -21,7 +21,7 @@ from .linearizability import STEPS, Operations, check_linearizable, recording
 from .simulation import dice
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 
     from swimring.node import Node
 
@@ -100,6 +100,8 @@ class Load(Generic[T]):
         """The records in the order in which the calls ended."""
         self.lost_numbers: list[int] = []
         """The numbers of acknowledged calls whose check failed. The checks run after the block."""
+        self.numbers: list[int] = []
+        """The numbers of the calls that have begun."""
         self._operations = Operations()
         self._cluster = cluster
         self._action = action
@@ -208,13 +210,16 @@ async def open_load(
     check: Check[T] | None,
     patience: float,
     ended: Callable[[], object] = lambda: None,
+    opened: Callable[[Load[T]], object] = lambda _: None,
+    only: Container[int] | None = None,
 ) -> AsyncIterator[Load[T]]:
-    """Run a load as `SimCluster.load` describes; ``ended`` is called after each recorded call."""
+    """Run a load as `SimCluster.load` describes; ``opened`` gets it, and ``ended`` is called after each call."""
     if not rate > 0 or not patience > 0:
         raise ConfigError("rate, patience", (rate, patience), "calls per virtual second and virtual seconds, above 0")
     load = Load(cluster, action, patience=patience, ended=ended)
+    opened(load)
     async with trio.open_nursery() as calls, trio.open_nursery() as making:
-        making.start_soon(_make_calls, cluster, load, calls, rate)
+        making.start_soon(_make_calls, cluster, load, calls, rate, only)
         yield load
         making.cancel_scope.cancel()
     if check is not None:
@@ -222,14 +227,19 @@ async def open_load(
         await load.find_losses(check)
 
 
-async def _make_calls(cluster: UnderLoad, load: Load[Any], nursery: trio.Nursery, rate: float) -> None:
+async def _make_calls(
+    cluster: UnderLoad, load: Load[Any], nursery: trio.Nursery, rate: float, only: Container[int] | None
+) -> None:
     rng = dice("load", cluster.seed, rate)
     number = 0
     while True:
         await trio.sleep(rng.expovariate(rate))  # a Poisson process: arrivals are independent
         askers = cluster.askers
         if askers and len(nursery.child_tasks) < _MOST_UNDER_WAY:
-            nursery.start_soon(load.call, rng.choice(askers), number)
+            asker = rng.choice(askers)  # also for a call that is left out, so that the others keep their moments
+            if only is None or number in only:
+                load.numbers.append(number)
+                nursery.start_soon(load.call, asker, number)
             number += 1
 
 

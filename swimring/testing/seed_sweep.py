@@ -73,11 +73,13 @@ class Swept:
         reports: those of the lowest seed that failed, or of one that passed.
         seeds: how many seeds were run, up to the lowest that failed.
         digest: a hash of the traces in the order of the seeds. Equal digests mean equal simulations.
+        findings: what the process of the reports has added to them.
     """
 
     reports: list[pytest.TestReport]
     seeds: int
     digest: str
+    findings: dict[str, Any]
 
 
 def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
@@ -107,6 +109,7 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         reports=[_read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
         seeds=len(traces),
         digest=hashlib.blake2b(json.dumps(traces).encode(), digest_size=16).hexdigest(),
+        findings=chosen["findings"],
     )
 
 
@@ -123,24 +126,31 @@ def hash_seed(*, default: str = "") -> dict[str, str]:
 
 
 def _run_process(item: pytest.Item, share: Share) -> str:
+    with start_worker(item, ["--swimring-share", str(share)], share.place / f"of.{share.first}") as worker:
+        return worker.communicate()[0]
+
+
+def start_worker(item: pytest.Item, more: Sequence[str], place: Path) -> subprocess.Popen[str]:
+    """Start pytest for ``item`` alone, with the options of this run and ``more``; its files go to the new ``place``."""
     config = item.config
+    place.mkdir()
     _, _, inside = item.nodeid.partition("::")
     options = [argument for argument in config.invocation_params.args if argument not in config.args]
-    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{inside}"]
-    command += ["--swimring-share", str(share), "-q", "-p", "no:cacheprovider"]
-    command += ["--basetemp", str(share.place / f"of.{share.first}")]  # pytest empties this folder when it starts
+    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{inside}", *more, "-q"]
+    command += ["--basetemp", str(place / "tmp")]  # pytest empties this folder when it starts
+    if hasattr(config, "cache"):
+        command += ["-o", f"cache_dir={place / 'cache'}"]
     if config.pluginmanager.hasplugin("xdist"):
         command += ["-n", "0"]  # whatever the other options and `addopts` say: this process is a worker already
-    done = subprocess.run(  # noqa: S603 - this interpreter, with the arguments of this process
+    return subprocess.Popen(  # noqa: S603 - this interpreter, with the arguments of this process
         command,
         cwd=config.invocation_params.dir,
         env={**os.environ, **hash_seed(default="0")},  # the order of sets of strings has to be the same in all
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        check=False,
+        errors="replace",
     )
-    return done.stdout
 
 
 def _read_report(config: pytest.Config, data: dict[str, Any], *, nodeid: str) -> pytest.TestReport:
@@ -158,11 +168,13 @@ def sweep_share(
     *,
     prepare: Callable[[int], None],
     trace: Callable[[], str],
+    findings: Callable[[], dict[str, Any]],
     nextitem: pytest.Item | None,
 ) -> Sequence[pytest.TestReport]:
     """Run ``item`` under the seeds of ``share`` until one fails; write the result to its file, and return the reports.
 
     ``prepare`` is called with each seed before its run, and ``trace`` returns the digest of the run after it.
+    ``findings`` returns JSON data about the last run.
     """
     reports, traces = list[pytest.TestReport](), list[tuple[int, str]]()
     failed = None
@@ -170,8 +182,7 @@ def sweep_share(
         if seed > share.lowest_failure:
             break
         prepare(seed)
-        _reset(item)
-        reports = runtestprotocol(item, log=False, nextitem=nextitem)
+        reports = run_again(item, nextitem)
         traces.append((seed, trace()))
         if any(report.failed for report in reports):
             failed = seed
@@ -179,12 +190,15 @@ def sweep_share(
             break
     hook = item.config.hook
     written = [hook.pytest_report_to_serializable(config=item.config, report=report) for report in reports]
-    share.result.write_text(json.dumps({"failed": failed, "reports": written, "traces": traces}))
+    share.result.write_text(
+        json.dumps({"failed": failed, "reports": written, "traces": traces, "findings": findings()})
+    )
     return reports
 
 
-def _reset(item: pytest.Item) -> None:
-    """Remove the fixtures and the captured output of the last run."""
+def run_again(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
+    """Run ``item`` without the fixtures and the captured output of its last run, and log nothing."""
     assert isinstance(item, pytest.Function)
     item._initrequest()  # noqa: SLF001 - pytest has no public way; plugins that rerun tests do the same
     item._report_sections.clear()  # noqa: SLF001
+    return runtestprotocol(item, log=False, nextitem=nextitem)

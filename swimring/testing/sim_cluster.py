@@ -34,8 +34,8 @@ from .cluster_node import BaseCluster
 from .database import SimulatedDatabase
 from .determinism_guard import refusing
 from .disk import Disks
-from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultStep, plan_faults
-from .history import History
+from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultStep, Plan, Scenario, plan_faults
+from .history import AttemptRecorder, History
 from .load import open_load
 from .network import LAN, open_simulated_network
 from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
@@ -219,6 +219,7 @@ class SimNode:
         if not self._paused:
             self._paused = True
             self._cluster.gate.stop(self.name)
+            self._cluster.history.begin("pause", self.name, f"pause {self.name}")
             self._cluster.history.note_fault(f"pause {self.name}")
 
     def resume(self) -> None:
@@ -226,6 +227,7 @@ class SimNode:
         if self._paused:
             self._paused = False
             self._cluster.gate.resume(self.name)
+            self._cluster.history.end(self.name, "pause")
             self._cluster.history.note_fault(f"resume {self.name}")
 
     @contextlib.contextmanager
@@ -280,6 +282,7 @@ class SimNode:
         self._scope.cancel()
         self._paused = False
         self._cluster.gate.resume(self.name)  # the tasks of a stopped process could not end
+        self._cluster.history.end(self.name, "life", "pause")
         self._cluster.history.note_fault(f"{self.name} {how}")
 
     async def live(self, *, task_status: trio.TaskStatus[None]) -> None:
@@ -297,6 +300,7 @@ class SimNode:
             if self._killed or self._drain_requested.is_set():  # otherwise the node failed, which fails the test
                 self.left_behind = left_behind(self.name, self._life, drained=not self._killed)
             self._ended.set()
+            self._cluster.history.end(self.name, "life")
             self._cluster.history.stir()
 
     async def _run_node(self, task_status: trio.TaskStatus[None]) -> None:
@@ -327,6 +331,8 @@ class SimNode:
             "expect": 1 if is_first else None,  # no member can wait for a node that has never run
             **setup.settings,
         }
+        if cluster.watched:
+            settings["instruments"] = (*settings.get("instruments", ()), AttemptRecorder(cluster.history, self.name))
         async with (
             open_node(*setup.services, network=network, host=host, **settings) as node,
             node.events() as events,
@@ -346,6 +352,7 @@ class SimNode:
             if setup.beside is not None:
                 nursery.start_soon(setup.beside, node)
             self._node = node
+            cluster.history.begin("life", self.name, f"{self.name} runs")
             task_status.started()
             cluster.history.stir()
             await self._drain_requested.wait()
@@ -405,7 +412,14 @@ class SimCluster(BaseCluster[SimNode], Faults):
         self.seal = seal
         self._nursery = nursery
         self._nodes: dict[str, SimNode] = {}
-        self._plans = 0
+        self.plans: list[Plan] = []
+        """The plans of `random_faults` so far."""
+        self.loads: list[Load[Any]] = []
+        """The loads so far."""
+        self.scenario: Scenario | None = None
+        """Plans and calls in place of those from the seed; a reduction sets them."""
+        self.watched = False
+        """Whether nodes that start record the attempts of their calls, for a picture."""
         self._change = trio.Event()
         self._invariants: list[Invariant] = []
         self._broken: InvariantBroken | None = None
@@ -523,26 +537,32 @@ class SimCluster(BaseCluster[SimNode], Faults):
         Raises:
             ConfigError: no node runs, a kind is unknown, or ``at_most`` is below 1.
         """
-        began, lasts = trio.current_time(), to_seconds(seconds, "seconds")
-        names, self._plans = [node.name for node in self.awake], self._plans + 1
-        plan = plan_faults(names, lasts, kinds=kinds, at_most=at_most, seed=(self.seed, self._plans))
-        await self.run_faults(plan)
-        await trio.sleep_until(began + lasts)
-        return plan
+        lasts, names, index = to_seconds(seconds, "seconds"), [node.name for node in self.awake], len(self.plans)
+        plan = Plan(tuple(plan_faults(names, lasts, kinds=kinds, at_most=at_most, seed=(self.seed, index + 1))), lasts)
+        if self.scenario is not None:
+            plan = self.scenario.plans[index] if index < len(self.scenario.plans) else Plan((), lasts)
+        self.plans.append(plan)
+        await self.run_faults(plan.steps, lasting=plan.lasting)
+        return list(plan.steps)
 
-    async def run_faults(self, plan: Iterable[FaultStep]) -> None:
+    async def run_faults(self, plan: Iterable[FaultStep], *, lasting: Duration | None = None) -> None:
         """Run the steps of a plan, such as some of those that `random_faults` has returned.
+
+        With ``lasting``, the call takes at least that many seconds.
 
         Raises:
             ConfigError: a step names a node that this cluster lacks.
         """
         began = trio.current_time()
+        end = None if lasting is None else began + to_seconds(lasting, "lasting")
         for step in plan:
             if missing := sorted(set(step.nodes) - self._nodes.keys()):
                 raise ConfigError("nodes of a fault", missing, ", ".join(self._nodes))
             await trio.sleep_until(began + step.at)
             self.history.note_fault(repr(step))
             await self._run_fault(step, [self._nodes[name] for name in step.nodes if self._nodes[name].running])
+        if end is not None:
+            await trio.sleep_until(end)
 
     async def _run_fault(self, step: FaultStep, nodes: list[SimNode]) -> None:
         async def restart(node: SimNode) -> None:
@@ -631,6 +651,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         rate: float,
         check: Check[T] | None = None,
         patience: Duration = 60.0,
+        only: Iterable[int] | None = None,
     ) -> AbstractAsyncContextManager[Load[T]]:
         """Make calls at random moments from random nodes while the block runs; the block ends when all have ended.
 
@@ -643,12 +664,18 @@ class SimCluster(BaseCluster[SimNode], Faults):
             rate: calls per virtual second, on average.
             check: returns whether an acknowledged value is still there.
             patience: virtual seconds after which a call is cancelled.
+            only: the numbers of the calls to make; the moments of the others pass without a call.
 
         Raises:
             ConfigError: rate or patience is not above 0.
         """
         patience = to_seconds(patience, "patience")
-        return open_load(self, action, rate=rate, check=check, patience=patience, ended=self.changed)
+        if self.scenario is not None and len(self.loads) < len(self.scenario.calls):
+            only = self.scenario.calls[len(self.loads)]
+        return open_load(
+            self, action, rate=rate, check=check, patience=patience, ended=self.changed, opened=self.loads.append,
+            only=None if only is None else frozenset(only),
+        )  # fmt: skip
 
     def check(self, *invariants: Invariant) -> None:
         """Check ``invariants`` at every event; the first that does not hold fails the test.

@@ -1,0 +1,156 @@
+"""Planted bugs are reduced and drawn, in projects of users."""
+
+from __future__ import annotations
+
+import re
+from html.parser import HTMLParser
+from pathlib import Path
+
+import pytest
+
+from swimring.testing.fault_plans import FaultStep, Plan, Scenario
+from swimring.testing.reduction import reduce
+from tests.support.pytest_process import ENVIRONMENT, PLUGIN
+
+pytest_plugins = ["pytester"]
+
+HEAD = """
+import trio
+from swimring import Request, Service
+from swimring.testing import CounterModel, FaultStep, operation
+
+app = Service("app")
+"""
+
+LOST_WRITE = """
+@app.on("put")
+async def put(request: Request) -> str:
+    await request.node.store.write(str(request.key), b"x")  # acknowledged without a sync
+    return request.node.name
+
+async def test_it(cluster):
+    nodes = {one.name: one for one in await cluster.start(2, app)}
+
+    async def write(node, number):
+        return await node.call(put, f"k{number}")
+
+    async def is_kept(node, number, name):
+        return await nodes[name].node.store.read(f"k{number}") == b"x"
+
+    async with cluster.load(write, rate=1, check=is_kept) as load:
+        await cluster.random_faults(20, kinds=["freeze", "clock", "pause"])
+    assert not load.lost
+"""
+
+LOST_COUNT = """
+@app.on("add")
+async def add(request: Request) -> int:
+    counts[request.node] = counts.get(request.node, 0) + 1  # in the memory of one process
+    return counts[request.node]
+
+counts = {}
+
+async def count(node, number):
+    with operation("add", "k", 1) as added:
+        added.result = await node.call(add, "k")
+
+async def test_it(cluster):
+    await cluster.start(2, app)
+    await cluster.settled()
+    async with cluster.load(count, rate=1) as load:
+        await cluster.random_faults(20, kinds=["crash", "clock", "disk"])
+    load.check_linearizable(CounterModel)
+"""
+
+WALL_CLOCK = """
+async def test_it(cluster):
+    await cluster.start(2, app)
+    ends = {one.name: one.node.host.wall_time() + 600 for one in cluster.nodes}  # a lease by the wall clock
+
+    def leases_last(cluster):
+        return [f"<img src=x> {one.name}" for one in cluster.awake if one.node.host.wall_time() > ends[one.name]]
+
+    cluster.check(leases_last)
+    await cluster.random_faults(60, kinds=["clock", "loss", "disk"])
+"""
+
+
+@pytest.fixture
+def run(pytester, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", ENVIRONMENT["PYTHONPATH"])
+
+    def run(source, *arguments):
+        pytester.makepyfile(test_it=HEAD + source)
+        return str(pytester.runpytest_inprocess(*PLUGIN, "test_it.py", *arguments).stdout)
+
+    return run
+
+
+class Page(HTMLParser):
+    def __init__(self, path):
+        super().__init__()
+        self.tags, self.texts = set(), []
+        self.feed(Path(path).read_text(encoding="utf-8"))
+
+    def handle_starttag(self, tag, attrs):
+        self.tags |= {tag, *dict(attrs)}
+
+    def handle_data(self, data):
+        self.texts.append(data)
+
+
+@pytest.mark.parametrize(
+    ("source", "fault", "options"),
+    [(LOST_WRITE, "freeze", ()), (LOST_COUNT, "crash", ("--swimring-seeds=5", "--swimring-processes=1"))],
+    ids=["lost write", "lost count in a sweep"],
+)
+def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source, fault, options):
+    out = run(source, *options)
+    steps, before, calls = map(int, re.search(r"with (\d+) of (\d+) faults and (\d+) of", out).groups())
+    assert steps == 1 < before
+    assert calls <= 3
+    assert f" s: {fault} of n" in out
+    page = Page(re.search(r"picture of the reduced run: (.+)", out)[1])
+    assert any(re.search(r"n\d calls n\d: app ", text) for text in page.texts)
+
+    faults = re.search(r"await cluster\.run_faults\(.*?lasting=.*?\)", out, re.DOTALL)[0]
+    pasted = re.sub(r"await cluster\.random_faults.*", faults, source)
+    pasted = pasted.replace("rate=1", "rate=1, " + re.search(r"only=.*", out)[0])
+    seed, error = re.search(r"(--swimring-seed \d+) gives:\n +(.*)", out).groups()
+    again = run(pasted, *seed.split())
+    assert re.search(rf"^E +{re.escape(error.removeprefix('AssertionError: '))}", again, re.MULTILINE)
+    assert "fails in the same way" not in again
+
+
+def test_a_broken_rule_is_reduced_and_its_text_stays_text_in_the_picture(run):
+    out = run(WALL_CLOCK)
+    assert re.search(r"with 1 of \d+ faults:\n.* s: clock of n", out)
+    page = Page(re.search(r"picture: (.+\.pytest_cache.+)", out)[1])
+    assert {"n1", "n2"} <= set(page.texts)
+    assert any("<img src=x>" in text for text in page.texts)
+    assert not page.tags & {"img", "src", "href"}
+
+
+def test_options_leave_the_reduction_out_and_name_the_picture_without_changing_the_run(run, pytester):
+    plain = run(LOST_COUNT, "--swimring-no-shrink")
+    drawn = run(LOST_COUNT, "--swimring-shrink-for=0", "--swimring-picture=out/run.html")
+    assert "1 failed" in plain
+    assert "fails in the same way" not in plain + drawn
+    assert re.search(r"<Trace of .*", plain)[0] == re.search(r"<Trace of .*", drawn)[0]
+    assert "n1" in Page(pytester.path / "out" / "run.html").texts
+
+
+def test_a_reduction_ends_with_its_budget(run):
+    assert "the reduction stopped after 0.01 s" in run(WALL_CLOCK, "--swimring-shrink-for=0.01")
+
+
+def test_a_failure_that_needed_faults_is_not_traded_for_one_of_too_few_calls():
+    steps = (FaultStep(0, "loss", ("n1",), 1), FaultStep(1, "crash", ("n1",), 1))
+
+    def too_few_answers(scenario):
+        crashes = sum(step.fault == "crash" for step in scenario.plans[0].steps)
+        return scenario if len(scenario.calls[0]) - 5 * crashes < 8 else None
+
+    *_, last = reduce(Scenario((Plan(steps, 2),), (tuple(range(10)),)), too_few_answers)
+    assert [step.fault for step in last.plans[0].steps] == ["crash"]
+    assert len(last.calls[0]) == 8
