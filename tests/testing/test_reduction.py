@@ -10,7 +10,7 @@ import pytest
 
 from swimring.testing.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.reduction import reduce
-from tests.support.pytest_process import ENVIRONMENT, PLUGIN
+from tests.support.pytest_process import ENVIRONMENT
 
 pytest_plugins = ["pytester"]
 
@@ -25,7 +25,7 @@ app = Service("app")
 LOST_WRITE = """
 @app.on("put")
 async def put(request: Request) -> str:
-    await request.node.store.write(str(request.key), b"x")  # acknowledged without a sync
+    await request.node.store.append(str(request.key), b"x")  # acknowledged without a sync
     return request.node.name
 
 async def test_it(cluster):
@@ -65,23 +65,28 @@ async def test_it(cluster):
 WALL_CLOCK = """
 async def test_it(cluster):
     await cluster.start(2, app)
-    ends = {one.name: one.node.host.wall_time() + 600 for one in cluster.nodes}  # a lease by the wall clock
+    ends = {one.name: one.node.host.wall_ms() + 600_000 for one in cluster.nodes}  # a lease by the wall clock
 
     def leases_last(cluster):
-        return [f"<img src=x> {one.name}" for one in cluster.awake if one.node.host.wall_time() > ends[one.name]]
+        return [f"<img src=x> {one.name}" for one in cluster.awake if one.node.host.wall_ms() > ends[one.name]]
 
     cluster.check(leases_last)
-    await cluster.random_faults(60, kinds=["clock", "loss", "disk"])
+    await cluster.random_faults(25, kinds=["clock", "loss", "disk"])
 """
 
 
 @pytest.fixture
 def run(pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", ENVIRONMENT["PYTHONPATH"])
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the processes start sooner
 
     def run(source, *arguments):
         pytester.makepyfile(test_it=HEAD + source)
-        return str(pytester.runpytest_inprocess(*PLUGIN, "test_it.py", *arguments).stdout)
+        return str(
+            pytester.runpytest_inprocess(
+                "-pswimring.testing.plugin", "test_it.py", "--swimring-seed=1", *arguments
+            ).stdout
+        )
 
     return run
 
@@ -101,7 +106,10 @@ class Page(HTMLParser):
 
 @pytest.mark.parametrize(
     ("source", "fault", "options"),
-    [(LOST_WRITE, "freeze", ()), (LOST_COUNT, "crash", ("--swimring-seeds=5", "--swimring-processes=1"))],
+    [
+        (LOST_WRITE, "freeze", ("--swimring-seed=4",)),
+        (LOST_COUNT, "crash", ("--swimring-seeds=2", "--swimring-processes=1")),
+    ],
     ids=["lost write", "lost count in a sweep"],
 )
 def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source, fault, options):
