@@ -189,7 +189,7 @@ def reduce_here(item: pytest.Item, place: Path, run: Callable[[Scenario | None, 
             write(_Result(lines=describe(best, original), is_final=False))
         is_final = True
     lines, picture = describe(best, original), ""
-    if last := failing(best, watched=True) or failing(best):
+    if last := failing(best, watched=True) or failing(best):  # an observer takes calls along other code
         lines += [f"with these lines, --swimring-seed {last.cluster.seed} gives:"]
         lines += [f"    {line}" for line in last.message.splitlines()]
         picture = last.picture(f"{item.nodeid}, reduced")

@@ -39,8 +39,8 @@ pre { white-space: pre-wrap; margin: 8px 0; max-height: 11em; overflow: auto } #
 text { font-size: 11px; fill: #1f2933; pointer-events: none } .grid { stroke: #e1e6eb }
 .life { --c: #cfe3f5 } .pause { --c: #b9a3e3 } .fault { --c: #f7c56b } .event { --c: #7b8794 }
 .ok { --c: #17864b } .failed { --c: #d92d20 } .unknown { --c: #9a6700 } .moment { --c: #1f2933 }
-rect, circle { fill: var(--c) } line:not(.grid) { stroke: var(--c); stroke-width: 2; stroke-linecap: round }
-line.call:not(.grid) { stroke-width: 6 } line.end { --c: #d92d20; stroke-dasharray: 5 }
+rect, circle { fill: var(--c) } line:not(.grid) { stroke: var(--c); stroke-width: 1.2; stroke-linecap: round }
+line.call:not(.grid) { stroke-width: 6 } line.end:not(.grid) { stroke-width: 2; --c: #d92d20; stroke-dasharray: 5 }
 span { border-left: 12px solid var(--c); padding: 0 12px 0 4px; white-space: nowrap }
 </style>"""
 _LEGEND: Final = """<span class="life">running</span> <span class="pause">paused</span> <span class="fault">fault</span>
@@ -89,7 +89,7 @@ class _Lanes:
         self.top = {name: _AXIS + number * _LANE for number, name in enumerate(names)}
         self.height = _AXIS + len(names) * _LANE
         self.ended = ended
-        self._scale = 98 / max(ended, 0.001)
+        self._scale = 96 / max(ended, 0.001)
 
     def named_in(self, fault: str) -> list[str]:
         """Return the lanes of the nodes that the text of a fault names; for two groups, those of the smaller."""
