@@ -64,7 +64,7 @@ document.getElementById("zoom").oninput = event => {
 def draw(cluster: SimCluster, *, title: str, error: str, ended: float) -> str:
     """Return the page for a simulation that has ``ended`` at that virtual second, with ``error`` unless it is empty."""
     names = [_FAULTS, *dict.fromkeys(period.node for period in cluster.history.periods if period.node)]
-    lanes = _Lanes(names, ended)
+    lanes = _Lanes([*names, *cluster.network.processes.by_host], ended)
     shapes = [*lanes.grid(), *_states(cluster, lanes), *_calls(cluster, lanes)]
     if error:
         shapes.append(lanes.line("end", error, (ended, _AXIS), (ended, lanes.height)))
@@ -73,7 +73,7 @@ def draw(cluster: SimCluster, *, title: str, error: str, ended: float) -> str:
             _HEAD,
             f'<title>{escape(title)}</title><h1>{escape(title)}</h1><pre id="error">{escape(error)}</pre>',
             _LEGEND,
-            f'<main><div id="names">{"".join(f"<div>{escape(name)}</div>" for name in names)}</div>',
+            f'<main><div id="names">{"".join(f"<div>{escape(name)}</div>" for name in lanes.top)}</div>',
             f'<div id="lanes"><svg width="100%" height="{lanes.height}">',
             *shapes,
             "</svg></div></main>",

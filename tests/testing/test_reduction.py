@@ -38,7 +38,7 @@ async def test_it(cluster):
         return await nodes[name].node.store.read(f"k{number}") == b"x"
 
     async with cluster.load(write, rate=1, check=is_kept) as load:
-        await cluster.random_faults(20, kinds=["freeze", "clock", "pause"])
+        await cluster.random_faults(12, kinds=["freeze", "clock", "pause"])
     assert not load.lost
 """
 
@@ -70,6 +70,7 @@ async def test_it(cluster):
     def leases_last(cluster):
         return [f"<img src=x> {one.name}" for one in cluster.awake if one.node.host.wall_ms() > ends[one.name]]
 
+    await cluster.run("other.example", trio.sleep_forever)
     cluster.check(leases_last)
     await cluster.random_faults(25, kinds=["clock", "loss", "disk"])
 """
@@ -134,7 +135,7 @@ def test_a_broken_rule_is_reduced_and_its_text_stays_text_in_the_picture(run):
     out = run(WALL_CLOCK)
     assert re.search(r"with 1 of \d+ faults:\n.* s: clock of n", out)
     page = Page(re.search(r"picture: (.+\.pytest_cache.+)", out)[1])
-    assert {"n1", "n2"} <= set(page.texts)
+    assert {"n1", "n2", "other.example"} <= set(page.texts)
     assert any("<img src=x>" in text for text in page.texts)
     assert not page.tags & {"img", "src", "href"}
 
