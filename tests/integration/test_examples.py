@@ -16,7 +16,7 @@ from tests.support.span_collector import receiving
 ROOT = Path(__file__).parents[2]
 
 
-def shown(example: str, *arguments: str) -> list[str]:
+def shown(example: str, *arguments: str, ends_with_state: bool = False) -> list[str]:
     """Run an example; return the lines that it prints."""
     done = subprocess.run(
         [sys.executable, f"examples/{example}", *arguments],
@@ -27,7 +27,8 @@ def shown(example: str, *arguments: str) -> list[str]:
         check=False,
         timeout=60,
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, len(done.stderr.splitlines())) == (0, ends_with_state), done.stderr
+    assert ("State in memory is lost with its last node" in done.stderr) == ends_with_state
     return done.stdout.splitlines()
 
 
@@ -46,11 +47,16 @@ def test_the_streams_example_prints_what_it_documents() -> None:
 
 
 def test_the_chat_room_follows_its_key() -> None:
-    assert shown("chat_room.py") == ["ada: hello", "bob: this node leaves now", "ada: still here"]
+    assert shown("chat_room.py", ends_with_state=True) == ["ada: hello", "bob: this node leaves now", "ada: still here"]
 
 
 def test_a_replaced_owner_cannot_write() -> None:
-    assert shown("fenced_table.py") == ["right: 10", "left: 15", "right, too late: refused", "left: 16"]
+    assert shown("fenced_table.py", ends_with_state=True) == [
+        "right: 10",
+        "left: 15",
+        "right, too late: refused",
+        "left: 16",
+    ]
 
 
 def test_the_tracing_example_exports_its_spans_to_otlp_and_zipkin() -> None:

@@ -35,9 +35,10 @@ RUN = {
     "find-a-slow-handler", "roll-without-downtime", "run-on-three-machines", "secrets-and-tls", "ship-it",
     "watch-and-alert",
 }  # fmt: skip
+WITH_OTHER_PROGRAMS = {"open-it-to-browsers"}
+"""Pages that need dig and packages of npm: tests/dashboard/test_other_programs.py runs their commands."""
 NOT_RUN = {
     "guard-and-audit-calls": "test_howto.py runs its tests",
-    "open-it-to-browsers": "they need dig and packages of npm: tests/dashboard/test_other_programs.py runs them",
     "replay-a-failure": "it shows the report of a test that fails, of examples/carts; tests/testing runs that example",
     "run-blocking-work": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",
@@ -114,7 +115,7 @@ def machines(tmp_path: Path, typed: list[str]) -> Iterator[list[Machine]]:
 
 
 def test_each_page_is_run_or_has_a_reason() -> None:
-    assert {page.stem for page in PAGES.glob("*.md")} == RUN | NOT_RUN.keys()
+    assert {page.stem for page in PAGES.glob("*.md")} == RUN | WITH_OTHER_PROGRAMS | NOT_RUN.keys()
     for page in RUN:
         assert commands_of(page)
     for page in NOT_RUN:

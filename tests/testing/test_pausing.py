@@ -129,7 +129,7 @@ def test_a_slow_node_answers_late_and_says_how_late_it_is(seed: int) -> None:
 
     quick, slow, lag = run_simulation(scenario, seed=seed)
     assert quick < 0.01
-    assert slow > 0.1  # at least the task that reads and the one that runs the handler
+    assert slow > 0.05  # one step of the task that reads, which runs a call that arrives alone
     assert lag is not None
     assert lag >= 0.05
 
