@@ -176,7 +176,7 @@ def watch_and_operate(typed: Typing, folder: Path) -> None:
     with visits("k"):
         assert typed("trace", "k", "--for", "500ms")["cmd"] == "visit"
     assert typed("config set", "log-level", "info")
-    assert [one["name"] for one in typed("config list")] == ["log-level"]
+    assert list(typed("config list")) == ["log-level"]
     assert typed("config unset", "log-level")
     assert typed("cordon", "b")["takes"] == "cordoned"
     assert typed("uncordon", "b")["takes"] == "all"
