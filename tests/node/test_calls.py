@@ -67,7 +67,7 @@ async def test_a_call_without_a_key_is_answered_locally_or_by_a_member_that_offe
 async def test_a_call_takes_the_same_keys_as_a_request(network: SimulatedNetwork) -> None:
     shop = Shop()
     async with nodes_at(network, "ab", shop.service) as (a, b):
-        for key in (5, "k" * 1025, "\ud800"):
+        for key in (5.5, "k" * 1025, "\ud800"):
             for caller in (a, a.peer(b.name)):
                 with pytest.raises(InvalidRequest, match="key"):
                     await caller.call(shop.where, key)  # type: ignore[arg-type]  # the type checker knows it, too
@@ -472,7 +472,7 @@ async def test_counters_count_calls_retries_failures_and_what_was_handled(networ
 
 
 @simulated
-async def test_a_handler_registered_after_the_node_opened_is_not_called(
+async def test_a_handler_registered_after_the_node_opened_answers(
     network: SimulatedNetwork,
 ) -> None:
     service = Service("late")
@@ -487,5 +487,6 @@ async def test_a_handler_registered_after_the_node_opened_is_not_called(
         async def late(request: Request) -> None: ...
 
         assert await a.call(early, "k") == math.pi
+        assert await a.call(late, "k") is None
         with pytest.raises(NoSuchHandler, match="nearest is"):
-            await a.call(late, "k")
+            await a.request({"cmd": "later", "key": "k"})

@@ -73,7 +73,7 @@ async def test_what_cannot_be_shown_is_refused(network: SimulatedNetwork) -> Non
                 async with room.join(caller, "lobby", "ada", "Ada"):  # type: ignore[arg-type]
                     raise AssertionError("this never runs")
             with pytest.raises(ValueError, match="name must be text"):
-                async with room.join(caller, "lobby", 7, ADA):  # type: ignore[arg-type]
+                async with room.join(caller, "lobby", 7.5, ADA):  # type: ignore[arg-type]
                     raise AssertionError("this never runs")
             with pytest.raises(ValueError, match="1 to 1024 characters"):
                 await room.people(caller, "")

@@ -35,7 +35,7 @@ async def add(request: Request, by: int) -> int:
     own = counters.of(request)
     assert_type(own, KeyState[Count])
     own.state.value += by
-    own.state = 5  # type: ignore[assignment]
+    counters.of(request).state = 5  # type: ignore[assignment]
     await own.checkpoint()
     assert_type(own.fence, Fence)
     return own.state.value
