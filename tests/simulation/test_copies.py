@@ -259,7 +259,7 @@ def test_calls_past_the_bound_of_a_key_are_refused_unexecuted(seed: int, monkeyp
 def test_a_state_that_cannot_be_stored_or_loaded_fails_the_call(seed: int) -> None:
     app, later = Service("counter"), Service("counter")
     texts = app.own_keys(str)
-    later.own_keys(int)
+    numbers = later.own_keys(int)
 
     @app.on("keep")
     async def keep(request: Request, size: int) -> int:
@@ -270,7 +270,7 @@ def test_a_state_that_cannot_be_stored_or_loaded_fails_the_call(seed: int) -> No
 
     @later.on("read")
     async def read(request: Request) -> int:
-        return 0
+        return numbers.of(request).state
 
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:
