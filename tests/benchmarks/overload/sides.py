@@ -37,7 +37,7 @@ CAPACITY = {
 """Calls a second that the handlers alone would allow."""
 WARM, MEASURED = 2.5, 2.0
 FAULTS = ("hangs", "100 times slower", "fails 30 %")
-SICK_RATE, SICK_SECONDS = 150, 12.0
+SICK_RATE, SICK_SECONDS = 150, 40.0
 
 
 def compute():
