@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from swimring.calls.followed_stream import FollowedStream
-from swimring.errors import CallError, NodeClosed, OwnershipLost
+from swimring.errors import CallError, HandlerFailed, NodeClosed, OwnershipLost
 from swimring.service import Endpoint, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.quick_profile import QUICK
@@ -270,3 +270,21 @@ def test_a_follower_that_does_not_read_delays_no_call(seed: int) -> None:
                         pass
 
     run_simulation(scenario, seed=seed)
+
+
+async def test_a_handler_that_notices_the_end_of_its_node_is_opened_again_unless_it_cannot_begin(cluster):
+    service, openings = Service("ticks"), itertools.count()
+
+    @service.on("watch", idempotent=True)
+    async def watch(request: Request) -> AsyncIterator[int]:
+        if (number := next(openings)) < 2:
+            yield number
+        raise NodeClosed("the node has left")
+
+    await cluster.start(1, service)
+    (follower,) = await cluster.start(1)
+    await cluster.settled()
+    async with follower.node.follow(watch, None) as items:
+        assert [await anext(items), await anext(items)] == [0, 1]
+        with pytest.raises(HandlerFailed, match="NodeClosed"):
+            await anext(items)
