@@ -167,14 +167,15 @@ class Faults(ABC):
 
     def clock_skew(self, seconds: Duration, nodes: Nodes) -> FaultBlock:
         """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
-        seconds = to_seconds(seconds, "seconds")
-        clocks = [self._clock_of(name) for name in names_of(nodes)]
-        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", names_of(nodes))
+        seconds, names = to_seconds(seconds, "seconds"), names_of(nodes)
+        clocks = [self._clock_of(name) for name in names]
+        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", names)
 
     def clock_drift(self, rate: float, nodes: Nodes) -> FaultBlock:
         """Let the boot clocks of ``nodes`` gain ``rate`` seconds a second: 0.001 gains 1 ms a second."""
-        clocks = [self._clock_of(name) for name in names_of(nodes)]
-        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", names_of(nodes))
+        names = names_of(nodes)
+        clocks = [self._clock_of(name) for name in names]
+        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", names)
 
     # ------------------------------------------------------------------------------------------------------- disks
 
