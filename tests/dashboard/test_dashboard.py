@@ -63,11 +63,15 @@ return {
 
 
 @asynccontextmanager
-async def opened(folder: Path, names: str = "abc") -> AsyncIterator[tuple[Cluster, Node, Browser]]:
+async def opened(folder: Path, names: str = "abc", pause: float = 0.02) -> AsyncIterator[tuple[Cluster, Node, Browser]]:
     """Run a cluster under load, and open the dashboard of its first node."""
     name = f"dash-{folder.name}-{os.getpid()}"
     with trio.fail_after(HANGS):
-        async with shops(name, folder, names) as cluster, customers(cluster, name) as node, open_browser() as browser:
+        async with (
+            shops(name, folder, names) as cluster,
+            customers(cluster, name, pause) as node,
+            open_browser() as browser,
+        ):
             await browser.show(width=1400)
             await browser.go(cluster.urls["node-a"])
             await browser.until(READY, len(names) + 1)
@@ -124,7 +128,8 @@ async def test_the_page_adds_up_what_services_report(tmp_path: Path) -> None:
 
 
 async def test_the_page_shows_why_calls_are_refused(tmp_path: Path) -> None:
-    async with opened(tmp_path, "ab") as (_, node, browser):
+    # More customers would overload a busy machine, and the page would rightly show that too.
+    async with opened(tmp_path, "ab", pause=2) as (_, node, browser):
         assert await browser.run("return document.getElementById('load-card').hidden")
         with pytest.raises(Blocked):
             await node.call(closed, "k")
