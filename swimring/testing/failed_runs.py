@@ -1,20 +1,14 @@
-"""What the plugin does after a simulated test has failed: it saves a picture, and lets a process reduce the failure.
-
-The process runs the test again and again with fresh fixtures, as one of a sweep does. It writes each smaller failure to
-a folder, so that the best one so far is there when its time is over.
-"""
+"""What the plugin does after a simulated test has failed: it saves a picture, and reduces the failure."""
 
 from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
+import itertools
 import os
 import re
-import subprocess
-import tempfile
 import traceback
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -22,19 +16,20 @@ import trio
 
 from .fault_plans import Scenario
 from .picture import draw
-from .reduction import describe, reduce
-from .seed_sweep import start_worker
+from .reduction import MOST_TURNS, Reduction, describe
+from .reduction_workers import Answer, Request, WorkerEnded, Workers, open_workers
 from .sim_cluster import InvariantBroken
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     import pytest
 
     from .sim_cluster import SimCluster
+    from .task_order import Turn
 
-_GRACE: Final = 10.0
-"""Seconds that the process gets after its budget, to end its run and its fixtures."""
+_BUDGET: Final = 60.0
+"""Seconds for one reduction, unless ``--swimring-shrink-for`` is given."""
+_LONGER: Final = 120.0
+"""Virtual seconds, beyond twice those of the failed run, after which a smaller run is given up."""
 _LONGEST_ERROR: Final = 2_000
 _LIBRARIES: Final = (
     f"{Path(__file__).parents[1]}{os.sep}",
@@ -52,11 +47,14 @@ class Run:
     ended: float
     """The virtual second at which the test ended."""
     error: BaseException | None
+    order: tuple[Turn, ...] | None = None
+    """See `Scenario.order`."""
 
     @property
     def scenario(self) -> Scenario:
-        """The plans of `random_faults` and the calls of loads that the run has begun."""
-        return Scenario(tuple(self.cluster.plans), tuple(tuple(load.numbers) for load in self.cluster.loads))
+        """The plans of `random_faults`, the calls of loads and the nodes that the run has begun."""
+        calls = tuple(tuple(load.numbers) for load in self.cluster.loads)
+        return Scenario(tuple(self.cluster.plans), calls, tuple(self.cluster.starts), self.order)
 
     @property
     def signature(self) -> str:
@@ -88,38 +86,32 @@ def _signature(error: BaseException) -> str:
     return f"{type(error).__qualname__} {own} {places[-1:]}"
 
 
-# ------------------------------------------------------------------------------------------ the process of the user
-
-
-def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str) -> str:
+def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str, ended: float) -> str:
     """Save the picture of a run, reduce its failure if there is a ``signature``, and return the report of both."""
     lines = [_save(item, picture, seed=seed, suffix="")]
     budget = item.config.getoption("swimring_shrink_for")
+    budget = _BUDGET if budget is None else budget
     if not signature or budget <= 0 or item.config.getoption("swimring_no_shrink") or item.get_closest_marker("xfail"):
         return lines[0]
-    with tempfile.TemporaryDirectory(prefix="swimring-reduce-") as name:
-        place = Path(name)
-        (place / "signature").write_text(json.dumps(signature))
-        options = [f"--swimring-reduce={place}", f"--swimring-seed={seed}", "--swimring-seeds=1"]
-        with start_worker(item, options, place / "worker") as worker:
-            output = ""
+    with open_workers(item, seed=seed, budget=budget) as workers:
+        reducer = _Reducer(workers, signature, until=2 * ended + _LONGER)
+        stopped = f"the reduction stopped after {budget:g} s; --swimring-shrink-for gives it more"
+        notes, last = [], None
+        try:
             try:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    worker.communicate(timeout=budget)
-                (place / "stop").touch()
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    output = worker.communicate(timeout=_GRACE)[0]
-            finally:
-                worker.kill()
-        if not (place / "result").exists():
-            return "\n".join([*lines, f"not reduced: no result within {budget:g} s (--swimring-shrink-for)", output])
-        result = _Result(**json.loads((place / "result").read_text()))
-    lines += ["", *result.lines]
-    if result.picture:
-        lines.append(_save(item, result.picture, seed=seed, suffix="-reduced"))
-    if not result.is_final:
-        lines.append(f"the reduction stopped after {budget:g} s; --swimring-shrink-for gives it more")
-    return "\n".join(lines)
+                notes.append(reducer.reduce())
+            except _OutOfTime:
+                notes.append(stopped)
+            last = reducer.draw()
+        except WorkerEnded as error:
+            notes = [stopped if workers.out_of_time.is_set() else f"a process of the reduction has ended:\n{error}"]
+    if reducer.best is not None and reducer.original is not None:
+        lines += ["", *describe(reducer.best, reducer.original)]
+    if last is not None:
+        lines += [f"with these lines, --swimring-seed {seed} gives:"]
+        lines += [f"    {line}" for line in last.message.splitlines()]
+        lines += [_save(item, last.picture, seed=seed, suffix="-reduced")]
+    return "\n".join([*lines, *notes])
 
 
 def _save(item: pytest.Item, picture: str, *, seed: int, suffix: str) -> str:
@@ -142,55 +134,53 @@ def _save(item: pytest.Item, picture: str, *, seed: int, suffix: str) -> str:
     return f"picture{' of the reduced run' if suffix else ''}: {path}"
 
 
-# ------------------------------------------------------------------------------------------- the process that reduces
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class _Result:
-    lines: list[str]
-    picture: str = ""
-    is_final: bool = True
-
-
 class _OutOfTime(Exception):
     """The budget of the reduction is used up."""
 
 
-def reduce_here(item: pytest.Item, place: Path, run: Callable[[Scenario | None, bool], Run | None]) -> None:
-    """Reduce the failure that `follow_up` has described in ``place``.
+class _Reducer:
+    """The reduction of one failure in worker processes. `best` is valid whenever it is interrupted."""
 
-    ``run(scenario, watched)`` runs the test once; see `SimCluster.scenario` and `SimCluster.watched`.
-    """
-    signature = json.loads((place / "signature").read_text())
+    def __init__(self, workers: Workers, signature: str, *, until: float) -> None:
+        self.original: Scenario | None = None
+        self.best: Scenario | None = None
+        self._workers = workers
+        self._signature = signature
+        self._plain = Request(scenario=None, until=until)
 
-    def write(result: _Result) -> None:
-        (place / "next").write_text(json.dumps(asdict(result)))
-        (place / "next").replace(place / "result")
+    def reduce(self) -> str:
+        """Run all stages; return a sentence about the end."""
+        first = self._failures([self._plain])[0]
+        if first is None or first.scenario is None:
+            return "not reduced: the test does not fail in the same way when it runs alone in a process"
+        self.best = self.original = best = first.scenario
+        reduction = Reduction(self._attempt, at_once=self._workers.count)
+        for best in reduction.of_scenario(self.original):
+            self.best = best
+        if reduction.attempt(replace(best, order=())):
+            return "it also fails if all tasks run in the order of their creation"
+        recorded = self._failures([replace(self._plain, scenario=best, records_order=True)])[0]
+        if recorded is not None and recorded.scenario is not None:
+            for best in itertools.chain([recorded.scenario], reduction.of_order(recorded.scenario)):
+                if len(best.order or ()) <= MOST_TURNS:
+                    self.best = best
+        if self.best.order is None:
+            return f"it needs the order of tasks of this seed at more than {MOST_TURNS} turns"
+        return "it does not fail in this way if all tasks run in the order of their creation"
 
-    def failing(scenario: Scenario | None, *, watched: bool = False) -> Run | None:
-        done = run(scenario, watched)
-        return done if done is not None and done.signature == signature else None
+    def draw(self) -> Answer | None:
+        """Run the smallest failure for its picture."""
+        # The observer of a watched run takes calls along other code, so that run may not fail.
+        for watched in (True, False) if self.best else ():
+            if done := self._failures([replace(self._plain, scenario=self.best, watched=watched, drawn=True)])[0]:
+                return done
+        return None
 
-    def attempt(scenario: Scenario) -> Scenario | None:
-        if (place / "stop").exists():
+    def _attempt(self, scenarios: list[Scenario]) -> list[Scenario | None]:
+        if self._workers.out_of_time.is_set():
             raise _OutOfTime
-        done = failing(scenario)
-        return None if done is None else done.scenario
+        answers = self._failures([replace(self._plain, scenario=one) for one in scenarios])
+        return [None if answer is None else answer.scenario for answer in answers]
 
-    first = failing(None)
-    if first is None:
-        write(_Result(lines=["not reduced: the test does not fail in the same way when it runs alone in a process"]))
-        return
-    best = original = first.scenario
-    is_final = False
-    with contextlib.suppress(_OutOfTime):
-        write(_Result(lines=describe(best, original), is_final=False))
-        for best in reduce(original, attempt):
-            write(_Result(lines=describe(best, original), is_final=False))
-        is_final = True
-    lines, picture = describe(best, original), ""
-    if last := failing(best, watched=True) or failing(best):  # an observer takes calls along other code
-        lines += [f"with these lines, --swimring-seed {last.cluster.seed} gives:"]
-        lines += [f"    {line}" for line in last.message.splitlines()]
-        picture = last.picture(f"{item.nodeid}, reduced")
-    write(_Result(lines=lines, picture=picture, is_final=is_final))
+    def _failures(self, requests: list[Request]) -> list[Answer | None]:
+        return [answer if answer.signature == self._signature else None for answer in self._workers.run(requests)]

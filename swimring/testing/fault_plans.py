@@ -13,6 +13,8 @@ from .simulation import dice
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
+    from .task_order import Turn
+
 FAULT_KINDS: Final = ("crash", "freeze", "drain", "pause", "partition", "loss", "clock", "disk", "storage")
 """The faults that a plan draws from by default."""
 ALL_AT_ONCE: Final = "power cut"
@@ -90,3 +92,7 @@ class Scenario:
     plans: tuple[Plan, ...]
     calls: tuple[tuple[int, ...], ...]
     """For each load, the numbers of its calls."""
+    nodes: tuple[int, ...] = ()
+    """For each call of `SimCluster.start`, the number of its nodes."""
+    order: tuple[Turn, ...] | None = None
+    """The turns at which tasks do not run in the order of their creation; None if the seed decides all turns."""

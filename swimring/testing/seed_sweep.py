@@ -90,7 +90,7 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         seeds: the seeds.
         processes: how many processes to use; None for one for each processor, which workers of xdist share.
     """
-    count = min(len(seeds), processes or _free_processors())
+    count = min(len(seeds), processes or free_processors())
     if count < 1:
         raise ConfigError("--swimring-seeds", len(seeds), "at least one seed, and one process")
     with tempfile.TemporaryDirectory(prefix="swimring-sweep-") as place:
@@ -113,7 +113,7 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
     )
 
 
-def _free_processors() -> int:
+def free_processors() -> int:
     """Return the number of processors for each worker of xdist, at least 1; without xdist, all of them."""
     processors = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1  # macOS
     return max(1, processors // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
@@ -146,6 +146,7 @@ def start_worker(item: pytest.Item, more: Sequence[str], place: Path) -> subproc
         command,
         cwd=config.invocation_params.dir,
         env={**os.environ, **hash_seed(default="0")},  # the order of sets of strings has to be the same in all
+        stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,

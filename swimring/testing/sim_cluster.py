@@ -416,8 +416,10 @@ class SimCluster(BaseCluster[SimNode], Faults):
         """The plans of `random_faults` so far."""
         self.loads: list[Load[Any]] = []
         """The loads so far."""
+        self.starts: list[int] = []
+        """The number of nodes of each call of `start` so far."""
         self.scenario: Scenario | None = None
-        """Plans and calls in place of those from the seed; a reduction sets them."""
+        """Plans, calls and numbers of nodes in place of those of the test; a reduction sets them."""
         self.watched = False
         """Whether nodes that start record the attempts of their calls, for a picture."""
         self._change = trio.Event()
@@ -478,6 +480,9 @@ class SimCluster(BaseCluster[SimNode], Faults):
             gradual=gradual, restart_hold=restart_hold, state_memory=state_memory,
             middleware=middleware, resources=resources, settings=settings,
         )  # fmt: skip
+        if self.scenario is not None and len(self.starts) < len(self.scenario.nodes):
+            count = self.scenario.nodes[len(self.starts)]
+        self.starts.append(count)
         started: list[SimNode] = []
 
         def add() -> SimNode:

@@ -15,7 +15,7 @@ import trio
 from swimring import Address
 from swimring.admin.cli.gossip_ping import _path_mtu
 from swimring.net import SocketNetwork
-from swimring.testing.seed_sweep import _free_processors
+from swimring.testing.seed_sweep import free_processors
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -63,7 +63,7 @@ def test_on_windows_a_client_takes_a_secret_file_whose_mode_means_nothing(tmp_pa
 def test_without_an_affinity_a_sweep_of_seeds_uses_all_processors(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delattr(os, "sched_getaffinity", raising=False)
     monkeypatch.delenv("PYTEST_XDIST_WORKER_COUNT", raising=False)
-    assert _free_processors() == os.cpu_count()
+    assert free_processors() == os.cpu_count()
 
 
 async def test_only_linux_is_asked_for_the_mtu_of_a_path(monkeypatch: pytest.MonkeyPatch) -> None:

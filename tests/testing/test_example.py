@@ -20,7 +20,7 @@ def test_the_repaired_shop_loses_nothing() -> None:
 
 
 def test_the_naive_shop_loses_items_within_200_seeds_and_the_failure_says_under_which_and_what_was_done() -> None:
-    out = run("test_carts.py", "--naive", "--swimring-seeds", "200")
+    out = run("test_carts.py", "--naive", "--swimring-seeds", "200", "--swimring-no-shrink")
     assert re.search(r"AssertionError: <Load: .* acknowledged.* lost>: \[", out)
     command = r"pytest 'test_carts.py::test_a_bad_minute_loses_nothing' --naive --swimring-seed (\d+)\n"
     found = re.search(command, out)
@@ -31,5 +31,5 @@ def test_the_naive_shop_loses_items_within_200_seeds_and_the_failure_says_under_
 
 
 def test_the_bug_shows_within_200_seeds_without_any_fault_when_a_node_joins() -> None:
-    out = run("test_moves.py", "--naive", "--swimring-seeds", "200", "-k", "new_nodes")
+    out = run("test_moves.py", "--naive", "--swimring-seeds", "200", "--swimring-no-shrink", "-k", "new_nodes")
     assert re.search(r"AssertionError: <Load: .* lost>: \[", out)

@@ -194,7 +194,7 @@ async def test_calls(cluster, tmp_path, swimring_seed, n):
     await cluster.settled()
     assert swimring_seed not in (4, 5, 9)
 """
-    out = project.run(source, "--swimring-seeds", "12", "--swimring-processes", "2")
+    out = project.run(source, "--swimring-seeds", "12", "--swimring-processes", "2", "--swimring-no-shrink")
     assert "PYTHONHASHSEED=0 pytest 'test_it.py::test_calls[1]' --swimring-seed 4" in out
     assert "1 failed" in out
     assert "began 4" in out

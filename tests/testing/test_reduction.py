@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 
 from swimring.testing.fault_plans import FaultStep, Plan, Scenario
-from swimring.testing.reduction import reduce
+from swimring.testing.reduction import Reduction
+from tests.chaos.planted.reports import Report
 from tests.support.pytest_process import ENVIRONMENT
 
 pytest_plugins = ["pytester"]
 
 HEAD = """
-import trio
+import pytest, trio
 from swimring import Request, Service
 from swimring.testing import CounterModel, FaultStep, operation
 
@@ -75,6 +76,35 @@ async def test_it(cluster):
     await cluster.random_faults(25, kinds=["clock", "loss", "disk"])
 """
 
+RACE = """
+async def test_it(cluster):
+    await cluster.start(3, app)
+    doors = set()
+
+    async def unlock():
+        for second in range(20):
+            await trio.sleep(1)
+            doors.add(second)
+
+    async def enter():
+        for second in range(20):
+            await trio.sleep(1)
+            print("a line without an end", end="")
+            assert second in doors or second < 12
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(unlock)
+        nursery.start_soon(enter)
+"""
+
+WAITS_FOR_NODES = """
+async def test_it(cluster):
+    await cluster.start(3, app)
+    while len(cluster.running) < 2:
+        await trio.sleep(1)
+    assert not cluster.running
+"""
+
 
 @pytest.fixture
 def run(pytester, monkeypatch):
@@ -85,7 +115,7 @@ def run(pytester, monkeypatch):
         pytester.makepyfile(test_it=HEAD + source)
         return str(
             pytester.runpytest_inprocess(
-                "-pswimring.testing.plugin", "test_it.py", "--swimring-seed=1", *arguments
+                "-pswimring.testing.plugin", "test_it.py", "--swimring-seed=1", "--swimring-processes=1", *arguments
             ).stdout
         )
 
@@ -115,25 +145,36 @@ class Page(HTMLParser):
 )
 def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source, fault, options):
     out = run(source, *options)
-    steps, before, calls = map(int, re.search(r"with (\d+) of (\d+) faults and (\d+) of", out).groups())
+    steps, before, calls = map(int, re.search(r"with (\d+) of (\d+) faults.* and (\d+) of \d+ calls", out).groups())
     assert steps == 1 < before
     assert calls <= 3
     assert f" s: {fault} of n" in out
     page = Page(re.search(r"picture of the reduced run: (.+)", out)[1])
     assert any(re.search(r"n\d calls n\d: app ", text) for text in page.texts)
 
-    faults = re.search(r"await cluster\.run_faults\(.*?lasting=.*?\)", out, re.DOTALL)[0]
-    pasted = re.sub(r"await cluster\.random_faults.*", faults, source)
-    pasted = pasted.replace("rate=1", "rate=1, " + re.search(r"only=.*", out)[0])
-    seed, error = re.search(r"(--swimring-seed \d+) gives:\n +(.*)", out).groups()
-    again = run(pasted, *seed.split())
-    assert re.search(rf"^E +{re.escape(error.removeprefix('AssertionError: '))}", again, re.MULTILINE)
+    report = Report.read(out)
+    again = run(report.paste(source), f"--swimring-seed={report.seed}")
+    assert report.is_repeated_by(again)
     assert "fails in the same way" not in again
+
+
+def test_a_race_is_reduced_to_its_one_turn_and_the_pasted_mark_repeats_it_under_any_seed(run):
+    report = Report.read(run(RACE, "--swimring-shrink-for=60", "--swimring-processes=2", "--capture=no"))
+    assert report.left == "1 of 3 nodes and 1 of the turns at which tasks are shuffled"
+    assert re.search(r"at 1\d\.\d+ s: .*enter, .*then unlock", report.text)
+    assert report.is_repeated_by(run(report.paste(RACE), "--swimring-seed=99"))
+    assert "1 passed" in run(RACE.replace("async def test_", "@pytest.mark.swimring_order({})\nasync def test_"))
+
+
+def test_a_smaller_run_that_never_ends_is_given_up(run):
+    out = run(WAITS_FOR_NODES, "--swimring-shrink-for=60")
+    assert Report.read(out).left == "2 of 3 nodes"
+    assert "it also fails if all tasks run in the order of their creation" in out
 
 
 def test_a_broken_rule_is_reduced_and_its_text_stays_text_in_the_picture(run):
     out = run(WALL_CLOCK)
-    assert re.search(r"with 1 of \d+ faults:\n.* s: clock of n", out)
+    assert re.search(r"with 1 of \d+ faults and 1 of 2 nodes:\n.* s: clock of n", out)
     page = Page(re.search(r"picture: (.+\.pytest_cache.+)", out)[1])
     assert {"n1", "n2", "other.example"} <= set(page.texts)
     assert any("<img src=x>" in text for text in page.texts)
@@ -160,6 +201,8 @@ def test_a_failure_that_needed_faults_is_not_traded_for_one_of_too_few_calls():
         crashes = sum(step.fault == "crash" for step in scenario.plans[0].steps)
         return scenario if len(scenario.calls[0]) - 5 * crashes < 8 else None
 
-    *_, last = reduce(Scenario((Plan(steps, 2),), (tuple(range(10)),)), too_few_answers)
+    *_, last = Reduction(lambda some: [*map(too_few_answers, some)]).of_scenario(
+        Scenario((Plan(steps, 2),), (tuple(range(10)),))
+    )
     assert [step.fault for step in last.plans[0].steps] == ["crash"]
     assert len(last.calls[0]) == 8

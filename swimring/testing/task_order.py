@@ -1,0 +1,147 @@
+"""The order of tasks as a value, which a reduction can record, make plainer and print.
+
+A turn is a step of the scheduler at which several tasks are ready. Its decision is a number: 0 runs them in the order
+of their creation, and the others are the remaining orders in lexicographic sequence. Each group of tasks has a list of
+decisions of its own. In one list for all, any other order of two tasks of a node would shift all later positions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+import re
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias, TypeVar
+
+import trio
+
+from swimring.errors import ConfigError
+
+from .task_gate import parent_host
+from .trio_internals import scheduler
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator, Sequence
+
+T = TypeVar("T")
+
+Decisions: TypeAlias = dict[tuple[str, ...], dict[int, int]]
+"""For the names of tasks that are ready together, the decisions that are not 0, by the number of their turn."""
+
+_FORM: Final = "the lines of a report, such as {('work on n1', 'serve on n1'): {0: 1}}"
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """A turn at which tasks do not run in the order of their creation."""
+
+    tasks: tuple[str, ...]
+    """The names of the tasks that are ready, the oldest first."""
+    number: int
+    """How often tasks with these names were ready together before."""
+    decision: int
+    at: float = field(default=0.0, compare=False)
+    """The virtual second, for people."""
+
+    def __str__(self) -> str:
+        return f"at {self.at:.3f} s: {', then '.join(_arranged(self.tasks, self.decision))}"
+
+
+def decisions_of(turns: Iterable[Turn]) -> Decisions:
+    """Return ``turns`` as the argument of the mark ``swimring_order``."""
+    decisions: Decisions = {}
+    for turn in turns:
+        decisions.setdefault(turn.tasks, {})[turn.number] = turn.decision
+    return decisions
+
+
+def check_decisions(arguments: Sequence[object]) -> Decisions:
+    """Return the decisions among the ``arguments`` of the mark ``swimring_order``.
+
+    Raises:
+        ConfigError: they have another form.
+    """
+    match arguments:
+        case [dict() as decisions] if all(_fits(tasks, numbers) for tasks, numbers in decisions.items()):
+            return decisions
+    raise ConfigError("swimring_order", arguments, _FORM)
+
+
+def _fits(tasks: object, numbers: object) -> bool:
+    return (
+        isinstance(tasks, tuple)
+        and isinstance(numbers, dict)
+        and all(isinstance(one, str) for one in tasks)
+        and all(isinstance(one, int) for one in numbers)
+        and all(isinstance(one, int) and 0 <= one < math.factorial(len(tasks)) for one in numbers.values())
+    )
+
+
+@contextlib.contextmanager
+def ordering(decisions: Decisions | None) -> Iterator[list[Turn]]:
+    """Order tasks by ``decisions`` within the block, or by the seed if it is None; yield the list of the turns so far.
+
+    The block adds no task, scope or checkpoint, so a run that it only records is the same as one without it.
+    """
+    order = scheduler._r = _Order(decisions)  # noqa: SLF001
+    try:
+        yield order.turns
+    finally:
+        scheduler._r = order.seeded  # noqa: SLF001
+
+
+class _Order:
+    """Takes the place of the generator with which Trio shuffles each batch of tasks."""
+
+    def __init__(self, decisions: Decisions | None) -> None:
+        self.seeded = scheduler._r  # noqa: SLF001
+        self.turns: list[Turn] = []
+        self._decisions = decisions
+        self._counts = Counter[tuple[str, ...]]()
+        self._test = trio.lowlevel.current_task()
+
+    def shuffle(self, batch: list[trio.lowlevel.Task]) -> None:
+        """Order ``batch``, which has the oldest task first. Trio runs it from its end."""
+        if len(batch) <= 1:
+            return
+        by_age = batch[:]
+        names = tuple("the test" if task is self._test else _name(task.name, parent_host(task)) for task in batch)
+        number = self._counts[names]
+        self._counts[names] += 1
+        if self._decisions is None:
+            self.seeded.shuffle(batch)
+            decision = _decision(by_age, batch[::-1])
+        else:
+            decision = self._decisions.get(names, {}).get(number, 0)
+            batch[:] = reversed(_arranged(by_age, decision))
+        if decision:
+            self.turns.append(Turn(names, number, decision, trio.current_time()))
+
+
+@functools.lru_cache(maxsize=4096)
+def _name(task: str, host: str | None) -> str:
+    """Return a name that is equal in all processes: without an address, and without the module of a function."""
+    name = re.sub(r" at 0x[0-9a-fA-F]+", "", task) if " " in task else task.rpartition(".")[2]
+    return name if host is None else f"{name} on {host}"
+
+
+def _arranged(items: Sequence[T], decision: int) -> list[T]:
+    """Return the permutation of ``items`` with this number (Lehmer code)."""
+    positions = []
+    for choices in range(1, len(items) + 1):
+        decision, position = divmod(decision, choices)
+        positions.append(position)
+    left = list(items)
+    return [left.pop(position) for position in reversed(positions)]
+
+
+def _decision(items: Sequence[T], arranged: Sequence[T]) -> int:
+    """Return the number for which `_arranged` turns ``items`` into ``arranged``."""
+    left, decision = list(items), 0
+    for item in arranged:
+        position = left.index(item)
+        decision = decision * len(left) + position
+        del left[position]
+    return decision
