@@ -18,12 +18,14 @@ from swimring._internal.durations import Duration, to_seconds
 from .database import SimulatedDatabase, StorageTrouble
 from .disk import DiskFault, Disks, DiskTrouble, DiskVerdict
 from .packet_faults import Fault, Latency, chance
+from .sim_host import dice
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
     from types import TracebackType
 
     from .cluster_node import ClusterNode
+    from .fault_plans import FaultStep
     from .history import History
     from .network import SimProcess, SimulatedNetwork
     from .sim_host import Clock
@@ -226,6 +228,37 @@ class Faults(ABC):
     def _storage(self, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
         hosts = _hosts(nodes)
         return self._named(self.database.inject(trouble, hosts), text, hosts)
+
+    # ---------------------------------------------------------------------------------------------- steps of plans
+
+    def _block_of(
+        self, step: FaultStep, targets: Nodes, others: Sequence[ClusterNode | SimProcess]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return the fault of a step that affects links, clocks, disks or the storage."""
+        rng, half = dice(step), dice(self.network.seed, step.nodes).sample(others, (len(others) + 1) // 2)
+        blocks: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {
+            "partition": lambda: self.partition(targets, others),
+            "partial partition": lambda: self.partition(targets, half),
+            "one way": lambda: self.one_way(targets, half),
+            "flapping": lambda: self.flapping(targets, others, interval=1.0),
+            "half open": lambda: self.half_open(targets, half),
+            "refusal": lambda: self.refuse(targets),
+            "loss": lambda: self.loss(0.3, targets),
+            "duplication": lambda: self.duplication(0.5, targets),
+            "reordering": lambda: self.reordering(0.5, targets),
+            "corruption": lambda: self.corruption(0.1, targets),
+            "latency": lambda: self.latency(0.001, 0.3, targets),
+            "bandwidth": lambda: self.bandwidth(50_000, targets),
+            "clock": lambda: self.clock_skew(rng.choice((-3600, -5, 5, 3600)), targets),
+            "drift": lambda: self.clock_drift(rng.choice((-0.01, 0.01)), targets),
+            "disk": lambda: self.slow_disk(0.1, 1.0, targets),
+            "full disk": lambda: self.full_disk(targets),
+            "failing disk": lambda: self.failing_disk(0.3, targets),
+            "storage": lambda: self.storage_away(targets),
+            "slow storage": lambda: self.slow_storage(0.05, 1.0, targets),
+            "failing storage": lambda: self.failing_storage(0.3, targets),
+        }
+        return blocks[step.fault]()
 
     def _named(self, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None) -> FaultBlock:
         where = "" if hosts is None else f" at {_listed(hosts)}"

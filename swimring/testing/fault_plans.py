@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import itertools
+import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
+from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 
 from .simulation import dice
 
 if TYPE_CHECKING:
+    import random
     from collections.abc import Iterable, Sequence
 
     from .task_order import Turn
@@ -18,7 +21,15 @@ if TYPE_CHECKING:
 FAULT_KINDS: Final = ("crash", "freeze", "drain", "pause", "partition", "loss", "clock", "disk", "storage")
 """The faults that a plan draws from by default."""
 ALL_AT_ONCE: Final = "power cut"
-"""A fault of all nodes, which a plan has only on request."""
+"""The fault of all nodes."""
+MORE_FAULT_KINDS: Final = (
+    ALL_AT_ONCE, "wipe", "replace", "join", "weight", "slow", "partial partition", "one way", "flapping", "half open",
+    "refusal", "duplication", "reordering", "corruption", "latency", "bandwidth", "drift", "full disk", "failing disk",
+    "slow storage", "failing storage",
+)  # fmt: skip
+"""The faults that a plan has only on request."""
+FaultKind: TypeAlias = str | tuple[str, Duration, Duration]
+"""The name of a fault, alone or with the least and the most seconds of its steps."""
 _LONGEST: Final = 20.0
 """Seconds of a step: enough for a death by silence, and for both sides of a partition to serve."""
 
@@ -30,9 +41,9 @@ class FaultStep:
     at: float
     """Seconds from the start of the plan. A step begins later if the nodes of the one before it are not back yet."""
     fault: str
-    """One of `FAULT_KINDS`, or ``"power cut"``."""
+    """One of `FAULT_KINDS`, or of `MORE_FAULT_KINDS`."""
     nodes: tuple[str, ...]
-    """The names of the nodes that it affects."""
+    """The names of the nodes or processes that it affects."""
     seconds: float
     """How long it lasts, or how long the nodes stay down."""
 
@@ -45,35 +56,58 @@ class FaultStep:
         _check_kind(self.fault)
 
 
-def _check_kind(fault: str) -> None:
-    if fault not in {*FAULT_KINDS, ALL_AT_ONCE}:
-        raise ConfigError("fault", fault, ", ".join((*FAULT_KINDS, ALL_AT_ONCE)))
+def _check_kind(fault: object) -> None:
+    if fault not in (kinds := FAULT_KINDS + MORE_FAULT_KINDS):
+        raise ConfigError("fault", fault, ", ".join(kinds))
+
+
+def _read_kind(kind: FaultKind) -> tuple[str, tuple[float, ...]]:
+    """Return the name of a kind, and the bounds of its seconds if it has any."""
+    name, *given = kind if isinstance(kind, tuple | list) and kind else (kind,)
+    _check_kind(name)
+    bounds = tuple(to_seconds(bound, f"seconds of {name}") for bound in given)
+    if bounds and not (len(bounds) == 2 and 0 <= bounds[0] <= bounds[1] < math.inf):
+        raise ConfigError("fault", kind, "a name, or (name, least seconds, most seconds)")
+    return name, bounds
+
+
+class StepSource:
+    """Draws steps of some kinds, each for at most ``at_most`` of the nodes ``names``."""
+
+    def __init__(self, names: Sequence[str], kinds: Iterable[FaultKind], at_most: int) -> None:
+        """Check the arguments. A kind that is given twice is drawn twice as often.
+
+        Raises:
+            ConfigError: there are no nodes or kinds, a kind is wrong, or ``at_most`` is below 1.
+        """
+        self._names, self._at_most = names, at_most
+        self._kinds = sorted(map(_read_kind, [kinds] if isinstance(kinds, str) else kinds))
+        if not (names and self._kinds and at_most >= 1):
+            found = names, [name for name, _ in self._kinds], at_most
+            raise ConfigError("random_faults", found, "running nodes, some kinds, and at_most from 1 on")
+
+    def draw(self, rng: random.Random, *, at: float = 0.0, until: float = math.inf) -> FaultStep:
+        """Draw a step that begins ``at`` that second, and ends ``until`` that one at the latest."""
+        # Most faults in practice are too short for a verdict of the failure detector, and some are far longer.
+        lasts = rng.uniform(0.05, rng.choice((2.0, _LONGEST)))
+        fault, bounds = rng.choice(self._kinds)
+        nodes = sorted(rng.sample(self._names, rng.randint(1, min(self._at_most, len(self._names)))))
+        lasts = round(min(rng.uniform(*bounds) if bounds else lasts, until - at), 3)
+        return FaultStep(at, fault, tuple(self._names if fault == ALL_AT_ONCE else nodes), lasts)
 
 
 def plan_faults(
-    names: Sequence[str], seconds: float, *, kinds: Iterable[str], at_most: int, seed: object
+    names: Sequence[str], seconds: float, *, kinds: Iterable[FaultKind], at_most: int, seed: object
 ) -> list[FaultStep]:
-    """Draw steps that follow each other within ``seconds``, each for at most ``at_most`` of the nodes ``names``.
-
-    Raises:
-        ConfigError: there are no nodes or kinds, a kind is unknown, or ``at_most`` is below 1.
-    """
-    chosen = [kinds] if isinstance(kinds, str) else sorted(kinds)
-    for kind in chosen:
-        _check_kind(kind)
-    if not (names and chosen and at_most >= 1):
-        raise ConfigError("random_faults", (names, chosen, at_most), "running nodes, some kinds, and at_most from 1 on")
-    plan, now = list[FaultStep](), 0.0
+    """Draw steps that follow each other within ``seconds``; `StepSource` has the other arguments."""
+    source, plan, now = StepSource(names, kinds, at_most), list[FaultStep](), 0.0
     for number in itertools.count():
         rng = dice("fault", seed, number)  # of its own, so that no step depends on the draws of another
         at = round(now + rng.uniform(0, min(3.0, seconds / 4)), 3)
         if at >= seconds:
             break
-        # Most faults in practice are too short for a verdict of the failure detector, and some are far longer.
-        lasts = round(min(rng.uniform(0.05, rng.choice((2.0, _LONGEST))), seconds - at), 3)
-        fault, nodes = rng.choice(chosen), rng.sample(names, rng.randint(1, min(at_most, len(names))))
-        plan.append(FaultStep(at, fault, tuple(names if fault == ALL_AT_ONCE else sorted(nodes)), lasts))
-        now = at + lasts
+        plan.append(source.draw(rng, at=at, until=seconds))
+        now = at + plan[-1].seconds
     return plan
 
 

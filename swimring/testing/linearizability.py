@@ -21,7 +21,7 @@ from swimring.errors import CallError, ConfigError
 from .models import UNKNOWN, Operation
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Hashable, Iterable, Iterator
+    from collections.abc import Collection, Generator, Hashable, Iterable, Iterator
 
     from .models import Model
 
@@ -67,23 +67,45 @@ class Operations:
         self.calls: dict[RecordedCall, None] = {}
         self.next_moment: Final = itertools.count().__next__
 
+    @contextmanager
+    def recorded(self) -> Iterator[None]:
+        """Let `operation` record here within the block, also in the tasks that it starts."""
+        token = recording.set(self)
+        try:
+            yield
+        finally:
+            recording.reset(token)
+
 
 recording: Final[ContextVar[Operations]] = ContextVar("swimring_operations")
 
 
 @contextmanager
+def record_operations() -> Iterator[Collection[RecordedCall]]:
+    """Collect the calls of `operation` without a load: those of the block, and of tasks and processes that it starts.
+
+    The value of the block is the history for `check_linearizable`.
+    """
+    history = Operations()
+    with history.recorded():
+        yield history.calls.keys()
+
+
+@contextmanager
 def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCall]:
-    """Record the call in the block, in the action of a load. The block sets the ``result`` of its value.
+    """Record the call in the block, for a load or for `record_operations`. The block sets the ``result`` of its value.
 
     A block that raises or is cancelled has an unknown outcome, unless a `CallError` says that nothing was executed. To
     let the model see an error of the handler, catch it inside and make it the result.
 
     Raises:
-        ConfigError: this is not the action of a load.
+        ConfigError: this is outside of the action and the block of a load, and of `record_operations`.
     """
     history = recording.get(None)
     if history is None:
-        raise ConfigError("operation", name, "use it in the function that cluster.load calls")
+        raise ConfigError(
+            "operation", name, "use it in the function that cluster.load calls, or in record_operations()"
+        )
     call = RecordedCall(
         operation=Operation(name, key, arguments), began=history.next_moment(), time=trio.current_time()
     )
@@ -125,7 +147,7 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
     """Find an order of the calls of one key, depth first. It yields now and then, and raises if there is none."""
     calls = sorted(calls, key=lambda call: (call.ended, call.began))
     known = sum(call.ended < math.inf for call in calls)
-    running = _running_at_ends(calls, known)
+    running, needs = _running_at_ends(calls, known), _equal_predecessors(calls, known)
     # A position is the set of the calls that are placed, as bits in the order of their ends, and the state after them.
     stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
     visited: dict[tuple[int, Any], list[int]] = {}
@@ -143,7 +165,7 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
         if first > furthest[0]:
             furthest = first, placed, path
         following: list[tuple[int, Any, Any]] = []
-        for index in (index for index in running[first] if not placed >> index & 1):
+        for index in (one for one in running[first] if not placed >> one & 1 and not needs[one] & ~placed):
             call = calls[index]
             after = model.step(state, call.operation, call.result if index < known else UNKNOWN)
             if (steps := steps + 1) % _TURN == 0:
@@ -156,6 +178,22 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
         stack.extend(reversed(following))
     first, placed, path = furthest
     raise NotLinearizable(_describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1]))
+
+
+def _equal_predecessors(calls: list[RecordedCall], known: int) -> list[int]:
+    """Return for each call with an unknown outcome the bit of the last such call that asks for the same, else 0.
+
+    Equal calls can stand in for each other, so they are placed in the order in which they began. Otherwise, 30
+    increments of a counter would have a billion subsets to try.
+    """
+    latest: dict[str, int] = {}
+    found = [0] * len(calls)
+    for index in range(known, len(calls)):
+        text = repr(calls[index].operation)  # arguments need not be hashable
+        if text in latest and calls[latest[text]].operation == calls[index].operation:
+            found[index] = 1 << latest[text]
+        latest[text] = index
+    return found
 
 
 def _running_at_ends(calls: list[RecordedCall], known: int) -> list[list[int]]:

@@ -102,7 +102,8 @@ class Load(Generic[T]):
         """The numbers of acknowledged calls whose check failed. The checks run after the block."""
         self.numbers: list[int] = []
         """The numbers of the calls that have begun."""
-        self._operations = Operations()
+        self.operations = Operations()
+        """The calls that `operation` has recorded in the action, and in the block of the load."""
         self._cluster = cluster
         self._action = action
         self._patience = patience
@@ -158,7 +159,7 @@ class Load(Generic[T]):
         node, began = asker.node, trio.current_time()
         outcome, value = Outcome.UNFINISHED, None
         error: Exception | None = None
-        recording.set(self._operations)  # each call has a task of its own
+        recording.set(self.operations)  # each call has a task of its own
         try:
             with trio.move_on_after(self._patience):
                 value = await self._action(node, number)
@@ -183,13 +184,13 @@ class Load(Generic[T]):
         self._ended()
 
     def check_linearizable(self, model: Model | type[Model], *, steps: int = STEPS) -> None:
-        """Check the calls that the action has recorded with `operation` against ``model``, key by key.
+        """Check the calls that were recorded with `operation` against ``model``, key by key.
 
         Raises:
             NotLinearizable: no order of the calls of a key fits the model.
             NotDecided: no recorded call has returned, or the search needs more than ``steps`` of the model.
         """
-        check_linearizable(self._operations.calls, model, steps=steps)
+        check_linearizable(self.operations.calls, model, steps=steps)
 
     async def find_losses(self, check: Check[Any]) -> None:
         """Run ``check`` for every acknowledged call, from the first node that runs."""
@@ -220,7 +221,8 @@ async def open_load(
     opened(load)
     async with trio.open_nursery() as calls, trio.open_nursery() as making:
         making.start_soon(_make_calls, cluster, load, calls, rate, only)
-        yield load
+        with load.operations.recorded():  # for the first and the last calls, which a test makes itself
+            yield load
         making.cancel_scope.cancel()
     if check is not None:
         await cluster.settled()

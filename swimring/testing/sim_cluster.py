@@ -29,12 +29,12 @@ from swimring.placement import RangesGained, RangesLost
 from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
 
-from .cluster_faults import Faults
+from .cluster_faults import Faults, names_of
 from .cluster_node import BaseCluster
 from .database import SimulatedDatabase
 from .determinism_guard import refusing
 from .disk import Disks
-from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultStep, Plan, Scenario, plan_faults
+from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultKind, FaultStep, Plan, Scenario, StepSource, plan_faults
 from .history import AttemptRecorder, History
 from .load import open_load
 from .network import LAN, open_simulated_network
@@ -53,6 +53,7 @@ if TYPE_CHECKING:
     from swimring.rpc.connection import Connection
     from swimring.service import Middleware, ResourceReplacement, Service
 
+    from .cluster_faults import Nodes
     from .cluster_node import Beside
     from .disk import SimulatedDisk
     from .load import Action, Check, Load
@@ -484,20 +485,21 @@ class SimCluster(BaseCluster[SimNode], Faults):
             count = self.scenario.nodes[len(self.starts)]
         self.starts.append(count)
         started: list[SimNode] = []
-
-        def add() -> SimNode:
-            node = SimNode(self, f"n{len(self._nodes) + 1}", setup)
-            self._nodes[node.name] = node
-            started.append(node)
-            return node
-
         if (settings.get("expect") or 1) > 1:  # each waits for the others
+            started = [self._add_node(setup) for _ in range(count)]
             async with trio.open_nursery() as nursery:
-                for _ in range(count):
-                    nursery.start_soon(self.launch, add())
+                for node in started:
+                    nursery.start_soon(self.launch, node)
         while len(started) < count:
-            await self.launch(add())
+            started.append(self._add_node(setup))
+            await self.launch(started[-1])
         return started
+
+    def _add_node(self, setup: NodeSetup) -> SimNode:
+        """Add a machine with the next name; `launch` starts its node."""
+        name = f"n{len(self._nodes) + 1}"
+        self._nodes[name] = SimNode(self, name, setup)
+        return self._nodes[name]
 
     async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
         """Start any async function as a process on a host of its own; see `SimulatedNetwork.run`.
@@ -533,22 +535,63 @@ class SimCluster(BaseCluster[SimNode], Faults):
                 nursery.start_soon(restart, node, seconds + rng.random())
 
     async def random_faults(
-        self, seconds: Duration, *, kinds: Iterable[str] = FAULT_KINDS, at_most: int = 1
+        self,
+        seconds: Duration,
+        *,
+        kinds: Iterable[FaultKind] = FAULT_KINDS,
+        at_most: int = 1,
+        among: Nodes | None = None,
     ) -> list[FaultStep]:
         """Break the cluster for about ``seconds``, by a plan from the seed; return the plan.
 
-        One fault follows the other, each for at most ``at_most`` nodes. Afterwards all run and are connected.
+        One fault follows the other. Afterwards all nodes run and are connected. For faults that overlap, call this in
+        several tasks, of which only one may end, pause, slow or weigh each node.
+
+        Args:
+            seconds: the time within which the steps are planned.
+            kinds: names from `FAULT_KINDS` and `MORE_FAULT_KINDS`, alone or as (name, least seconds, most seconds).
+            at_most: the most nodes of one step.
+            among: the nodes, and processes of `run`, to choose from. By default these are the awake nodes, or the
+                processes if there is no such node.
 
         Raises:
-            ConfigError: no node runs, a kind is unknown, or ``at_most`` is below 1.
+            ConfigError: no node runs, a kind is wrong, or ``at_most`` is below 1.
         """
-        lasts, names, index = to_seconds(seconds, "seconds"), [node.name for node in self.awake], len(self.plans)
-        plan = Plan(tuple(plan_faults(names, lasts, kinds=kinds, at_most=at_most, seed=(self.seed, index + 1))), lasts)
+        lasts, seed = to_seconds(seconds, "seconds"), (self.seed, len(self.plans) + 1)
+        steps = plan_faults(self._targets(among), lasts, kinds=self._kinds(kinds), at_most=at_most, seed=seed)
+        return list((await self._run_plan(Plan(tuple(steps), lasts))).steps)
+
+    async def random_fault(
+        self, *, kinds: Iterable[FaultKind] = FAULT_KINDS, at_most: int = 1, among: Nodes | None = None
+    ) -> FaultStep:
+        """Run one step of `random_faults` at once, and return it. The test decides what happens between such steps.
+
+        Raises:
+            ConfigError: no node runs, a kind is wrong, or ``at_most`` is below 1.
+        """
+        step = StepSource(self._targets(among), self._kinds(kinds), at_most).draw(
+            dice("one fault", self.seed, len(self.plans))
+        )
+        await self._run_plan(Plan((step,), step.seconds))
+        return step
+
+    def _targets(self, among: Nodes | None) -> list[str]:
+        if among is not None:
+            return names_of(among)
+        return names_of(self.awake or [one for one in self.network.processes.by_host.values() if one.running])
+
+    def _kinds(self, kinds: Iterable[FaultKind]) -> Iterable[FaultKind]:
+        """Leave out of the default kinds those that need a node, if there is none."""
+        return set(FAULT_KINDS) - {"drain", "disk", "storage"} if kinds is FAULT_KINDS and not self._nodes else kinds
+
+    async def _run_plan(self, plan: Plan) -> Plan:
+        """Run ``plan``, or what a reduction has left of it; return that."""
         if self.scenario is not None:
-            plan = self.scenario.plans[index] if index < len(self.scenario.plans) else Plan((), lasts)
+            index = len(self.plans)
+            plan = self.scenario.plans[index] if index < len(self.scenario.plans) else Plan((), plan.lasting)
         self.plans.append(plan)
         await self.run_faults(plan.steps, lasting=plan.lasting)
-        return list(plan.steps)
+        return plan
 
     async def run_faults(self, plan: Iterable[FaultStep], *, lasting: Duration | None = None) -> None:
         """Run the steps of a plan, such as some of those that `random_faults` has returned.
@@ -561,50 +604,48 @@ class SimCluster(BaseCluster[SimNode], Faults):
         began = trio.current_time()
         end = None if lasting is None else began + to_seconds(lasting, "lasting")
         for step in plan:
-            if missing := sorted(set(step.nodes) - self._nodes.keys()):
-                raise ConfigError("nodes of a fault", missing, ", ".join(self._nodes))
+            known: dict[str, SimNode | SimProcess] = {**self._nodes, **self.network.processes.by_host}
+            if missing := sorted(set(step.nodes) - known.keys()):
+                raise ConfigError("nodes of a fault", missing, ", ".join(known))
             await trio.sleep_until(began + step.at)
             self.history.note_fault(repr(step))
-            await self._run_fault(step, [self._nodes[name] for name in step.nodes if self._nodes[name].running])
+            await self._run_step(step, [known[name] for name in step.nodes], known.values())
         if end is not None:
             await trio.sleep_until(end)
 
-    async def _run_fault(self, step: FaultStep, nodes: list[SimNode]) -> None:
-        async def restart(node: SimNode) -> None:
-            if step.fault == "drain":
-                await node.drain()
-            elif step.fault == "crash":
-                node.crash()
-            else:
-                node.freeze()
-            await trio.sleep(step.seconds)
-            await node.restart()
-
-        @contextlib.contextmanager
-        def paused() -> Iterator[None]:
-            with contextlib.ExitStack() as resume:
-                for node in nodes:
-                    node.pause()
-                    resume.callback(node.resume)
-                yield
-
-        blocks: dict[str, Callable[[], contextlib.AbstractContextManager[None]]] = {
-            "pause": paused,
-            "partition": lambda: self.partition(nodes, [one for one in self.nodes if one not in nodes]),
-            "loss": lambda: self.loss(0.3, nodes),
-            "clock": lambda: self.clock_skew(dice(step).choice((-3600, -5, 5, 3600)), nodes),
-            "disk": lambda: self.slow_disk(0.1, 1.0, nodes),
-            "storage": lambda: self.storage_away(nodes),
-        }
-        if step.fault == ALL_AT_ONCE:
-            await self.power_cut(step.seconds)
-        elif step.fault in blocks:
-            with blocks[step.fault]():
-                await trio.sleep(step.seconds)
-        else:
+    async def _run_step(
+        self, step: FaultStep, targets: list[SimNode | SimProcess], everyone: Iterable[SimNode | SimProcess]
+    ) -> None:
+        """Return when the fault of ``step`` has ended, and its targets are back."""
+        running = [one for one in targets if one.running]
+        nodes = [one for one in running if isinstance(one, SimNode)]
+        if step.fault in {"crash", "wipe", "freeze", "drain", "replace", ALL_AT_ONCE}:
             async with trio.open_nursery() as nursery:
-                for node in nodes:
-                    nursery.start_soon(restart, node)
+                if step.fault == ALL_AT_ONCE:
+                    nursery.start_soon(self.power_cut, step.seconds)
+                    running = [one for one in running if one not in nodes]
+                for one in running:
+                    nursery.start_soon(_end_and_restart, one, step)
+            return
+        async with contextlib.AsyncExitStack() as undo:
+            match step.fault:
+                case "pause":
+                    for one in running:
+                        one.pause()
+                        undo.callback(one.resume)
+                case "slow":
+                    for node in nodes:
+                        undo.enter_context(node.slow(0.05))
+                case "join":
+                    for node in nodes:
+                        await self.launch(self._add_node(node.setup))
+                case "weight":
+                    for node in nodes:
+                        await undo.enter_async_context(_heavier(node.node, dice(step).randint(2, 4)))
+                case _:
+                    others = [one for one in everyone if one not in targets]
+                    await undo.enter_async_context(self._block_of(step, targets, others))
+            await trio.sleep(step.seconds)
 
     def _clock_of(self, name: str) -> Clock:
         return (self._nodes.get(name) or self.network.processes.by_host[name]).clock
@@ -768,6 +809,28 @@ class SimCluster(BaseCluster[SimNode], Faults):
         for node in self.awake:
             rings = (f"{service} on {', '.join(node.node.ring(service).nodes)}" for service in self._expected_rings())
             yield " and ".join([f"{node.name} sees {', '.join(sorted(_alive(node)))}", *rings])
+
+
+async def _end_and_restart(target: SimNode | SimProcess, step: FaultStep) -> None:
+    if step.fault in {"freeze", ALL_AT_ONCE}:
+        target.freeze()
+    elif step.fault in {"drain", "replace"} and isinstance(target, SimNode):  # a program has no orderly end
+        await target.drain()
+    else:
+        target.crash()
+    await trio.sleep(step.seconds)
+    if isinstance(target, SimNode):
+        await target.restart(data=step.fault not in {"wipe", "replace"})
+    else:
+        await target.restart()
+
+
+@asynccontextmanager
+async def _heavier(node: Node, factor: int) -> AsyncIterator[None]:
+    weight = node.me.metadata.weight
+    await node.update(weight=weight * factor)
+    yield
+    await node.update(weight=weight)
 
 
 def _alive(node: SimNode) -> set[str]:

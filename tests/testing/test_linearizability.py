@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import random
+from datetime import timedelta
 
 import pytest
 import trio
@@ -13,6 +14,7 @@ from swimring import ConfigError, Request, Service
 from swimring.recipes import Sets
 from swimring.testing import (
     FAULT_KINDS,
+    MORE_FAULT_KINDS,
     UNKNOWN,
     CounterModel,
     FaultStep,
@@ -27,6 +29,7 @@ from swimring.testing import (
     check_linearizable,
     open_sim_cluster,
     operation,
+    record_operations,
     run_simulation,
 )
 from swimring.testing.fault_plans import plan_faults
@@ -97,6 +100,13 @@ def test_each_model_knows_the_last_result(model, steps, right, wrong):
         check_linearizable(calls, model)
 
 
+def test_many_equal_calls_with_unknown_outcomes_are_decided():
+    unknown = [call("add", 1, began=0) for _ in range(100)]
+    check_linearizable([*unknown, call("read", result=60, began=1, ended=2)], CounterModel, steps=20_000)
+    with pytest.raises(NotLinearizable):
+        check_linearizable([*unknown, call("read", result=101, began=1, ended=2)], CounterModel, steps=20_000)
+
+
 def test_no_verdict_is_a_failure():
     with pytest.raises(NotDecided, match="nothing to check"):
         check_linearizable([call("read", began=0)], RegisterModel)
@@ -151,8 +161,58 @@ def test_a_partition_shows_the_limit_of_keys_in_memory():
 
 
 def test_every_fault_ends_and_durable_keys_stay_linearizable():
-    plan = [FaultStep(0.5, fault, ("n2",), 2) for fault in (*FAULT_KINDS, "power cut")]
+    plan = [FaultStep(0.5, fault, ("n2",), 2) for fault in (*FAULT_KINDS, *MORE_FAULT_KINDS) if fault != "join"]
     count_under(plan, durable=True).check_linearizable(CounterModel)
+
+
+async def test_each_further_kind_does_what_its_name_says(cluster):
+    one, two = await cluster.start(2, Sets("sets", int), profile=QUICK)
+    for kind, stays in (("crash", True), ("drain", True), ("wipe", False), ("replace", False)):
+        await two.node.store.write("note", b"kept")
+        await cluster.random_fault(kinds=[(kind, 0, 0)], among=two)
+        assert ("note" in two.disk.files) == stays
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.run_faults, [FaultStep(0, "weight", ("n1",), 5)])
+        await trio.sleep(4)
+        assert one.node.me.metadata.weight > 1
+    assert one.node.me.metadata.weight == 1
+    await cluster.random_fault(kinds=[("join", 0, 0)])
+    assert [node.name for node in cluster.running if "sets" in node.node.offered_services] == ["n1", "n2", "n3"]
+    assert [len(plan.steps) for plan in cluster.plans] == [1] * 5, "a reduction can leave each of them out"
+
+
+async def test_random_faults_stay_among_the_chosen_nodes_and_within_the_seconds_of_a_kind(cluster):
+    _, *others = await cluster.start(3, profile=QUICK)
+    steps = await cluster.random_faults(30, kinds=[("clock", 1, timedelta(seconds=1.5))], among=others)
+    assert {step.nodes for step in steps} == {("n2",), ("n3",)}
+    assert all(1 <= step.seconds <= 1.5 for step in steps[:-1])
+    for wrong in (("clock", 2, 1), ("clock", 1), ("clock", -1, 1), (), 7):
+        with pytest.raises(ConfigError, match="fault"):
+            await cluster.random_faults(1, kinds=[wrong])
+
+
+async def test_programs_without_a_node_get_random_faults_and_a_history(cluster):
+    lives = []
+
+    async def forgetful():
+        lives.append(trio.current_time())
+        for count in itertools.count(1):
+            with operation("add", "k", 1) as added:
+                added.result = count
+            await trio.sleep(1)
+
+    with record_operations() as history:
+        program = await cluster.run("program", forgetful)
+        await cluster.random_faults(20, kinds=["pause", "partition"])
+        check_linearizable(history, CounterModel)
+        steps = await cluster.random_faults(200)
+    assert {step.fault for step in steps} == set(FAULT_KINDS) - {"drain", "disk", "storage"}
+    assert len(lives) == 1 + sum(step.fault in ("crash", "freeze") for step in steps)
+    assert program.running
+    with pytest.raises(NotLinearizable):
+        check_linearizable(history, CounterModel)
+    with pytest.raises(ConfigError, match="record_operations"), operation("read", "k"):
+        pass
 
 
 @pytest.mark.costly
