@@ -235,7 +235,7 @@ class Faults(ABC):
         self, step: FaultStep, targets: Nodes, others: Sequence[ClusterNode | SimProcess]
     ) -> AbstractAsyncContextManager[None]:
         """Return the fault of a step that affects links, clocks, disks or the storage."""
-        rng, half = dice(step), dice(self.network.seed, step.nodes).sample(others, (len(others) + 1) // 2)
+        half = dice(self.network.seed, step.nodes).sample(others, (len(others) + 1) // 2)
         blocks: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {
             "partition": lambda: self.partition(targets, others),
             "partial partition": lambda: self.partition(targets, half),
@@ -249,8 +249,8 @@ class Faults(ABC):
             "corruption": lambda: self.corruption(0.1, targets),
             "latency": lambda: self.latency(0.001, 0.3, targets),
             "bandwidth": lambda: self.bandwidth(50_000, targets),
-            "clock": lambda: self.clock_skew(rng.choice((-3600, -5, 5, 3600)), targets),
-            "drift": lambda: self.clock_drift(rng.choice((-0.01, 0.01)), targets),
+            "clock": lambda: self.clock_skew(step.amount, targets),
+            "drift": lambda: self.clock_drift(step.amount, targets),
             "disk": lambda: self.slow_disk(0.1, 1.0, targets),
             "full disk": lambda: self.full_disk(targets),
             "failing disk": lambda: self.failing_disk(0.3, targets),

@@ -32,6 +32,7 @@ FaultKind: TypeAlias = str | tuple[str, Duration, Duration]
 """The name of a fault, alone or with the least and the most seconds of its steps."""
 _LONGEST: Final = 20.0
 """Seconds of a step: enough for a death by silence, and for both sides of a partition to serve."""
+_AMOUNTS: Final = {"clock": (-3600, -5, 5, 3600), "drift": (-0.01, 0.01), "weight": (2, 3, 4)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,14 +47,22 @@ class FaultStep:
     """The names of the nodes or processes that it affects."""
     seconds: float
     """How long it lasts, or how long the nodes stay down."""
+    amount: float = 0
+    """The seconds of a "clock", the rate of a "drift" or the factor of a "weight"; 0 to have it drawn."""
 
     def __post_init__(self) -> None:
-        """Check the kind.
+        """Check the kind, and draw the amount.
 
         Raises:
-            ConfigError: it is unknown.
+            ConfigError: the kind is unknown.
         """
         _check_kind(self.fault)
+        if not self.amount and self.fault in _AMOUNTS:  # a field stays when a reduction moves the step
+            object.__setattr__(self, "amount", dice(self).choice(_AMOUNTS[self.fault]))
+
+    def __repr__(self) -> str:
+        amount = f", amount={self.amount!r}" if self.amount else ""
+        return f"FaultStep(at={self.at}, fault={self.fault!r}, nodes={self.nodes!r}, seconds={self.seconds}{amount})"
 
 
 def _check_kind(fault: object) -> None:

@@ -641,7 +641,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
                         await self.launch(self._add_node(node.setup))
                 case "weight":
                     for node in nodes:
-                        await undo.enter_async_context(_heavier(node.node, dice(step).randint(2, 4)))
+                        await undo.enter_async_context(_heavier(node.node, round(step.amount)))
                 case _:
                     others = [one for one in everyone if one not in targets]
                     await undo.enter_async_context(self._block_of(step, targets, others))

@@ -174,7 +174,8 @@ def test_a_smaller_run_that_never_ends_is_given_up(run):
 
 def test_a_broken_rule_is_reduced_and_its_text_stays_text_in_the_picture(run):
     out = run(WALL_CLOCK)
-    assert re.search(r"with 1 of \d+ faults and 1 of 2 nodes:\n.* s: clock of n", out)
+    assert re.search(r"with 1 of \d+ faults and 1 of 2 nodes:\n +after [01]\.\d+ s: clock of n1 for ", out)
+    assert "amount=3600)" in out
     page = Page(re.search(r"picture: (.+\.pytest_cache.+)", out)[1])
     assert {"n1", "n2", "other.example"} <= set(page.texts)
     assert any("<img src=x>" in text for text in page.texts)
