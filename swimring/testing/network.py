@@ -26,6 +26,7 @@ from swimring.identity import Address
 from swimring.net import Binding, Network
 
 from .determinism_guard import is_answering
+from .history import History
 from .host_answers import register
 from .network_core import Counters, HostStatistics, Life, NetworkCore, Trace
 from .packet_faults import (
@@ -573,14 +574,16 @@ class SimProcess:
         if not self._paused:
             self._paused = True
             self._table.gate.stop(self.name)
-            self._table.note(f"pause {self.name}")
+            self._table.history.begin("pause", self.name, f"pause {self.name}")
+            self._table.history.note_fault(f"pause {self.name}")
 
     def resume(self) -> None:
         """Continue a stopped process. Does nothing if it is not stopped."""
         if self._paused:
             self._paused = False
             self._table.gate.resume(self.name)
-            self._table.note(f"resume {self.name}")
+            self._table.history.end(self.name, "pause")
+            self._table.history.note_fault(f"resume {self.name}")
 
     async def restart(self) -> None:
         """Call the function again with the same arguments; return as `SimulatedNetwork.run` does.
@@ -589,7 +592,7 @@ class SimProcess:
             ConfigError: the process is running.
         """
         if not self._running:
-            self._table.note(f"restart {self.name}")
+            self._table.history.note_fault(f"restart {self.name}")
         await self._table.launch(self)
 
     async def wait(self) -> Any:
@@ -607,7 +610,7 @@ class SimProcess:
             self._running = self._paused = False
             self._scope.cancel()
             self._table.gate.resume(self.name)  # the tasks of a stopped process could not end
-            self._table.note(f"{self.name} {'machine lost' if silently else 'killed'}")
+            self._table.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
 
     async def live(self, *, task_status: trio.TaskStatus[Any]) -> None:
         """Run one life from start to end."""
@@ -616,6 +619,7 @@ class SimProcess:
         life = network.at(self.name).life
         life.opened(self)  # before its sockets: the tasks then end by cancellation, not by socket errors
         self._running, self._result, self._ended = True, None, trio.Event()
+        self._table.history.begin("life", self.name, f"{self.name} runs")
         try:
             with trio.CancelScope() as self._scope:
                 if "task_status" in inspect.signature(self._function).parameters:
@@ -628,6 +632,7 @@ class SimProcess:
                 raise
         finally:
             self._running = False
+            self._table.history.end(self.name, "life", "pause")
             if life.alive:
                 life.end(silently=False)
             self._ended.set()
@@ -638,14 +643,14 @@ class ProcessTable:
 
     Attributes:
         gate: holds back the tasks of stopped processes. A cluster replaces it by the gate of its nodes.
-        note: records a fault. A cluster replaces it, for its history.
+        history: the lives, pauses and faults of the processes. A cluster replaces it by its own.
     """
 
     def __init__(self, network: SimulatedNetwork, nursery: trio.Nursery, undo: ExitStack) -> None:
         """Run processes in ``nursery``; ``undo`` is closed after that nursery."""
         self.network = network
         self.gate = TaskGate(network.core.deliveries)
-        self.note: Callable[[str], None] = lambda _text: None
+        self.history = History()
         self.by_host: dict[str, SimProcess] = {}
         self._unused_gate: TaskGate | None = self.gate
         self._nursery = nursery

@@ -63,8 +63,7 @@ document.getElementById("zoom").oninput = event => {
 
 def draw(cluster: SimCluster, *, title: str, error: str, ended: float) -> str:
     """Return the page for a simulation that has ``ended`` at that virtual second, with ``error`` unless it is empty."""
-    names = [_FAULTS, *dict.fromkeys(period.node for period in cluster.history.periods if period.node)]
-    lanes = _Lanes([*names, *cluster.network.processes.by_host], ended)
+    lanes = _Lanes([_FAULTS, *(node.name for node in cluster.nodes), *cluster.network.processes.by_host], ended)
     shapes = [*lanes.grid(), *_states(cluster, lanes), *_calls(cluster, lanes)]
     if error:
         shapes.append(lanes.line("end", error, (ended, _AXIS), (ended, lanes.height)))

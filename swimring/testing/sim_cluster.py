@@ -407,7 +407,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         self.history = History()
         self.history.on_fault = self.changed
         self.gate = network.processes.gate = gate
-        network.processes.note = self.history.note_fault
+        network.processes.history = self.history
         self.name = name
         self.secret = secret
         self.seal = seal

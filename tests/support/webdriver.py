@@ -66,6 +66,12 @@ class Browser:
         pressed = [{"type": each, "value": key} for key in keys for each in ("keyDown", "keyUp")]
         await self._do("actions", {"actions": [{"type": "key", "id": "keys", "actions": pressed}]})
 
+    async def click(self, x: int, y: int) -> None:
+        """Click with the mouse at a point of the window."""
+        buttons = [{"type": each, "button": 0} for each in ("pointerDown", "pointerUp")]
+        steps = [{"type": "pointerMove", "x": x, "y": y}, *buttons]
+        await self._do("actions", {"actions": [{"type": "pointer", "id": "mouse", "actions": steps}]})
+
     async def show(self, *, width: int, height: int = 900, theme: str = "light", motion: str = "no-preference") -> None:
         """Set the size of the screen and the preferred theme."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}
