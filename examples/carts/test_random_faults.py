@@ -1,0 +1,24 @@
+"""The seed chooses the faults, and a failure is reduced to those that it needs.
+
+pytest test_random_faults.py --naive --swimring-seeds 200
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from buyers import Buyers
+
+if TYPE_CHECKING:
+    from shop import Shop
+
+    from swimring.testing import SimCluster
+
+
+async def test_random_faults_lose_nothing(cluster: SimCluster, shop: Shop) -> None:
+    await cluster.start(5, shop.service, beside=shop.beside)
+    await cluster.settled()
+    buyers = Buyers(shop, carts=4)
+    async with cluster.load(buyers.buy, rate=5, check=buyers.is_there) as load:
+        await cluster.random_faults(40)
+    assert load.lost == 0, f"{load!r}: {load.lost_numbers}"
