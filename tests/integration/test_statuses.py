@@ -158,7 +158,7 @@ def visits(key: str) -> Iterator[None]:
         visitor.join()
 
 
-def watch_and_operate(typed: Typing, folder: Path) -> None:
+def watch_and_operate(typed: Typing, tail: Callable[[str], dict[str, Any]], folder: Path) -> None:
     old, new = (key_id(bytes.fromhex(key)).hex() for key in (KEY, NEW))
     assert [one["name"] for one in typed("members")] == ["a", "b", "c"]
     assert typed("lookup", "k")["key"] == "k"
@@ -179,6 +179,7 @@ def watch_and_operate(typed: Typing, folder: Path) -> None:
     assert list(typed("config list")) == ["log-level"]
     assert typed("config unset", "log-level")
     assert typed("cordon", "b")["takes"] == "cordoned"
+    assert tail("cordon")["member"] == "b"  # now, since gossip spreads only the newest state of a member
     assert typed("uncordon", "b")["takes"] == "all"
     assert typed("drain", "c")["status"] == "left"
     assert typed("evict", "b")["status"] == "dead"
@@ -190,8 +191,7 @@ def test_with_json_every_command_prints_only_json(
     typed = Typing(ended)
     with typed.going_on("tail") as tail, typed.going_on("top", "--every", "0.2") as top:
         assert top("handlers")["silent"] == []
-        watch_and_operate(typed, folder)
-        assert tail("cordon")["member"] == "b"
+        watch_and_operate(typed, tail, folder)
     assert [one["service"] for one in typed("schema", HELLO)] == ["hello"]
     assert typed("new", str(folder / "made"))["files"]
     assert typed("completion", "bash")["shell"] == "bash"
