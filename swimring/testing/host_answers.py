@@ -14,6 +14,7 @@ import os
 import random
 import sys
 import time
+import uuid
 from typing import TYPE_CHECKING, Any, Final
 
 from .builtin_redirection import copy_of, is_builtin, redirected
@@ -102,6 +103,10 @@ def answered(seed: int, until: CodeType) -> Iterator[Callable[[Any], Callable[..
         for owner in (random.Random, random):
             undo.callback(setattr, owner, "seed", vars(owner)["seed"])
             setattr(owner, "seed", answering(vars(owner)["seed"], _seed))  # noqa: B010 - mypy forbids the assignment
+        # `uuid7` (Python 3.14) counts on from its last value as long as the clock is not past it.
+        if (last := "_last_timestamp_v7") in vars(uuid):
+            undo.callback(setattr, uuid, last, vars(uuid)[last])
+            setattr(uuid, last, None)
         yield lambda method: answering(method, _DATES[method.__name__])
 
 

@@ -294,6 +294,17 @@ def test_random_numbers_repeat_with_the_seed_and_differ_by_host_and_life():
     assert len({value for values in first + other for value in values}) == 32
 
 
+@pytest.mark.skipif(not hasattr(uuid, "uuid7"), reason="needs Python 3.14")
+def test_uuid7_has_the_time_of_the_host_whatever_was_drawn_before():
+    async def draw():
+        return uuid.uuid7()
+
+    real = uuid.uuid7()
+    assert run_simulation(draw, seed=1) == run_simulation(draw, seed=1)
+    assert run_simulation(draw, seed=1).time == 1000 * START
+    assert uuid.uuid7() > real
+
+
 def test_the_clock_is_real_for_logging_within_allow_and_afterwards(caplog):
     async def main():
         logging.getLogger("tests.programs").warning("noted")
