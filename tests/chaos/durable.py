@@ -3,11 +3,12 @@
 Each scenario checks every call: no acknowledged increment is missing or doubled, and no answer is stale.
 """
 
+import math
 import secrets
 import statistics
 import sys
 import tempfile
-from collections import Counter, defaultdict
+from collections import Counter
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ import trio
 from swimring.client import connect
 from swimring.identity import Fence
 from swimring.storage import Existing, Save, open_storage
+from swimring.testing import CounterModel, NotDecided, NotLinearizable, Operation, RecordedCall, check_linearizable
 from tests.support.network_namespaces import open_wires, why_not
 from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
 
@@ -141,36 +143,37 @@ async def durable_partition(plan):
 
 
 def _judge(name, plan, fleet, calls, finals):
-    wrong = find_violations(calls, finals)
     figures = {
         "storage": plan.storage,
         "calls": len(calls),
         "increments": sum(call["adds"] and "value" in call for call in calls),
         "failed": dict(Counter(call["error"] for call in calls if "error" in call)),
-        **{kind: wrong[kind] for kind in ("missing", "doubled", "stale")},
     }
-    broken = [f"{count} {kind}" for kind, count in wrong.items() if count]
+    broken = find_violations(calls, finals)
     broken += [f"{node} printed {count} tracebacks" for node, count in fleet.complaints().items()]
     return Found(name=name, figures=figures, broken=broken)
 
 
 def find_violations(calls, finals):
-    """Count increments that are missing or doubled, and answers that lack what was answered before they began."""
-    by_key, wrong = defaultdict(list), Counter()
-    for call in calls:
-        by_key[call["key"]].append(call)
-    for key, own in by_key.items():
-        answered = [call for call in own if "value" in call]
-        counts = [call["value"] for call in answered if call["adds"]]
-        unknown = sum(call["adds"] and call.get("maybe_executed", False) for call in own)
-        wrong["missing"] += len(counts) - len({count for count in counts if count <= finals[key]})
-        wrong["doubled"] += max(0, finals[key] - len(counts) - unknown)
-        newest, ended = 0, sorted(answered, key=lambda call: -call["ended"])
-        for call in sorted(answered, key=lambda call: call["began"]):
-            while ended and ended[-1]["ended"] < call["began"]:
-                newest = max(newest, ended.pop()["value"])
-            wrong["stale"] += call["value"] < newest + call["adds"]
-    return wrong
+    """Return why the calls, and the values that were read after them, are not the history of counters."""
+    history = [
+        RecordedCall(
+            operation=Operation("add", call["key"], (1,)) if call["adds"] else Operation("read", call["key"]),
+            began=call["began"], ended=call.get("ended", math.inf), result=call.get("value"), time=call["began"],
+        )
+        for call in calls
+        if call.get("maybe_executed", True)
+    ]  # fmt: skip
+    end = max(call.get("ended", call["began"]) for call in calls) + 1
+    history += [
+        RecordedCall(operation=Operation("read", key), began=end, ended=end, result=value, time=end)
+        for key, value in finals.items()
+    ]
+    try:
+        check_linearizable(history, CounterModel)
+    except (NotLinearizable, NotDecided) as error:
+        return [str(error)]
+    return []
 
 
 async def many_keys(plan):

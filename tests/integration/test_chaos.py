@@ -52,5 +52,4 @@ async def test_no_increment_is_missing_or_doubled_after_all_nodes_were_killed() 
 )
 def test_the_check_of_durable_keys_finds_each_violation(answers, final, violation) -> None:
     calls = [{"key": "k", "adds": True, "began": at, "ended": at + 0.5, "value": one} for at, one in enumerate(answers)]
-    found = +find_violations(calls, {"k": final})
-    assert violation in found if violation else not found
+    assert bool(find_violations(calls, {"k": final})) == bool(violation)

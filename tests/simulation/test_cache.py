@@ -11,8 +11,9 @@ import trio
 from swimring import NodeClosed
 from swimring.recipes import Cache
 from swimring.recipes.cache.shared_loads import SharedLoads
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import current_seed, dice
 from tests.support.counter_cluster import fail_one, grown
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
@@ -80,29 +81,28 @@ class Source:
                 self.invalidated[key] = max(number, self.invalidated[key])
 
 
-async def run_under_faults() -> list[str]:
+async def run_under_faults(cluster: SimCluster) -> list[str]:
     """Let one node fail after the other while callers read; return what went wrong."""
     source, rng = Source(), dice("faults", current_seed())
-    async with open_sim_cluster() as cluster:
-        nodes = await cluster.start(4, source.pages, profile=QUICK)
-        await grown(cluster)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(source.change, cluster)
-            for node in nodes:
-                nursery.start_soon(source.read, node)
-            for _ in range(2):
-                await trio.sleep(rng.uniform(0, 3))
-                await fail_one(cluster, nodes[1:], rng)
-            nursery.cancel_scope.cancel()
+    nodes = await cluster.start(4, source.pages, profile=QUICK)
+    await grown(cluster)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(source.change, cluster)
+        for node in nodes:
+            nursery.start_soon(source.read, node)
+        for _ in range(2):
+            await trio.sleep(rng.uniform(0, 3))
+            await fail_one(cluster, nodes[1:])
+        nursery.cancel_scope.cancel()
     assert source.reads > 100
     return source.wrong
 
 
 @pytest.mark.costly
-def test_values_are_loaded_once_at_a_time_and_are_new_enough(seed: int) -> None:
-    assert run_simulation(run_under_faults, seed=seed) == []
+async def test_values_are_loaded_once_at_a_time_and_are_new_enough(cluster: SimCluster, seed: int) -> None:
+    assert await run_under_faults(cluster) == []
 
 
 def test_loads_that_go_on_after_their_callers_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SharedLoads, "_end_unneeded", lambda *_: None)
-    assert any(run_simulation(run_under_faults, seed=seed) for seed in range(200))
+    assert is_found(run_under_faults)

@@ -15,17 +15,19 @@ from swimring.ownership.replicated.state_transfer import StateTransfer
 from swimring.service import Request, Service
 from swimring.state import NEVER_WRITTEN
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
     from swimring.state import StateKey, Version
-    from swimring.testing import SimCluster, SimNode
+    from swimring.testing import FaultStep, SimCluster, SimNode
 
 INTERVAL = 16.0
 """Seconds between the rounds that collect tombstones, instead of a minute. A silent connection ends after 15 s."""
 MISSED_FOR = 120.0
 """Seconds for which the return of a dead member is possible, instead of an hour."""
 KEYS = [f"k{number}" for number in range(6)]
+FAULTS = (("crash", 2, 6), ("drain", 2, 4), ("pause", 10, 4.5 * INTERVAL), ("partition", 10, 4.5 * INTERVAL))
 
 
 @pytest.fixture(autouse=True)
@@ -121,31 +123,16 @@ class Deletions:
             for state_key, version in tombstones.items():
                 self._deleted[state_key] = max(version, self._deleted.get(state_key, version))
 
-    async def fail(self, fault: str) -> None:
+    async def fail(self) -> FaultStep:
         """Let one node fail while keys are deleted and written, and wait until it serves again."""
-        rng, node = self.rng, self.rng.choice(self.cluster.awake)
-        self.away = node
-        if fault == "crash":
-            node.crash()
-            await self.use()
-            await node.restart()
-        elif fault == "drain":
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(node.drain)
-                await self.use()
-            await node.restart()
-        elif fault == "pause":
-            node.pause()
-            await self.use()
-            await trio.sleep(rng.uniform(0, 4 * INTERVAL))
-            node.resume()
-        else:
-            with self.cluster.isolate([node]):
-                await self.use()
-                await trio.sleep(rng.uniform(0, 4 * INTERVAL))
+        self.away = self.rng.choice(self.cluster.awake)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.use)
+            step = await self.cluster.random_fault(kinds=FAULTS, among=[self.away])
         await self.cluster.settled()
         self.away = None
-        await trio.sleep(rng.uniform(0, 5))
+        await trio.sleep(self.rng.uniform(0, 5))
+        return step
 
     async def use(self) -> None:
         """Delete some keys, and write others."""
@@ -155,33 +142,30 @@ class Deletions:
         await self.change(some[1:], 0)
 
 
-async def delete_under_faults() -> list[str]:
+async def delete_under_faults(cluster: SimCluster) -> list[str]:
     """Let two nodes fail, one after the other; return what is wrong in the end, or was meanwhile."""
     replicas = 1 + current_seed() % 2
     links = Links(replicas=replicas)
-    async with open_sim_cluster() as cluster:
-        await cluster.start(replicas + 2, links.service, profile=QUICK)
-        await cluster.settled()
-        run = Deletions(cluster, links)
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(run.watch_copies)
-            await run.change(KEYS, 5)
-            for _ in range(2):
-                fault = run.rng.choice(["crash", "drain", "pause", "cut off"])
-                await run.fail(fault)
-                await run.check_values(f"after a node was {fault}")
-            with trio.fail_after(6 * INTERVAL):
-                while any(one.node.ownership.store.deleted for one in cluster.running):  # noqa: ASYNC110 - virtual time
-                    await trio.sleep(1)
-            await run.check_values("in the end")
-            run.check_copies(replicas)
-            nursery.cancel_scope.cancel()
-        return run.wrong
+    await cluster.start(replicas + 2, links.service, profile=QUICK)
+    await cluster.settled()
+    run = Deletions(cluster, links)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run.watch_copies)
+        await run.change(KEYS, 5)
+        for _ in range(2):
+            await run.check_values(f"after {await run.fail()}")
+        with trio.fail_after(6 * INTERVAL):
+            while any(one.node.ownership.store.deleted for one in cluster.running):  # noqa: ASYNC110 - virtual time
+                await trio.sleep(1)
+        await run.check_values("in the end")
+        run.check_copies(replicas)
+        nursery.cancel_scope.cancel()
+    return run.wrong
 
 
 @pytest.mark.invariant
-def test_deleted_keys_stay_deleted_while_nodes_crash_drain_pause_and_are_cut_off(seed: int) -> None:
-    assert run_simulation(delete_under_faults, seed=seed) == []
+async def test_deleted_keys_stay_deleted_while_nodes_crash_drain_pause_and_are_cut_off(cluster, seed):
+    assert await delete_under_faults(cluster) == []
 
 
 @pytest.mark.slow
@@ -193,7 +177,7 @@ def test_deleted_keys_return_if_tombstones_are_forgotten_after_a_time(monkeypatc
 
     monkeypatch.setattr(PeerClient, "missing", lambda *_args, **_options: frozenset())
     monkeypatch.setattr(StateTransfer, "wait_settled", wait_for_nothing)
-    assert any(run_simulation(delete_under_faults, seed=seed) for seed in range(200))
+    assert is_found(delete_under_faults, first=1)
 
 
 async def delete_on_one_side() -> list[str]:

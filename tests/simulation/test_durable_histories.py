@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
-from collections import defaultdict
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 import trio
@@ -13,11 +12,23 @@ from swimring import CallError, Request, Service
 from swimring.ownership.durable import storage_client
 from swimring.ownership.durable.backend import DurableBackend
 from swimring.ownership.durable.storage_client import StorageClient
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import (
+    CounterModel,
+    NotLinearizable,
+    Outcome,
+    current_seed,
+    dice,
+    operation,
+)
 from swimring.testing.database import SimulatedDatabase
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
-FAULTS = ("partition", "partition", "crash", "pause", "drain", "power cut", "storage away", "slow storage")
+PARTITION = ("partition", 3, 16)
+FAULTS = (
+    PARTITION, PARTITION, ("wipe", 0.1, 2), ("replace", 0.1, 2), ("pause", 0.5, 8), ("power cut", 0.1, 2),
+    ("storage", 1, 7), ("slow storage", 1, 4),
+)  # fmt: skip
 
 
 @dataclass
@@ -27,23 +38,14 @@ class Counted(Exception):
     value: int
 
 
-@dataclass
-class Call:
-    adds: bool
-    began: float
-    ended: float = math.inf
-    value: int | None = None
-    is_refused: bool = False
-
-
 class Counters:
-    """A durable service with a handler of each kind, and the history of its calls."""
+    """A durable service with a handler of each kind."""
 
     def __init__(self, *, new_keys):
         self.new_keys = new_keys
         self.service = app = Service("counter", errors=[Counted])
         counters = app.own_keys(int, durable=True)
-        self.history = defaultdict(list)
+        self.keys = set()
         self.ran, self.refused = set(), set()
 
         async def add(request: Request, number: int) -> int:
@@ -77,86 +79,38 @@ class Counters:
         await self.make(node, key, rng.choice(self.writes if rng.random() < 0.35 else self.reads), number)
 
     async def make(self, node, key, handler, number):
-        call = Call(adds=handler in self.writes, began=trio.current_time())
-        self.history[key].append(call)
-        with trio.move_on_after(20):
+        self.keys.add(key)
+        with operation("add", key, 1) if handler in self.writes else operation("read", key) as call:
             try:
-                call.value = await node.call(handler, key, number)
+                call.result = await node.call(handler, key, number)
             except Counted as error:
-                call.value = error.value
+                call.result = error.value
             except CallError as error:
-                call.is_refused = not error.maybe_executed
-                self.refused.update([number] if call.is_refused else [])
-                return
-            call.ended = trio.current_time()
-
-    def wrong(self):
-        found = [f"{key}: {one}" for key, calls in self.history.items() for one in violations(calls)]
-        return found + [f"the refused call {number} ran" for number in self.refused & self.ran]
+                self.refused.update([] if error.maybe_executed else [number])
+                raise
 
 
-def violations(calls):
-    """Yield why no order of these calls is that of a counter. The values of its increments fix the order."""
-    done = [call for call in calls if call.value is not None]
-    sums = [call.value for call in done if call.adds]
-    if len(set(sums)) < len(sums):
-        yield "an increment was lost"
-    unknown = [call.began for call in calls if call.adds and call.value is None and not call.is_refused]
-    for call in done:
-        if any(one.ended < call.began and one.value + call.adds > call.value for one in done):
-            yield f"the stale value {call.value}"
-        if any(one.adds and one.began > call.ended and one.value <= call.value for one in done):
-            yield f"the value {call.value} before its increment"
-        if call.value - sum(one <= call.value for one in sums) > sum(began < call.ended for began in unknown):
-            yield "an increment counts twice"
-
-
-async def inject(cluster, fault, rng):
-    node = rng.choice(cluster.nodes)
-    if fault == "partition":
-        order = rng.sample(cluster.nodes, len(cluster.nodes))
-        with cluster.partition(order[:2], order[2:]):
-            await trio.sleep(rng.uniform(3, 16))
-    elif fault == "pause":
-        node.pause()
-        await trio.sleep(rng.uniform(0.5, 8))
-        node.resume()
-    elif fault == "power cut":
-        await cluster.power_cut(rng.uniform(0.1, 2))
-    elif fault == "storage away":
-        with cluster.storage_away(rng.choice([None, [node]])):
-            await trio.sleep(rng.uniform(1, 7))
-    elif fault == "slow storage":
-        with cluster.slow_storage(0.05, 1.0):
-            await trio.sleep(rng.uniform(1, 4))
-    else:
-        await node.drain() if fault == "drain" else node.crash()
-        await trio.sleep(rng.uniform(0.1, 2))
-        await node.restart(data=False)
-
-
-async def count_under_faults(faults=FAULTS, new_keys=0.5):
-    counters, rng = Counters(new_keys=new_keys), dice("faults", current_seed())
-    async with open_sim_cluster() as cluster:
-        for skew in (0, 0, rng.uniform(-60, 60), rng.uniform(-3, 3)):
-            await cluster.start(1, counters.service, profile=QUICK, skew=skew)
-        await cluster.settled()
+async def count_under_faults(cluster, kinds=FAULTS, at_most=4, new_keys=0.5):
+    counters, rng = Counters(new_keys=new_keys), dice("clocks", current_seed())
+    for skew in (0, 0, rng.uniform(-60, 60), rng.uniform(-3, 3)):
+        await cluster.start(1, counters.service, profile=QUICK, skew=skew)
+    await cluster.settled()
+    async with cluster.load(counters.call, rate=8, patience=20) as load:
         with cluster.failing_storage(0.01), cluster.slow_storage(0.001, 0.03):
-            async with cluster.load(counters.call, rate=8):
-                for _ in range(3):
-                    await inject(cluster, rng.choice(faults), rng)
-                    await trio.sleep(rng.uniform(0, 2))
+            await cluster.random_faults(22, kinds=kinds, at_most=at_most)
         await cluster.power_cut()
         await trio.sleep(1)
-        for key in list(counters.history):
-            await counters.make(cluster.nodes[0].node, key, counters.reads[0], -1)
-            assert counters.history[key][-1].value is not None
-    return counters.wrong()
+        for key in sorted(counters.keys):
+            with trio.fail_after(20):
+                await counters.make(cluster.nodes[0].node, key, counters.reads[0], -1)
+    load.check_linearizable(CounterModel)
+    assert not counters.refused & counters.ran
+    assert not [record for record in load.records if record.outcome is Outcome.UNEXPLAINED]
 
 
 @pytest.mark.invariant
-def test_every_history_of_a_durable_key_is_linearizable(seed):
-    assert run_simulation(count_under_faults, seed=seed) == []
+async def test_every_history_of_a_durable_key_is_linearizable(cluster, seed):
+    await count_under_faults(cluster)
 
 
 # ------------------------------------------------------------------------------------------------------- planted bugs
@@ -187,6 +141,8 @@ PLANTED = {
     "a row that appears is not noticed": [(StorageClient, "_send_checks", miss_new_rows)],
     "a check from before the call": [(StorageClient, "check", trust_any_check)],
 }
+FOUND_BY = {"a save without the fence": 2, "a row that appears is not noticed": 15}
+"""Seeds that are known to find them."""
 
 
 @pytest.mark.slow
@@ -194,7 +150,5 @@ PLANTED = {
 def test_each_rule_that_is_left_out_is_missed_within_200_seeds(bug, monkeypatch):
     for change in PLANTED[bug]:
         monkeypatch.setattr(*change)
-    assert any(
-        run_simulation(count_under_faults, ("partition",), 1.0 if "appears" in bug else 0.0, seed=seed)
-        for seed in range(200)
-    )
+    scenario = partial(count_under_faults, kinds=[PARTITION], at_most=2, new_keys=1.0 if "appears" in bug else 0.0)
+    assert is_found(scenario, by=NotLinearizable, first=FOUND_BY.get(bug, 0))

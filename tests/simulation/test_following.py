@@ -14,13 +14,15 @@ from swimring.calls.followed_stream import FollowedStream
 from swimring.errors import CallError, HandlerFailed, NodeClosed, OwnershipLost
 from swimring.service import Endpoint, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster, SimNode
 
 KEYS = [f"m{number}" for number in range(3)]
-FAULTS = ["kill", "drain", "pause", "partition"]
+FAULTS = [("crash", 0, 5), ("drain", 0, 2), ("pause", 0, 12), None]
+"""None is a partition in which a follower stays with a node that keeps the state."""
 
 
 @dataclass(frozen=True, order=True)
@@ -119,62 +121,39 @@ class Marks:
         ]
 
 
-async def something_happens(
-    cluster: SimCluster, keepers: list[SimNode], fault: str, *, with_it: list[SimNode] | None = None
-) -> None:
-    """Let the fault happen to one of the nodes that keep the state, and heal it.
-
-    The nodes ``with_it`` are on its side of a partition.
-    """
-    rng = dice("fault", current_seed(), trio.current_time())
-    victim = rng.choice(keepers)
-    if fault == "kill":
-        victim.crash()
-        await trio.sleep(rng.uniform(0, 5))
-        await victim.restart()
-    elif fault == "drain":
-        await victim.drain()
-        await trio.sleep(rng.uniform(0, 2))
-        await victim.restart()
-    elif fault == "pause":
-        victim.pause()
-        await trio.sleep(rng.uniform(0, 12))
-        victim.resume()
-    else:
-        side = [victim, *(with_it or ())]
-        with cluster.partition(side, [node for node in cluster.awake if node not in side]):
-            await trio.sleep(rng.uniform(0, 15))
-    await cluster.settled()
-
-
-async def follow_under_faults() -> list[str]:
+async def follow_under_faults(cluster: SimCluster) -> list[str]:
     """Let nodes fail while two nodes follow keys that are written; return what is wrong in the end."""
     marks, fault = Marks(replicas=1), FAULTS[current_seed() % len(FAULTS)]
-    async with open_sim_cluster() as cluster:
-        keepers = await cluster.start(3, marks.service, profile=QUICK)
-        followers = await cluster.start(2, profile=QUICK)
-        await cluster.settled()
-        async with trio.open_nursery() as following:
-            for number, key in enumerate(KEYS):
-                for follower in followers:
-                    following.start_soon(lambda f=follower, k=key, n=number: marks.follow(f, k, slow=0.3 * n))
-            async with trio.open_nursery() as writing:
-                writing.start_soon(marks.write_for_ever, cluster)
-                for _ in range(2):
-                    await trio.sleep(1)
-                    await something_happens(cluster, keepers, fault, with_it=followers[:1])
-                writing.cancel_scope.cancel()
-            await trio.sleep(10)
-            wrong = await marks.find_outdated(cluster)
-            following.cancel_scope.cancel()
+    rng = dice("sides", current_seed())
+    keepers = await cluster.start(3, marks.service, profile=QUICK)
+    followers = await cluster.start(2, profile=QUICK)
+    await cluster.settled()
+    async with trio.open_nursery() as following:
+        for number, key in enumerate(KEYS):
+            for follower in followers:
+                following.start_soon(lambda f=follower, k=key, n=number: marks.follow(f, k, slow=0.3 * n))
+        async with trio.open_nursery() as writing:
+            writing.start_soon(marks.write_for_ever, cluster)
+            for _ in range(2):
+                await trio.sleep(1)
+                if fault:
+                    await cluster.random_fault(kinds=[fault], among=keepers)
+                else:
+                    with cluster.isolate([rng.choice(keepers), followers[0]]):
+                        await trio.sleep(rng.uniform(0, 15))
+                await cluster.settled()
+            writing.cancel_scope.cancel()
+        await trio.sleep(10)
+        wrong = await marks.find_outdated(cluster)
+        following.cancel_scope.cancel()
     wrong += [f"{marks.gaps} gaps"] if marks.gaps else []
     wrong += [f"{place} was hardly followed" for place, seen in marks.seen.items() if len(seen) < 3]
     return wrong + marks.find_steps_back()
 
 
 @pytest.mark.invariant
-def test_a_follower_never_goes_back_and_ends_with_the_newest_state(seed: int) -> None:
-    assert run_simulation(follow_under_faults, seed=seed) == []
+async def test_a_follower_never_goes_back_and_ends_with_the_newest_state(cluster: SimCluster, seed: int) -> None:
+    assert await follow_under_faults(cluster) == []
 
 
 @pytest.mark.slow
@@ -182,7 +161,7 @@ def test_followers_go_back_if_they_ignore_versions(monkeypatch: pytest.MonkeyPat
     """A planted bug: a follower takes each item that the next owner sends."""
     is_news = FollowedStream._is_news
     monkeypatch.setattr(FollowedStream, "_is_news", lambda *arguments: is_news(*arguments) or True)
-    assert any(run_simulation(follow_under_faults, seed=seed) for seed in range(200))
+    assert is_found(follow_under_faults)
 
 
 def test_a_follower_does_not_go_back_to_the_state_that_is_left_after_a_crash(seed: int) -> None:

@@ -12,7 +12,7 @@ import trio
 from swimring.errors import CallError, NodeClosed
 from swimring.service import KeyState, Request, Service
 from swimring.state import key_limits
-from swimring.testing import SimulatedHost, current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import SimulatedHost, current_seed, dice, run_simulation
 from tests.support.ownership_nodes import open_nodes
 from tests.support.quick_profile import QUICK
 
@@ -103,14 +103,10 @@ async def disturb(cluster: SimCluster, visits: Visits) -> None:
     rng = dice("faults", current_seed())
     for _ in range(3):
         await trio.sleep(rng.uniform(5, 15))
-        node = rng.choice(cluster.running)
-        if rng.random() < 0.5:
-            node.crash()
+        fault = rng.choice(["crash", "drain"])
+        if fault == "crash":
             visits.forget_uses_since(trio.current_time() - REPORTED_WITHIN)
-        else:
-            await node.drain()
-        await trio.sleep(rng.uniform(2, 8))
-        await node.restart()
+        await cluster.random_fault(kinds=[(fault, 2, 8)])
         await cluster.settled()
 
 
@@ -149,20 +145,16 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int) -> None:
 
 @pytest.mark.invariant
 @pytest.mark.usefixtures("short_grace")
-def test_a_key_lives_as_long_as_promised_and_not_longer(seed: int) -> None:
-    async def scenario() -> None:
-        visits = Visits()
-        async with open_sim_cluster() as cluster:
-            await cluster.start(3, visits.service, profile=QUICK)
-            await cluster.settled()
-            async with trio.open_nursery() as nursery:
-                for number in range(15):
-                    nursery.start_soon(visits.keep_calling, cluster, f"k{number}")
-                await disturb(cluster, visits)
-                nursery.cancel_scope.cancel()
-            assert not visits.wrong, "\n".join(visits.wrong)
-            assert min(visits.outcomes["kept"], visits.outcomes["new"]) > 3
-            await trio.sleep(FORGET_AFTER + 4 * GRACE)
-            assert [len(one.node.ownership.store) for one in cluster.running] == [0] * 3
-
-    run_simulation(scenario, seed=seed)
+async def test_a_key_lives_as_long_as_promised_and_not_longer(cluster: SimCluster, seed: int) -> None:
+    visits = Visits()
+    await cluster.start(3, visits.service, profile=QUICK)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        for number in range(15):
+            nursery.start_soon(visits.keep_calling, cluster, f"k{number}")
+        await disturb(cluster, visits)
+        nursery.cancel_scope.cancel()
+    assert not visits.wrong, "\n".join(visits.wrong)
+    assert min(visits.outcomes["kept"], visits.outcomes["new"]) > 3
+    await trio.sleep(FORGET_AFTER + 4 * GRACE)
+    assert [len(one.node.ownership.store) for one in cluster.running] == [0] * 3

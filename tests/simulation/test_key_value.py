@@ -3,104 +3,67 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import pytest
-import trio
 
 from swimring.ownership import activations
 from swimring.recipes import Conflict, KeyValue
-from swimring.testing import current_seed, dice, run_simulation
+from swimring.testing import Model, NotLinearizable, check_linearizable, dice, operation
 from tests.support.owner_kills import kill_owners
-
-if TYPE_CHECKING:
-    import random
-
-    from swimring import Node
+from tests.support.planted_bugs import is_found
 
 KEY = "k"
+REFUSED = "refused"
 
 
-@dataclass
-class Operation:
-    """A read or a write that may have taken effect between two moments, and what it was told."""
+class Versions(Model):
+    """Versions rise, and each has a value of its own. A read may show a write that is not in the history.
 
-    began: float
-    ended: float
-    value: int
-    version: int
-    writes: bool
-
-
-def disorder(operations: list[Operation]) -> list[str]:
-    """Return what is wrong with a history of one key, in which each write has a value of its own.
-
-    Each write makes one version. So the history is linearisable if versions and values belong together, and versions
-    never fall in real time.
+    The state is the current version with its value, and all values that were written or refused.
     """
-    wrong, values, versions = [], dict[int, int](), dict[int, int]()
-    for one in operations:
-        if values.setdefault(one.version, one.value) != one.value:
-            wrong.append(f"version {one.version} is {values[one.version]} and {one.value}")
-        if versions.setdefault(one.value, one.version) != one.version:
-            wrong.append(f"{one.value} was written twice, as {versions[one.value]} and {one.version}")
-    floor, ended = 0, sorted(operations, key=lambda one: one.ended, reverse=True)
-    for one in sorted(operations, key=lambda one: one.began):
-        while ended[-1].ended < one.began:
-            floor = max(floor, ended.pop().version)
-        if one.version < floor or (one.writes and one.version == floor):
-            wrong.append(f"{one} came after version {floor}")
-    return wrong
+
+    initial = ((0, None), frozenset())
+
+    def step(self, state, operation, result):
+        current, used = state
+        if operation.name == "get" and result == current:
+            return state
+        version, value = result if operation.name == "get" else (result, *operation.arguments)
+        if value in used:
+            return None
+        if version == REFUSED:
+            return current, used | {value}
+        return ((version, value), used | {value}) if version > current[0] else None
 
 
-class History:
-    """What the callers of one key were told."""
+async def check_history(cluster):
+    """Check the history of a key whose owner is killed three times."""
+    store, rng = KeyValue("kv", int, replicas=1), dice("history", cluster.seed)
+    values, seen = itertools.count(1), {}
 
-    def __init__(self, store: KeyValue[int], rng: random.Random) -> None:
-        self.store = store
-        self.rng = rng
-        self.operations: list[Operation] = []
-        self.refused: set[int] = set()
-        """The values of writes that met another version."""
-        self._versions: dict[int, int] = {}
-        """By caller, the version that it has seen last."""
-        self._values = itertools.count(1)
-
-    async def call(self, caller: int, node: Node) -> None:
+    async def call(caller, node):
         """Read or write; half of the writes expect the version that the caller has seen last."""
-        began, value, writes = trio.current_time(), next(self._values), self.rng.random() < 0.6
-        expect = self._versions.get(caller, 0) if self.rng.random() < 0.5 else None
-        try:
-            if writes:
-                version = await self.store.put(node, KEY, value, expect=expect)
-            elif (entry := await self.store.entry(node, KEY)) is None:
-                return
-            else:
-                value, version = entry.value, entry.version
-        except Conflict as conflict:
-            version = conflict.version
-            self.refused.add(value)
-        else:
-            self.operations.append(Operation(began, trio.current_time(), value, version, writes))
-        self._versions[caller] = version
+        if rng.random() < 0.4:
+            with operation("get", KEY) as get:
+                entry = await store.entry(node, KEY)
+                get.result = (0, None) if entry is None else (entry.version, entry.value)
+            seen[caller] = get.result[0]
+            return
+        value, expect = next(values), rng.choice([seen.get(caller, 0), None])
+        with operation("put", KEY, value) as put:
+            try:
+                put.result = seen[caller] = await store.put(node, KEY, value, expect=expect)
+            except Conflict as conflict:
+                put.result, seen[caller] = REFUSED, conflict.version
 
-
-async def find_disorder() -> list[str]:
-    """Return what is wrong with the history of a key whose owner is killed three times."""
-    store = KeyValue("kv", int, replicas=1)
-    history = History(store, dice("history", current_seed()))
-    await kill_owners(store, KEY, history.call, rng=history.rng)
-    assert len(history.operations) > 100
-    there = history.refused.intersection(one.value for one in history.operations)
-    return [*disorder(history.operations), *(f"{value} was refused, and is there" for value in there)]
+    check_linearizable(await kill_owners(cluster, store, KEY, call), Versions)
 
 
 @pytest.mark.costly
-def test_a_history_is_linearisable(seed: int) -> None:
-    assert run_simulation(find_disorder, seed=seed) == []
+async def test_a_history_is_linearisable(cluster, seed):
+    await check_history(cluster)
 
 
-def test_a_read_that_ignores_whether_a_value_is_kept_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_that_ignores_whether_a_value_is_kept_is_found(monkeypatch):
     monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
-    assert any(run_simulation(find_disorder, seed=seed) for seed in range(200))
+    assert is_found(check_history, by=NotLinearizable)

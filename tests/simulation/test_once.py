@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import sys
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -15,81 +14,67 @@ from swimring.ownership.activation import Activation
 from swimring.ownership.once_calls import Change
 from swimring.service import Request, Service
 from swimring.state import CallAnswers
-from swimring.testing import current_seed, dice, one_owner_per_fence, open_sim_cluster, run_simulation
+from swimring.testing import (
+    NotLinearizable,
+    check_linearizable,
+    current_seed,
+    dice,
+    one_owner_per_fence,
+    open_sim_cluster,
+    record_operations,
+    run_simulation,
+)
 from tests.support.counter_cluster import grown
-from tests.support.once_counters import OnceCounters
+from tests.support.once_counters import FinalLists, OnceCounters
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
-    import random
-
     from swimring.identity import CallId
-    from swimring.testing import SimCluster, SimNode
+    from swimring.testing import SimCluster
 
-FAULTS = ("kill", "kill", "kill", "lose", "drain", "cut", "apart", "alone", "pause")
-
-
-async def fail(cluster: SimCluster, node: SimNode, fault: str, rng: random.Random) -> None:
-    """Let ``node`` fail, and wait until it serves again."""
-    others = [one for one in cluster.awake if one is not node]
-    if fault == "kill":
-        node.crash()
-        await trio.sleep(rng.choice([0, rng.uniform(0, 3)]))
-        await node.restart()
-    elif fault == "lose":
-        node.freeze()
-        await trio.sleep(rng.uniform(8, 12))
-        await node.restart()
-    elif fault == "drain":
-        await node.drain()
-        await node.restart()
-    elif fault == "cut":  # open connections carry nothing any more, and others can be opened
-        with cluster.half_open([node], rng.sample(others, 2)):
-            await trio.sleep(rng.uniform(1, 18))
-    elif fault == "apart":  # for too short a time for a death
-        with cluster.partition([node], rng.sample(others, len(others) // 2)):
-            await trio.sleep(rng.uniform(0, 1.5))
-    elif fault == "alone":  # until it is declared dead, and for longer
-        with cluster.partition([node], others):
-            await trio.sleep(rng.uniform(5, 20))
-    else:
-        node.pause()
-        await trio.sleep(rng.choice([rng.uniform(0, 2), rng.uniform(3, 15)]))
-        node.resume()
-    await grown(cluster)
+ALONE = ("partition", 5, 20)
+"""Until the node is declared dead, and for longer."""
+FAULTS = (
+    ("crash", 0, 0), ("crash", 0, 0), ("crash", 0, 3), ("crash", 0, 3), ("freeze", 8, 12), ("drain", 0, 0),
+    ("half open", 1, 18), ("partial partition", 0, 1.5), ALONE, ("pause", 0, 2), ("pause", 3, 15),
+)  # fmt: skip
 
 
-async def count_under_faults(*, faults: int = 2, **options: Any) -> list[str]:
-    """Let nodes fail amid calls; return what is wrong in the end."""
+async def count_under_faults(cluster: SimCluster, **options: Any) -> list[str]:
+    """Let two nodes fail amid calls, and check the history; return what is wrong besides."""
     counters, rng = OnceCounters(**options), dice("faults", current_seed())
-    async with open_sim_cluster() as cluster:
-        await cluster.start(4, counters.service, profile=QUICK)
-        await cluster.settled()
-        cluster.check(one_owner_per_fence())
-        for _ in range(faults):
-            node, fault = rng.choice(cluster.awake), rng.choice(FAULTS)
-            counters.silent = node.name if fault == "alone" else ""  # else both sides of the partition would write
+    await cluster.start(4, counters.service, profile=QUICK)
+    await cluster.settled()
+    cluster.check(one_owner_per_fence())
+    with record_operations() as history:
+        for _ in range(2):
+            node, kind = rng.choice(cluster.awake), rng.choice(FAULTS)
+            counters.silent = node.name if kind == ALONE else ""  # else both sides of the partition would write
             async with trio.open_nursery() as calls:
                 await counters.add_many(cluster, calls, rng)
-                await fail(cluster, node, fault, rng)
-        await cluster.settled()
-        return await counters.wrong(cluster)
+                await cluster.random_fault(kinds=[kind], among=[node])
+                await grown(cluster)
+        lists = await counters.read_all(cluster)
+    check_linearizable(history, FinalLists(lists))
+    added = {(key, token) for key, tokens in lists.items() for token in tokens}
+    return counters.failed + [f"{place} counts, but was cancelled" for place in sorted(added - counters.ended)]
 
 
 @pytest.mark.invariant
-def test_each_acknowledged_increment_counts_once_under_faults(seed: int) -> None:
-    assert run_simulation(lambda: count_under_faults(work=0.01 * (seed % 2)), seed=seed) == []
+async def test_each_acknowledged_increment_counts_once_under_faults(cluster: SimCluster, seed: int) -> None:
+    assert await count_under_faults(cluster, work=0.01 * (seed % 2)) == []
 
 
 @pytest.mark.invariant
-def test_increments_count_once_when_calls_run_side_by_side(seed: int) -> None:
-    assert run_simulation(lambda: count_under_faults(work=0.01, one_at_a_time=False), seed=seed) == []
+async def test_increments_count_once_when_calls_run_side_by_side(cluster: SimCluster, seed: int) -> None:
+    assert await count_under_faults(cluster, work=0.01, one_at_a_time=False) == []
 
 
 @pytest.mark.invariant
-def test_merged_increments_count_once_under_faults(seed: int) -> None:
+async def test_merged_increments_count_once_under_faults(cluster: SimCluster, seed: int) -> None:
     options = {"work": 0.0005 * (seed % 2), "one_at_a_time": seed % 3 > 0, "keys": 2}
-    assert run_simulation(lambda: count_under_faults(pure=True, **options), seed=seed) == []
+    assert await count_under_faults(cluster, pure=True, **options) == []
 
 
 def find_no_answer(_answers: CallAnswers, _call: CallId, **_facts: float) -> None:
@@ -122,23 +107,23 @@ keep, undo = Activation.wait_kept, Change.undo
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("rule", "mistake", "found"),
+    ("rule", "mistake", "error", "first"),
     [
-        ((CallAnswers, "find"), find_no_answer, "counts 2 times"),
-        ((Activation, "wait_kept"), keep_later, "was lost"),
-        ((Change, "undo"), undo_nothing, "was refused"),
-        ((Change, "undo"), undo_after_errors, "was cancelled"),
+        ((CallAnswers, "find"), find_no_answer, NotLinearizable, 3),
+        ((Activation, "wait_kept"), keep_later, NotLinearizable, 0),
+        ((Change, "undo"), undo_nothing, NotLinearizable, 0),
+        ((Change, "undo"), undo_after_errors, (), 1),
     ],
+    ids=["counts twice", "is lost", "counts although refused", "counts although cancelled"],
 )
-def test_each_rule_that_is_left_out_is_missed_within_200_seeds(
-    rule: tuple[type, str], mistake: object, found: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_each_rule_that_is_left_out_is_missed_within_200_seeds(rule, mistake, error, first, monkeypatch) -> None:
+    async def scenario(cluster: SimCluster) -> bool:
+        with suppress(() if error else NotLinearizable):
+            wrong = await count_under_faults(cluster, work=0.005 * (cluster.seed % 2), pure=cluster.seed % 4 < 2)
+            return not error and any("was cancelled" in one for one in wrong)
+
     monkeypatch.setattr(*rule, mistake)
-    for seed in range(200):
-        wrong = run_simulation(partial(count_under_faults, work=0.005 * (seed % 2), pure=seed % 4 < 2), seed=seed)
-        if any(found in one for one in wrong):
-            return
-    raise AssertionError("200 seeds did not find it")
+    assert is_found(scenario, by=error, first=first)
 
 
 def test_a_call_inside_counts_once_although_the_outer_handler_runs_twice(seed: int) -> None:

@@ -165,35 +165,31 @@ class Auction:
 
 
 @pytest.mark.invariant
-def test_each_kept_bid_and_no_other_is_announced_and_counts_once_under_faults(seed: int) -> None:
-    async def scenario() -> None:
-        auction, rng = Auction(work=0.0005 * (seed % 2), failing=0.2), dice("outbox", current_seed())
+async def test_each_kept_bid_and_no_other_is_announced_and_counts_once_under_faults(cluster, seed) -> None:
+    auction, rng = Auction(work=0.0005 * (seed % 2), failing=0.2), dice("outbox", current_seed())
 
-        async def bid(amount: int) -> None:
-            await trio.sleep(rng.uniform(0, 0.02))
-            with trio.move_on_after(rng.choice([0.003, 60, 60])), suppress(CallError, NodeClosed, ValueError):
-                await rng.choice(cluster.awake).node.call(auction.bid, f"lot{amount % 2}", amount)
+    async def bid(amount: int) -> None:
+        await trio.sleep(rng.uniform(0, 0.02))
+        with trio.move_on_after(rng.choice([0.003, 60, 60])), suppress(CallError, NodeClosed, ValueError):
+            await rng.choice(cluster.awake).node.call(auction.bid, f"lot{amount % 2}", amount)
 
-        async with open_sim_cluster() as cluster:
-            nodes = list(await cluster.start(4, auction.app, auction.counts, profile=QUICK))
-            await cluster.settled()
-            async with trio.open_nursery() as nursery:
-                for amount in range(40):
-                    nursery.start_soon(bid, amount)
-                await trio.sleep(rng.uniform(0.005, 0.03))
-                if seed % 3:
-                    cluster.owner_of("lot0", auction.app).crash()
-                else:
-                    await fail_one(cluster, nodes, rng)
-            await trio.sleep(30)
-            node = cluster.awake[0].node
-            kept = [amount for lot in ("lot0", "lot1") for amount in await node.call(auction.bids, lot)]
-            counts = await auction.counts.get_many(node, map(str, range(40)))
-        assert len(kept) > 5
-        assert counts == {str(amount): 1 for amount in kept}
-        assert {len(ids) for ids in auction.call_ids.values()} == {1}
-
-    run_simulation(scenario, seed=seed)
+    await cluster.start(4, auction.app, auction.counts, profile=QUICK)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        for amount in range(40):
+            nursery.start_soon(bid, amount)
+        await trio.sleep(rng.uniform(0.005, 0.03))
+        if seed % 3:
+            cluster.owner_of("lot0", auction.app).crash()
+        else:
+            await fail_one(cluster)
+    await trio.sleep(30)
+    node = cluster.awake[0].node
+    kept = [amount for lot in ("lot0", "lot1") for amount in await node.call(auction.bids, lot)]
+    counts = await auction.counts.get_many(node, map(str, range(40)))
+    assert len(kept) > 5
+    assert counts == {str(amount): 1 for amount in kept}
+    assert {len(ids) for ids in auction.call_ids.values()} == {1}
 
 
 def test_an_outbox_keeps_up_with_the_writers_of_its_key() -> None:

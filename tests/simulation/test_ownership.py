@@ -15,9 +15,7 @@ from tests.support.counter_cluster import Counters, grown, one_owner_at_a_time, 
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
-    import random
-
-    from swimring.testing import SimCluster, SimNode
+    from swimring.testing import SimCluster
 
 pytestmark = pytest.mark.costly
 
@@ -241,61 +239,27 @@ def test_a_paused_owner_stores_nothing_under_its_old_fence(seed: int) -> None:
 # --------------------------------------------------------------------------------------------- one after the other
 
 
-async def _ends_and_starts(node: SimNode, rng: random.Random) -> None:
-    how = rng.choice(["drained", "drained", "killed", "killed and back at once", "lost"])
-    if how == "drained":
-        await node.drain()
-    elif how == "lost":
-        node.freeze()
-        await trio.sleep(rng.uniform(10, 20))
-    else:
-        node.crash()
-        await trio.sleep(rng.uniform(0, 10) if how == "killed" else 0)
-    await node.restart()
-
-
-async def _is_late(node: SimNode, rng: random.Random) -> None:
-    if rng.random() < 0.3:
-        with node.slow(0.05):
-            await trio.sleep(3)
-        return
-    node.pause()
-    await trio.sleep(rng.choice([rng.uniform(0, 2), rng.uniform(3, 20)]))
-    node.resume()
-
-
-async def _something_happens(cluster: SimCluster, counters: Counters, rng: random.Random) -> None:
-    node, what = rng.choice(cluster.awake), rng.random()
-    if what < 0.5:
-        await _ends_and_starts(node, rng)
-    elif what < 0.75:
-        await _is_late(node, rng)
-    elif what < 0.9 and len(cluster.running) < 6:
-        await cluster.start(1, counters.service, profile=QUICK)
-    else:  # too short for a member to be declared dead
-        others = [other for other in cluster.awake if other is not node]
-        with cluster.partition([node], rng.sample(others, len(others) // 2)):
-            await trio.sleep(rng.uniform(0, 1.5))
+FAULTS = (
+    ("drain", 0, 0), ("drain", 0, 0), ("crash", 0, 0), ("crash", 0, 10), ("freeze", 10, 20), ("slow", 3, 3),
+    ("pause", 0, 2), ("pause", 3, 20), ("join", 0, 0), ("join", 0, 0),
+    ("partial partition", 0, 1.5),  # too short for a member to be declared dead
+)  # fmt: skip
 
 
 @pytest.mark.invariant
-def test_one_fault_after_the_other_loses_no_acknowledged_count(seed: int) -> None:
-    async def scenario() -> None:
-        counters, rng = Counters(replicas=2, work=0.01), dice("faults", current_seed())
-        async with open_sim_cluster() as cluster:
-            await cluster.start(4, counters.service, profile=QUICK)
-            await cluster.settled()
-            cluster.check(one_owner_per_fence())
-            async with counters.load(cluster, keys=8, rate=12, merged=3):
-                for _ in range(2):
-                    await trio.sleep(rng.uniform(0, 2))
-                    await _something_happens(cluster, counters, rng)
-                    await grown(cluster)  # until all copies are replaced
-            await cluster.settled()
-            assert await counters.wrong(cluster) == [], counters.failures
-            assert counters.refused == []
-            assert counters.bad_reads == []
-            assert counters.hung == 0
-            assert len(open_at_once(cluster)) == sum(len(owners) for owners in open_at_once(cluster).values())
-
-    run_simulation(scenario, seed=seed)
+async def test_one_fault_after_the_other_loses_no_acknowledged_count(cluster: SimCluster, seed: int) -> None:
+    counters, rng = Counters(replicas=2, work=0.01), dice("faults", current_seed())
+    await cluster.start(4, counters.service, profile=QUICK)
+    await cluster.settled()
+    cluster.check(one_owner_per_fence())
+    async with counters.load(cluster, keys=8, rate=12, merged=3):
+        for _ in range(2):
+            await trio.sleep(rng.uniform(0, 2))
+            await cluster.random_fault(kinds=FAULTS)
+            await grown(cluster)  # until all copies are replaced
+    await cluster.settled()
+    assert await counters.wrong(cluster) == [], counters.failures
+    assert counters.refused == []
+    assert counters.bad_reads == []
+    assert counters.hung == 0
+    assert len(open_at_once(cluster)) == sum(len(owners) for owners in open_at_once(cluster).values())

@@ -263,9 +263,10 @@ class RandomPauses:
                 for node in nodes[: rng.choice([1, 1, 2, 3])]:
                     faults.start_soon(self._pause, node, rng.choice([0, rng.uniform(0, 8)]), calls)
                 if rng.random() < 0.4:
-                    faults.start_soon(self._end, nodes[3], rng.uniform(0, 10))
+                    ends = [(kind, 0, most) for kind in ("crash", "crash", "drain") for most in (0, 8)]
+                    faults.start_soon(self._disturb, nodes[3], rng.uniform(0, 10), ends)
                 if rng.random() < 0.3:
-                    faults.start_soon(self._join, rng.uniform(0, 10))
+                    faults.start_soon(self._disturb, self._cluster.nodes[0], rng.uniform(0, 10), [("join", 0, 0)])
             await trio.sleep(5)
             calls.cancel_scope.cancel()
         await self._cluster.settled()
@@ -312,32 +313,18 @@ class RandomPauses:
             for key in self._rng.sample(self._keys, 10):  # the first thing that a node does after a pause
                 calls.start_soon(self._call, key, self._rng.choice([self._book.add, self._book.read]), node)
 
-    async def _end(self, node: SimNode, after: float) -> None:
+    async def _disturb(self, node: SimNode, after: float, kinds: list[tuple[str, float, float]]) -> None:
         await trio.sleep(after)
-        if node.running and not node.paused:
-            if self._rng.random() < 0.3:
-                await node.drain()
-            else:
-                node.crash()
-            await trio.sleep(self._rng.choice([0, self._rng.uniform(0, 8)]))
-            await node.restart()
-
-    async def _join(self, after: float) -> None:
-        await trio.sleep(after)
-        await self._cluster.start(1, self._book.service)
+        await self._cluster.random_fault(kinds=kinds, among=[node])
 
 
-def test_no_owner_that_was_replaced_during_a_pause_answers(seed: int) -> None:
-    async def scenario() -> None:
-        book = Book(replicas=seed % 3, work=0.05 * (seed % 2))
-        async with open_sim_cluster() as cluster:
-            await cluster.start(5, book.service)
-            await cluster.settled()
-            pauses = RandomPauses(cluster, book, seed=seed)
-            await pauses.run()
-            assert pauses.stale() == []
-
-    run_simulation(scenario, seed=seed)
+async def test_no_owner_that_was_replaced_during_a_pause_answers(cluster: SimCluster, seed: int) -> None:
+    book = Book(replicas=seed % 3, work=0.05 * (seed % 2))
+    await cluster.start(5, book.service)
+    await cluster.settled()
+    pauses = RandomPauses(cluster, book, seed=seed)
+    await pauses.run()
+    assert pauses.stale() == []
 
 
 @pytest.mark.parametrize("way", ["cast", "cancelled", "machine lost"])

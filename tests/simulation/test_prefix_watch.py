@@ -52,7 +52,7 @@ async def test_numbers_are_keys_and_one_text_is_not_many_keys(cluster):
 
 
 @pytest.mark.costly
-async def test_a_watcher_follows_writes_through_crashes_and_drains(cluster):
+async def test_a_watcher_follows_writes_through_crashes_and_drains(cluster, seed):
     rng, seen, written = dice("writes", current_seed()), [], {}
     owners = await cluster.start(3, store)
     node = (await cluster.start(1))[0].node
@@ -79,8 +79,7 @@ async def test_a_watcher_follows_writes_through_crashes_and_drains(cluster):
             async with trio.open_nursery() as writing:
                 writing.start_soon(write, 30)
                 await trio.sleep(rng.uniform(0, 1))
-                owner.crash() if rng.random() < 0.5 else await owner.drain()
-                await owner.restart()
+                await cluster.random_fault(kinds=[("crash", 0, 0), ("drain", 0, 0)], among=[owner])
             await cluster.settled()
             await trio.sleep(5)
             assert seen[-1] == written

@@ -14,6 +14,7 @@ from swimring.ownership.key_reminders import KeyReminders
 from swimring.service import Reminder, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.counter_cluster import fail_one, grown
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
@@ -77,24 +78,25 @@ class Links:
         return missing + [f"{key} began {n} times as attempt 1" for (key, at), n in self.began.items() if at == 1 < n]
 
 
-async def run_under_faults() -> list[str]:
+async def run_under_faults(cluster: SimCluster) -> list[str]:
     """Set reminders, let one node fail after the other, and return what went wrong."""
     app, rng = Links(work=4.0, failing=0.2), dice("faults", current_seed())
-    async with open_sim_cluster() as cluster:
-        nodes = list(await cluster.start(4, app.service, profile=QUICK))
-        await cluster.settled()
-        await app.set_all(cluster, KEYS, rng, within=8)
-        for _ in range(2):
-            await trio.sleep(rng.uniform(1, 6))
-            await fail_one(cluster, nodes, rng)
-        await trio.sleep(40)
-        assert len(app.set) == KEYS
-        return app.wrong()
+    await cluster.start(4, app.service, profile=QUICK)
+    await cluster.settled()
+    await app.set_all(cluster, KEYS, rng, within=8)
+    for _ in range(2):
+        await trio.sleep(rng.uniform(1, 6))
+        await fail_one(cluster)
+    await trio.sleep(40)
+    assert len(app.set) == KEYS
+    return app.wrong()
 
 
 @pytest.mark.invariant
-def test_each_reminder_runs_and_the_first_attempt_is_made_once_under_faults(seed: int) -> None:
-    assert run_simulation(run_under_faults, seed=seed) == []
+async def test_each_reminder_runs_and_the_first_attempt_is_made_once_under_faults(
+    cluster: SimCluster, seed: int
+) -> None:
+    assert await run_under_faults(cluster) == []
 
 
 @pytest.mark.costly
@@ -188,4 +190,4 @@ def test_attempts_that_are_not_counted_before_they_begin_are_found(monkeypatch: 
         await trio.lowlevel.checkpoint()
 
     monkeypatch.setattr(KeyReminders, "_begin", begin)
-    assert any(run_simulation(run_under_faults, seed=seed) for seed in range(200))
+    assert is_found(run_under_faults)

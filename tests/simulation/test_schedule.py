@@ -15,8 +15,9 @@ from swimring import SwimringError
 from swimring.recipes import Run, Schedule
 from swimring.recipes.schedule import _now
 from swimring.recipes.schedule.job_clock import JobTimes
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import SimCluster, current_seed, dice
 from tests.support.counter_cluster import fail_one, grown
+from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
@@ -71,24 +72,23 @@ class Journal:
             self.wrong.append(f"{run!r} with {run.missed} missed ones came after {before!r}")
 
 
-async def run_under_faults() -> list[str]:
+async def run_under_faults(cluster: SimCluster) -> list[str]:
     """Let one node fail after the other while jobs run; return what went wrong."""
     journal, rng = Journal(), dice("faults", current_seed())
-    async with open_sim_cluster() as cluster:
-        nodes = await cluster.start(4, journal.jobs, profile=QUICK)
-        await grown(cluster)
-        for _ in range(2):
-            await trio.sleep(rng.uniform(0, EVERY))
-            await fail_one(cluster, nodes, rng)
-        await trio.sleep(8 * EVERY)  # a run takes up to three times its interval
-        assert len(journal.runs) == JOBS
-        late = [name for name, runs in journal.runs.items() if len(runs) < 4]
-        return [*journal.wrong, *(f"{name} stopped" for name in late)]
+    await cluster.start(4, journal.jobs, profile=QUICK)
+    await grown(cluster)
+    for _ in range(2):
+        await trio.sleep(rng.uniform(0, EVERY))
+        await fail_one(cluster)
+    await trio.sleep(8 * EVERY)  # a run takes up to three times its interval
+    assert len(journal.runs) == JOBS
+    late = [name for name, runs in journal.runs.items() if len(runs) < 4]
+    return [*journal.wrong, *(f"{name} stopped" for name in late)]
 
 
 @pytest.mark.costly
-def test_every_due_run_starts_and_none_beside_another(seed: int) -> None:
-    assert run_simulation(run_under_faults, seed=seed) == []
+async def test_every_due_run_starts_and_none_beside_another(cluster: SimCluster, seed: int) -> None:
+    assert await run_under_faults(cluster) == []
 
 
 async def begin(_jobs: Schedule, request: Request, own: KeyState[JobRecord]) -> RunStatus | None:
@@ -123,4 +123,4 @@ PLANTED = {
 @pytest.mark.parametrize("bug", PLANTED)
 def test_planted_bugs_are_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     monkeypatch.setattr(*PLANTED[bug])
-    assert any(run_simulation(run_under_faults, seed=seed) for seed in range(200))
+    assert is_found(run_under_faults)

@@ -14,8 +14,9 @@ from swimring.node.drain import Drainer
 from swimring.node.request_handler import RequestHandler
 from swimring.ownership import Ownership
 from swimring.service import CallNext, Chain, Request
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import InvariantBroken, current_seed, dice
 from tests.support.counter_cluster import Counters
+from tests.support.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
@@ -38,7 +39,8 @@ class Scenario:
 
     def __init__(self, *, crashes: bool = True) -> None:
         self.counters = Counters(replicas=2 if crashes else 0, work=0.05)
-        self.faults = [self._come_and_go, self._come_and_go, self._drain, *([self._crash] if crashes else [])]
+        self.faults = [None, None, ("drain", 0, 0), *([("crash", 1, 1)] if crashes else [])]
+        """None lets the service come and go."""
         self.wrong: list[str] = []
         service = self.counters.service
 
@@ -75,25 +77,25 @@ class Scenario:
             if any(key.key == FORBIDDEN.encode() for key in one.node.ownership.open_keys()):
                 yield f"{one.name} opened a key for a refused call"
 
-    async def run(self) -> list[str]:
+    async def run(self, cluster: SimCluster) -> list[str]:
         """Let services come and go under load; return what went wrong."""
         counters, rng = self.counters, dice("services", current_seed())
-        async with open_sim_cluster() as cluster:
-            nodes = await cluster.start(NODES, counters.service)
-            await cluster.settled()
-            cluster.check(self.no_key_of_a_refused_call)
-            async with counters.load(cluster, keys=8, rate=15), trio.open_nursery() as nursery:
-                nursery.start_soon(self._ask_for_the_forbidden, cluster)
-                nursery.start_soon(self._ping, cluster)
-                for _ in range(4):
-                    node = rng.choice(nodes)
-                    await rng.choice([self._come_and_go, self._come_and_go, self._crash, self._drain])(
-                        node, rng.random()
-                    )
-                    await cluster.settled()
-                    await trio.sleep(2)  # copies are complete again before the next node is lost
-                nursery.cancel_scope.cancel()
-            return [*self.wrong, *map(repr, counters.refused), *await counters.wrong(cluster)]
+        nodes = await cluster.start(NODES, counters.service)
+        await cluster.settled()
+        cluster.check(self.no_key_of_a_refused_call)
+        async with counters.load(cluster, keys=8, rate=15), trio.open_nursery() as nursery:
+            nursery.start_soon(self._ask_for_the_forbidden, cluster)
+            nursery.start_soon(self._ping, cluster)
+            for _ in range(4):
+                node = rng.choice(nodes)
+                if fault := rng.choice(self.faults):
+                    await cluster.random_fault(kinds=[fault], among=[node])
+                else:
+                    await self._come_and_go(node, rng.random())
+                await cluster.settled()
+                await trio.sleep(2)  # copies are complete again before the next node is lost
+            nursery.cancel_scope.cancel()
+        return [*self.wrong, *map(repr, counters.refused), *await counters.wrong(cluster)]
 
     async def _come_and_go(self, node: SimNode, chance: float) -> None:
         with trio.move_on_after(4 * chance):  # cancelled at any await
@@ -106,15 +108,6 @@ class Scenario:
             await node.node.add_service(self.counters.service)
         elif "counter" not in node.node.offered_services:
             await node.node.offered_services.offer("counter")
-
-    async def _crash(self, node: SimNode, _chance: float) -> None:
-        node.crash()
-        await trio.sleep(1)
-        await node.restart()
-
-    async def _drain(self, node: SimNode, _chance: float) -> None:
-        await node.drain()
-        await node.restart()
 
     async def _ask_for_the_forbidden(self, cluster: SimCluster) -> None:
         while True:
@@ -138,23 +131,16 @@ class Scenario:
 
 
 @pytest.mark.costly
-def test_resources_outlive_their_calls_and_no_count_is_lost_when_services_come_and_go(seed: int) -> None:
-    assert run_simulation(Scenario().run, seed=seed) == []
+@pytest.mark.parametrize("crashes", [True, False], ids=["with copies and crashes", "without either"])
+async def test_resources_outlive_their_calls_and_no_count_is_lost_when_services_come_and_go(cluster, seed, crashes):
+    assert await Scenario(crashes=crashes).run(cluster) == []
 
 
 # ------------------------------------------------------------------------------------------------------ planted bugs
 
 
-def found(within: int, *, crashes: bool = True) -> bool:
-    """Return whether one of the first seeds finds something wrong."""
-
-    def is_wrong(seed: int) -> bool:
-        try:
-            return run_simulation(Scenario(crashes=crashes).run, seed=seed) != []
-        except BaseExceptionGroup as error:
-            return error.subgroup(AssertionError) is not None
-
-    return any(is_wrong(seed) for seed in range(within))
+def found(*, first: int = 0, crashes: bool = True) -> bool:
+    return is_found(lambda cluster: Scenario(crashes=crashes).run(cluster), by=InvariantBroken, first=first)
 
 
 def test_resources_that_close_before_the_hand_over_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -165,7 +151,7 @@ def test_resources_that_close_before_the_hand_over_are_found(monkeypatch: pytest
         await close(self)
 
     monkeypatch.setattr(Drainer, "close", close_resources_first)
-    assert found(within=20)
+    assert found(first=3)
 
 
 def test_middleware_inside_the_turn_of_a_key_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -183,7 +169,7 @@ def test_middleware_inside_the_turn_of_a_key_is_found(monkeypatch: pytest.Monkey
         return self._ownership.run(owned, incoming.key, run, refuse=lambda: None)
 
     monkeypatch.setattr(RequestHandler, "_pass_middleware", pass_inside_the_turn)
-    assert found(within=20)
+    assert found()
 
 
 def test_states_that_go_with_the_handlers_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,4 +178,4 @@ def test_states_that_go_with_the_handlers_are_found(monkeypatch: pytest.MonkeyPa
             self.store.drop(copy.state_key)
 
     monkeypatch.setattr(Ownership, "hand_over_service", drop_states)
-    assert found(within=20, crashes=False)
+    assert found(crashes=False)

@@ -3,107 +3,74 @@
 from __future__ import annotations
 
 import itertools
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from functools import partial
+from typing import Any
 
 import pytest
-import trio
 
 from swimring.ownership import activations
 from swimring.recipes import Sets
-from swimring.testing import current_seed, dice, run_simulation
+from swimring.testing import Model, NotLinearizable, check_linearizable, dice, operation
 from tests.support.owner_kills import kill_owners
-
-if TYPE_CHECKING:
-    import random
-
-    from swimring import Node
+from tests.support.planted_bugs import is_found
 
 NAME = "s"
 
 
-@dataclass(eq=False)
-class Reading:
-    """What a caller has learned between two moments."""
+class ComeAndGo(Model):
+    """Each member comes once, and goes only after its removal has begun. A read may show calls that have no answer.
 
-    began: float
-    ended: float
-    there: set[int]
-    """Members that are in the set."""
-    gone: set[int]
-    """Members that were removed."""
-    is_whole: bool
-    """Whether ``there`` has all members."""
+    The state is the members, all that ever were members, and those whose removal has begun.
+    """
+
+    initial = (frozenset(), frozenset(), frozenset())
+
+    def step(self, state, operation, result):
+        there, ever, leaving = state
+        members = frozenset(operation.arguments)
+        match operation.name:
+            case "add" if result == 1 and not members & ever:
+                return there | members, ever | members, leaving
+            case "begin to remove":
+                return there, ever, leaving | members
+            case "remove" if result == 1 and members <= there:
+                return there - members, ever, leaving
+            case "members" if there - result <= leaving and not (result - there) & ever:
+                return result, ever | result, leaving
+        return None
 
 
-class History:
-    """What the callers of one set were told. Each member is added by one call, and removed by one call at most."""
+async def check_history(cluster, kind=Sets):
+    """Check the history of a set whose owner is killed three times."""
+    sets, rng = kind("sets", int), dice("history", cluster.seed)
+    numbers, removable = itertools.count(1), []
 
-    def __init__(self, service: Sets[int], rng: random.Random) -> None:
-        self.service = service
-        self.rng = rng
-        self.readings: list[Reading] = []
-        self.wrong: list[str] = []
-        self.removals: dict[int, float] = {}
-        """By member, when its removal began."""
-        self._numbers = itertools.count(1)
-        self._removable: list[int] = []
-
-    async def call(self, _caller: int, node: Node) -> None:
-        """Add a member, remove one, or read all."""
-        there, gone = set[int](), set[int]()
-        began, what = trio.current_time(), self.rng.random()
+    async def call(_caller, node):
+        what = rng.random()
         if what < 0.4:
-            there = await self.service.members(node, NAME)
-        elif what < 0.8 or not self._removable:
-            member = next(self._numbers)
-            self._expect_one(await self.service.add(node, NAME, member), f"{member} was added")
-            there = {member}
-            self._removable.append(member)
+            with operation("members", NAME) as read:
+                read.result = frozenset(await sets.members(node, NAME))
+        elif what < 0.8 or not removable:
+            with operation("add", NAME, member := next(numbers)) as added:
+                added.result = await sets.add(node, NAME, member)
+            removable.append(member)
         else:
-            member = self._removable.pop(self.rng.randrange(len(self._removable)))
-            self.removals[member] = began
-            self._expect_one(await self.service.remove(node, NAME, member), f"{member} was removed")
-            gone = {member}
-        self.readings.append(Reading(began, trio.current_time(), there, gone, is_whole=what < 0.4))
+            with operation("begin to remove", NAME, member := removable.pop(rng.randrange(len(removable)))):
+                pass
+            with operation("remove", NAME, member) as removed:
+                removed.result = await sets.remove(node, NAME, member)
 
-    def _expect_one(self, count: int, what: str) -> None:
-        if count != 1:
-            self.wrong.append(f"{what}, and {count} members changed")
-
-    def disorder(self) -> list[str]:
-        """Return what callers were told that contradicts what was known before they asked."""
-        wrong, there, gone = list(self.wrong), set[int](), set[int]()
-        ended = sorted(self.readings, key=lambda one: one.ended, reverse=True)
-        for one in sorted(self.readings, key=lambda one: one.began):
-            while ended[-1].ended < one.began:
-                known = ended.pop()
-                there |= known.there
-                gone |= known.gone
-            wrong += [f"{member} is back at {one.began}" for member in one.there & gone]
-            if one.is_whole:
-                one.gone = there - one.there
-                lost = {member for member in one.gone - gone if self.removals.get(member, one.ended) >= one.ended}
-                wrong += [f"{member} is lost at {one.began}" for member in lost]
-        return wrong
-
-
-async def find_disorder(service: Sets[int]) -> list[str]:
-    """Return what is wrong with the history of a set whose owner is killed three times."""
-    history = History(service, dice("history", current_seed()))
-    await kill_owners(service, NAME, history.call, rng=history.rng)
-    assert len(history.readings) > 100
-    return history.disorder()
+    check_linearizable(await kill_owners(cluster, sets, NAME, call), ComeAndGo)
 
 
 @pytest.mark.costly
-def test_members_come_and_go_once(seed: int) -> None:
-    assert run_simulation(find_disorder, Sets("sets", int), seed=seed) == []
+async def test_members_come_and_go_once(cluster, seed):
+    await check_history(cluster)
 
 
-def test_a_read_that_ignores_whether_the_set_is_kept_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_read_that_ignores_whether_the_set_is_kept_is_found(monkeypatch):
     monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
-    assert any(run_simulation(find_disorder, Sets("sets", int), seed=seed) for seed in range(200))
+    assert is_found(check_history, by=NotLinearizable)
 
 
 class HastySets(Sets[int]):
@@ -113,5 +80,5 @@ class HastySets(Sets[int]):
         return super().on(*args, idempotent=once or idempotent, **options | {"pure": False})
 
 
-def test_writes_that_are_answered_before_they_are_kept_are_found() -> None:
-    assert any(run_simulation(find_disorder, HastySets("sets", int), seed=seed) for seed in range(200))
+def test_writes_that_are_answered_before_they_are_kept_are_found():
+    assert is_found(partial(check_history, kind=HastySets), by=NotLinearizable)

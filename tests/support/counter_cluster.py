@@ -16,7 +16,6 @@ from swimring.service import Request, Service
 from swimring.testing import current_seed, dice
 
 if TYPE_CHECKING:
-    import random
     from collections.abc import AsyncIterator, Iterator, Sequence
 
     from swimring.identity import Fence
@@ -174,19 +173,8 @@ async def grown(cluster: SimCluster) -> None:
     await cluster.settled()
 
 
-async def fail_one(cluster: SimCluster, nodes: Sequence[SimNode], rng: random.Random) -> None:
-    """Let one node crash, leave, pause or take other keys, and wait until all copies are replaced."""
-    node, what = rng.choice(nodes), rng.random()
-    if what < 0.5:
-        node.crash()
-        await trio.sleep(rng.choice([0, rng.uniform(0, 8)]))
-        await node.restart()
-    elif what < 0.7:
-        await node.drain()
-        await node.restart()
-    elif what < 0.9:
-        await node.node.update(weight=rng.randint(1, 4))
-    else:
-        with cluster.partition([node], [one for one in nodes if one is not node]):
-            await trio.sleep(rng.uniform(0, 1.0))
+async def fail_one(cluster: SimCluster, among: Sequence[SimNode] | None = None) -> None:
+    """Let one node crash, leave, take other keys or be cut off for a moment, and wait until all copies are replaced."""
+    ends = 2 * [("crash", 0, 0), ("crash", 0, 8), ("drain", 0, 0)]
+    await cluster.random_fault(kinds=[*ends, ("weight", 0, 8), ("weight", 0, 8), ("partition", 0, 1)], among=among)
     await grown(cluster)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -11,11 +10,12 @@ import trio
 
 from swimring.errors import CallError, NodeClosed
 from swimring.service import Request, Service
-from swimring.testing import current_seed, dice
+from swimring.testing import UNKNOWN, Model, current_seed, dice, operation
 
 if TYPE_CHECKING:
     import random
 
+    from swimring import Node
     from swimring.testing import SimCluster
 
 
@@ -30,8 +30,25 @@ class NotToday(Exception):
     """The handler refuses after it has changed the state."""
 
 
+class FinalLists(Model):
+    """Lists that grow to the given ones. The state is the length, so the search has only one order of writes to try."""
+
+    initial = 0
+    reads = frozenset({"read"})
+
+    def __init__(self, lists: dict[str, list[int]]) -> None:
+        self._lists = lists
+
+    def step(self, state, operation, result):
+        final = self._lists[operation.key]
+        if operation.name == "read":
+            return state if result in (UNKNOWN, final[:state]) else None
+        is_next = final[state : state + 1] == list(operation.arguments)
+        return state + 1 if is_next and result in (UNKNOWN, state + 1) else None
+
+
 class OnceCounters:
-    """A service with ``once=True``, and what its callers were told."""
+    """A service with ``once=True``, whose callers record their calls with `operation`."""
 
     def __init__(
         self, *, replicas: int = 2, work: float = 0.0, one_at_a_time: bool = True, keys: int = 6, pure: bool = False
@@ -39,12 +56,6 @@ class OnceCounters:
         self.service = Service("tokens", errors=[NotToday])
         self.owned = self.service.own_keys(Tokens, replicas=replicas, one_at_a_time=one_at_a_time)
         self.keys = [f"c{number}" for number in range(keys)]
-        self.answers: dict[tuple[str, int], int] = {}
-        """By key and token, the length of the list that the caller was told."""
-        self.refused: set[tuple[str, int]] = set()
-        """What was added by handlers that raised, and must not be in the state."""
-        self.seen: list[tuple[str, list[int]]] = []
-        """The tokens of a key that errors and shared reads have reported."""
         self.failed: list[str] = []
         """Calls with enough time that failed all the same."""
         self.ended: set[tuple[str, int]] = set()
@@ -91,28 +102,25 @@ class OnceCounters:
         if rng.random() < 0.3:
             asker = next((one for one in askers if one.name == asker.node.lookup(key).name), asker)
         node, refuse, patience = asker.node, rng.random() < 0.1, 60.0 if rng.random() < 0.7 else rng.uniform(0, 0.02)
-        place = key, token
-        if refuse:
-            self.refused.add(place)
-        with trio.move_on_after(patience):
+        try:
+            with trio.fail_after(patience):
+                await self._add_and_look(node, key, token, refuse=refuse)
+        except NodeClosed:
+            pass
+        except (CallError, trio.TooSlowError) as error:
+            if patience == 60 and asker.running and asker.node is node:
+                self.failed.append(f"{token} for {key}: {error!r}")
+
+    async def _add_and_look(self, node: Node, key: str, token: int, *, refuse: bool) -> None:
+        # A handler that refuses must leave the list as it was, and its error shows that list.
+        with operation("read", key) if refuse else operation("add", key, token) as call:
             try:
-                self.answers[place] = await node.call(self.add, key, token, refuse=refuse)
-                if token % 5 == 0:
-                    self.seen.append((key, await node.call(self.look, key)))
-                    if token not in self.seen[-1][1]:
-                        self.failed.append(f"{place} was missing in a later read")
+                call.result = await node.call(self.add, key, token, refuse=refuse)
             except NotToday as refusal:
-                self.seen.append((key, refusal.args[0]))
-                return
-            except NodeClosed:
-                return
-            except CallError as error:
-                if patience == 60 and asker.running and asker.node is node:
-                    self.failed.append(f"{place}: {error!r}")
-            else:
-                return
-        if patience == 60 and asker.running and asker.node is node and place not in self.answers:
-            self.failed.append(f"{place} had no answer")
+                call.result = refusal.args[0]
+        if token % 5 == 0 and not refuse:
+            with operation("read", key) as call:
+                call.result = await node.call(self.look, key)
 
     async def add_many(self, cluster: SimCluster, calls: trio.Nursery, rng: random.Random) -> None:
         """Start 60 calls within 10 ms, and return amid them."""
@@ -125,20 +133,10 @@ class OnceCounters:
             calls.start_soon(add_later, rng.uniform(0, 0.01), rng.choice(self.keys))
         await trio.sleep(rng.uniform(0.001, 0.014))
 
-    async def wrong(self, cluster: SimCluster) -> list[str]:
-        """What the states say that does not fit what callers were told."""
-        wrong = list(self.failed)
+    async def read_all(self, cluster: SimCluster) -> dict[str, list[int]]:
+        """Return the list of each key."""
+        lists = {}
         for key in self.keys:
-            with trio.fail_after(60):
-                added = await cluster.awake[0].node.call(self.read, key)
-            wrong += [f"{key}: {token} counts {times} times" for token, times in Counter(added).items() if times > 1]
-            wrong += [f"{key}: {token} counts, but was refused" for token in added if (key, token) in self.refused]
-            wrong += [f"{key}: {token} counts, but was cancelled" for token in added if (key, token) not in self.ended]
-            reported = [seen for of, seen in self.seen if of == key]
-            wrong += [f"{key}: {seen} was taken back" for seen in reported if added[: len(seen)] != seen]
-            told = [(token, length) for (of, token), length in self.answers.items() if of == key]
-            wrong += [f"{key}: {token} was lost" for token, _ in told if token not in added]
-            wrong += [
-                f"{key}: {token} was told {length}" for token, length in told if added[length - 1 :][:1] != [token]
-            ]
-        return wrong
+            with trio.fail_after(60), operation("read", key) as call:
+                lists[key] = call.result = await cluster.awake[0].node.call(self.read, key)
+        return lists

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import itertools
+import math
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeAlias
 
 import trio
 
 from swimring.errors import CallError, NodeClosed
-from swimring.testing import open_sim_cluster
+from swimring.testing import dice, record_operations
 
 if TYPE_CHECKING:
     import random
     from collections.abc import Awaitable, Callable
 
     from swimring import Node, Service
-    from swimring.testing import SimCluster, SimNode
+    from swimring.testing import RecordedCall, SimCluster, SimNode
 
     Call: TypeAlias = Callable[[int, Node], Awaitable[None]]
     """Makes one call for one of the callers, from a node."""
@@ -24,24 +25,33 @@ if TYPE_CHECKING:
 CALLERS = 6
 
 
-async def kill_owners(service: Service, key: str, call: Call, *, rng: random.Random) -> None:
-    """Kill the owner of ``key`` three times, while it is cut off for a moment. Meanwhile, callers make their calls."""
-    async with open_sim_cluster() as cluster:
-        await cluster.start(4, service)
-        await cluster.settled()
-        async with trio.open_nursery() as nursery:
+async def kill_owners(cluster: SimCluster, service: Service, key: str, call: Call) -> list[RecordedCall]:
+    """Kill the owner of ``key`` three times, while it is cut off for a moment. Meanwhile, callers make their calls.
+
+    Returns:
+        The operations that they have recorded, without those of an unknown outcome. There are hundreds of these, too
+        many for a search, so the models allow for what they may have done.
+    """
+    rng = dice("kills", cluster.seed)
+    await cluster.start(4, service)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        with record_operations() as history:
             for caller in range(CALLERS):
                 nursery.start_soon(_call_often, cluster, service, key, rng, caller, call)
-            for _ in range(3):
-                await trio.sleep(0.15)
-                victim = _owner(cluster, service, key)
-                with cluster.partition(victim, [one for one in cluster.running if one is not victim]):
-                    await trio.sleep(rng.choice([0.005, 0.02, 0.06]))
-                    victim.crash()
-                await trio.sleep(0.35)
-                await victim.restart()
-                await trio.sleep(0.2)
-            nursery.cancel_scope.cancel()
+        for _ in range(3):
+            await trio.sleep(0.15)
+            victim = _owner(cluster, service, key)
+            with cluster.partition(victim, [one for one in cluster.running if one is not victim]):
+                await trio.sleep(rng.choice([0.005, 0.02, 0.06]))
+                victim.crash()
+            await trio.sleep(0.35)
+            await victim.restart()
+            await trio.sleep(0.2)
+        nursery.cancel_scope.cancel()
+    answered = [one for one in history if one.ended < math.inf]
+    assert len(answered) > 100
+    return answered
 
 
 def _owner(cluster: SimCluster, service: Service, key: str) -> SimNode:
