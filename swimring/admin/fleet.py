@@ -31,6 +31,7 @@ class Fleet:
         *,
         on_line: Callable[[str, str], None],
         environment: Mapping[str, str],
+        descriptors: Collection[int] = (),
     ) -> None:
         """Run the processes in `nursery`; see `open_fleet` for the other arguments."""
         self.processes: dict[str, NodeProcess] = {}
@@ -39,6 +40,7 @@ class Fleet:
         self._command = command
         self._on_line = on_line
         self._environment = environment
+        self._descriptors = descriptors
 
     @property
     def running(self) -> list[NodeProcess]:
@@ -47,7 +49,13 @@ class Fleet:
 
     async def start(self, label: str) -> NodeProcess:
         """Start the process of a label and return before the node serves."""
-        process = NodeProcess(label, self._command(label), on_line=self._on_line, environment=self._environment)
+        process = NodeProcess(
+            label,
+            self._command(label),
+            on_line=self._on_line,
+            environment=self._environment,
+            descriptors=self._descriptors,
+        )
         self.processes[label] = process
         await self._nursery.start(process.run)
         return process
@@ -71,7 +79,11 @@ class Fleet:
 
 @asynccontextmanager
 async def open_fleet(
-    command: Callable[[str], Sequence[str]], *, on_line: Callable[[str, str], None], environment: Mapping[str, str]
+    command: Callable[[str], Sequence[str]],
+    *,
+    on_line: Callable[[str, str], None],
+    environment: Mapping[str, str],
+    descriptors: Collection[int] = (),
 ) -> AsyncIterator[Fleet]:
     """Run node processes while the block runs, and kill the remaining ones at its end.
 
@@ -79,11 +91,12 @@ async def open_fleet(
         command: returns the command line for a label.
         on_line: called with the label and each line of output.
         environment: the variables of all processes.
+        descriptors: open files that all processes inherit.
     """
     if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:  # inherited; each process would seem to end with status 0
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     async with trio.open_nursery() as nursery:
-        yield Fleet(nursery, command, on_line=on_line, environment=environment)
+        yield Fleet(nursery, command, on_line=on_line, environment=environment, descriptors=descriptors)
         nursery.cancel_scope.cancel()
 
 

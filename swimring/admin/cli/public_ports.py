@@ -1,11 +1,13 @@
 """The ports of ``swimring run`` for programs that do not speak swimring: ``--http`` and ``--dns``.
 
-All nodes of a machine can have the same address, and the kernel spreads the clients over them.
+All nodes of a machine can have the same address, and the kernel spreads the clients over them. It resets the
+connections that wait at a socket when that is closed. So the workers of one parent share one socket for HTTP.
 """
 
 from __future__ import annotations
 
 import logging
+import re
 import socket
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from ipaddress import ip_network
@@ -50,6 +52,10 @@ class PublicPorts:
             self._allowed = [ip_network(network, strict=False) for network in options.dns_allow]
         except ValueError as error:
             raise ConfigError("dns-allow", options.dns_allow, "networks such as 10.0.0.0/8") from error
+        self._hosts = options.http_host
+        for name in self._hosts:
+            if not re.fullmatch(r"\*|(\*\.)?[\w-]+(\.[\w-]+)*", name, re.ASCII):
+                raise ConfigError("http-host", name, "a name without scheme and port, such as shop.example.com, or *")
         if options.http is not None:
             address = _parse(options.http, _HTTP_PORT, "http")
             self._web_at = _program(options.web, services, address), address
@@ -64,11 +70,14 @@ class PublicPorts:
                     "dns", options.dns, "off loopback, name the clients to answer: --dns-allow 10.0.0.0/8"
                 )
 
-    def bind(self, sockets: ExitStack) -> None:
-        """Bind the sockets, which take no clients yet."""
+    def bind(self, sockets: ExitStack, http_socket: int | None) -> None:
+        """Bind the sockets, which take no clients yet. ``http_socket`` is the descriptor from `bind_for_workers`."""
         if self._web_at is not None:
             program, address = self._web_at
-            bound = sockets.enter_context(_bind(address, socket.SOCK_STREAM, "http"))
+            bound = (
+                _bind(address, socket.SOCK_STREAM, "http") if http_socket is None else socket.socket(fileno=http_socket)
+            )
+            sockets.enter_context(bound).set_inheritable(False)
             self._web, self.tags = (program, bound), {HTTP_TAG: str(bound.getsockname()[1])}
         if self._dns_at is not None:
             tcp = sockets.enter_context(_bind(self._dns_at, socket.SOCK_STREAM, "dns"))
@@ -91,14 +100,16 @@ class PublicPorts:
             if self._web is not None:
                 from swimring.asgi.web_server import open_web_server  # noqa: PLC0415 - needs the extra
 
-                await stack.enter_async_context(open_web_server(*self._web, node))
+                await stack.enter_async_context(open_web_server(*self._web, node, hosts=self._hosts))
                 where = _address_of(self._web[1])
                 _log.info("%s answers HTTP at http://%s/", node.name, where, extra={"event": "http.serves"})
             yield
 
 
 @contextmanager
-def bind_public_ports(options: AdminOptions, services: Sequence[Service]) -> Iterator[PublicPorts]:
+def bind_public_ports(
+    options: AdminOptions, services: Sequence[Service], http_socket: int | None
+) -> Iterator[PublicPorts]:
     """Bind the ports that ``options`` ask for, and import the web program.
 
     Raises:
@@ -107,8 +118,17 @@ def bind_public_ports(options: AdminOptions, services: Sequence[Service]) -> Ite
     """
     ports = PublicPorts(options, services)
     with ExitStack() as sockets:
-        ports.bind(sockets)
+        ports.bind(sockets, http_socket)
         yield ports
+
+
+def bind_for_workers(http: str) -> socket.socket:
+    """Return the socket for ``--http`` that workers inherit. The first one that serves makes it listen.
+
+    Raises:
+        ConfigError: the address is wrong, or cannot be bound.
+    """
+    return _bind(_parse(http, _HTTP_PORT, "http"), socket.SOCK_STREAM, "http")
 
 
 def _program(web: str | None, services: Sequence[Service], address: Address) -> Any:
@@ -119,7 +139,7 @@ def _program(web: str | None, services: Sequence[Service], address: Address) -> 
     if not is_loopback(address.host):
         allowed = "any client could call every handler: off loopback, name a program with asgi.routes(...) by --web"
         raise ConfigError("http", str(address), allowed)
-    return default_program(services, address.host)
+    return default_program(services)
 
 
 def _parse(text: str, default_port: int, setting: str) -> Address:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import socket
 import sys
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -19,6 +19,7 @@ from swimring.node import add_to_port, check_workers, consecutive_addresses, num
 
 from .config_sources import sources
 from .process_output import ProcessOutput
+from .public_ports import bind_for_workers
 from .reload import NOTHING_TO_RELOAD
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
@@ -51,13 +52,16 @@ def run_workers(target: str, *, workers: int, as_json: bool) -> int:
     settings = {name: setting.value for name, setting in sources.settings.items()}
     addresses = worker_addresses(settings.get("listen"), workers)
     config = [] if sources.path is None else ["--config", str(sources.path)]
-    commands = {
-        f"{number}": [sys.executable, "-m", "swimring", "run", target, "--supervised", *config, *flags]
-        for number in range(1, workers + 1)
-        for flags in [worker_flags(settings, sources.flagged, number, addresses)]
-    }
     reloads = sources.path is not None or any(settings.get(name) for name in _FILES)
-    return trio.run(_supervise, commands, reloads, as_json)
+    with nullcontext() if settings.get("http") is None else bind_for_workers(settings["http"]) as http:
+        shared = [] if http is None else ["--http-socket", str(http.fileno())]
+        flagged = sources.flagged | {"http"}  # the socket stays, whatever the settings file says later
+        commands = {
+            f"{number}": [sys.executable, "-m", "swimring", "run", target, "--supervised", *config, *shared, *flags]
+            for number in range(1, workers + 1)
+            for flags in [worker_flags(settings, flagged, number, addresses)]
+        }
+        return trio.run(_supervise, commands, http, reloads, as_json)
 
 
 def worker_addresses(listen: str | None, workers: int) -> list[Address]:
@@ -137,12 +141,20 @@ def _to_flags(name: str, value: Any) -> list[str]:
             return [f"--{name}", str(value)]
 
 
-async def _supervise(commands: dict[str, list[str]], reloads: bool, as_json: bool) -> int:  # noqa: FBT001 - trio.run passes no keywords
+async def _supervise(
+    commands: dict[str, list[str]],
+    http: socket.socket | None,
+    reloads: bool,  # noqa: FBT001 - trio.run passes no keywords
+    as_json: bool,  # noqa: FBT001 - the same
+) -> int:
     output = ProcessOutput(label_width=2, as_json=as_json)
     with_trial = {**commands, _TRIAL: [*commands["1"], "--trial"]}
     with open_shutdown_signals() as shutdown:
         async with open_fleet(
-            with_trial.__getitem__, on_line=output.print_line, environment=output.environment()
+            with_trial.__getitem__,
+            on_line=output.print_line,
+            environment=output.environment(),
+            descriptors=() if http is None else (http.fileno(),),
         ) as fleet:
             workers = _Workers(fleet, output, shutdown, commands)
             async with trio.open_nursery() as nursery:
@@ -152,6 +164,8 @@ async def _supervise(commands: dict[str, list[str]], reloads: bool, as_json: boo
                 nursery.start_soon(workers.handle_sigusr2, name="swimring replacement")
                 await shutdown.requested.wait()
                 nursery.cancel_scope.cancel()
+            if http is not None:
+                http.close()  # so that clients are refused, and do not wait, when the last worker takes none
             await fleet.drain()
             return workers.status
     return INTERRUPTED
