@@ -20,7 +20,7 @@ from fastapi import Depends, FastAPI, HTTPException, Query
 from fastapi.security import APIKeyQuery
 from pydantic import BaseModel, ConfigDict, Field, SecretStr
 
-from swimring import Reply, Request, Service, asgi, errors
+from swimring import Channel, Reply, Request, Service, asgi, errors
 from swimring.asgi import departures, handler_fields
 from swimring.asgi.problems import describe
 from swimring.codec import register
@@ -730,6 +730,57 @@ async def test_a_websocket_that_closes_cancels_its_call(network):
             await socket.receive()
         await trio.sleep(0.01)
         assert ran == [("chat", "cancelled")]
+
+
+def slow_reader(pause):
+    """Return a service whose handler waits before each item that it reads."""
+    service = Service("slow")
+
+    @service.on("read")
+    async def read(channel: Channel[str, str]) -> int:
+        count = 0
+        try:
+            await trio.sleep(pause)
+            async for _ in channel:
+                count += 1
+                await trio.sleep(pause)
+        except trio.Cancelled:
+            ran.append("cancelled")
+            raise
+        return count
+
+    return service
+
+
+@simulated
+async def test_a_websocket_that_closes_behind_a_full_window_cancels_its_call(network):
+    async with served(network, slow_reader(1000)) as web:
+        with trio.fail_after(2):
+            async with web.connect("WS", "/api/slow/read") as socket:
+                for _ in range(30):
+                    await socket.send({"item": "x" * 100_000})
+                await trio.sleep(1)
+        await trio.sleep(0.01)
+        assert ran == ["cancelled"]
+
+
+@pytest.mark.parametrize("pause", [0.2, 1000])
+@simulated
+async def test_a_client_far_ahead_waits_for_a_slow_handler_but_not_for_one_that_stands_still(network, pause):
+    async with served(network, slow_reader(pause), within=5) as web, web.connect("WS", "/api/slow/read") as socket:
+        for _ in range(90):
+            await socket.send({"item": "x" * 100_000})
+        await socket.send({"end": True})
+        last = await socket.receive()
+        if pause < 5:
+            assert last == {"result": 90}
+        else:
+            assert (last["problem"]["status"], last["problem"]["maybe_executed"]) == (429, True)
+            assert await socket.receive() == 1011
+            await trio.sleep(0.01)
+            assert ran == ["cancelled"]
+            for _ in range(200):  # hypercorn can end a connection only if its messages are read
+                await socket.send({"item": "x"})
 
 
 @simulated
