@@ -168,3 +168,81 @@ def test_a_program_without_durable_keys_logs_an_error_among_durable_members(capl
 
     run_simulation(main, seed=0)
     assert [one.levelname for one in caplog.records if "finds them empty" in one.getMessage()] == ["ERROR"]
+
+
+@pytest.mark.parametrize("pause", [45, 200])
+def test_a_key_with_a_row_that_an_old_node_deletes_stays_deleted(seed, pause):
+    """After 200 s an old node would have forgotten the deletion."""
+
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=1), DurableCounters(replicas=1)
+        async with open_sim_cluster() as cluster:
+            first, second, key = await start_mixed(cluster, old, new)
+            assert await second.node.call(new.add, key) == 2
+            (third,) = await cluster.start(1, new.service, profile=QUICK, weight=0)
+            await second.drain()
+            await first.node.call(old.delete, key)
+            await trio.sleep(pause)
+            await cluster.start(1, new.service, profile=QUICK, gradual=False)
+            await first.drain()
+            await trio.sleep(15)
+            assert not any(one.node.ownership_statistics().storage.keys_in_memory for one in cluster.running)
+            if pause == 200:
+                await trio.sleep(pause)
+                assert not any(one.node.ownership_statistics().deleted for one in cluster.running)
+            await cluster.power_cut()
+            assert key not in [one async for one in third.node.keys("counter")]
+            assert await third.node.call(new.read, key) == 0
+
+    run_simulation(main, seed=seed)
+
+
+def test_a_listing_names_each_key_once_while_the_keys_move_into_the_storage():
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=1), DurableCounters(replicas=1)
+        async with open_sim_cluster() as cluster:
+            first, second, key = await start_mixed(cluster, old, new)
+            await second.node.call(new.add, key)
+            keys = second.node.keys("counter")
+            listed = [await anext(keys)]
+            await first.drain()
+            await trio.sleep(15)
+            listed += [one async for one in keys]
+            assert sorted(listed) == sorted(f"k{number}" for number in range(20))
+
+    run_simulation(main, seed=0)
+
+
+def test_a_roll_that_also_drops_the_replicas_stalls_no_drain(seed):
+    async def main():
+        old, new = DurableCounters(durable=False, replicas=2), DurableCounters()
+        keys = [f"k{number}" for number in range(30)]
+        async with open_sim_cluster() as cluster:
+            for node in await cluster.start(3, old.service, profile=QUICK):
+                (started,) = await cluster.start(1, new.service, profile=QUICK, gradual=False)
+                await cluster.settled()
+                for key in keys:
+                    await started.node.call(new.add, key)
+                with trio.fail_after(10):
+                    await node.drain()
+            await trio.sleep(15)
+            assert not any(one.node.ownership_statistics().storage.keys_in_memory for one in cluster.running)
+            await cluster.power_cut()
+            assert [await started.node.call(new.read, key) for key in keys] == [3] * len(keys)
+
+    run_simulation(main, seed=seed)
+
+
+def test_a_drain_counts_the_durable_keys_that_it_closes(caplog):
+    async def main():
+        counters = DurableCounters()
+        async with open_sim_cluster() as cluster:
+            first, _ = await cluster.start(2, counters.service, profile=QUICK)
+            await cluster.settled()
+            for key in [key for key in map(str, range(99)) if cluster.owner_of(key, "counter") is first][:5]:
+                await first.node.call(counters.add_without_checkpoint, key)
+            await first.drain()
+
+    caplog.set_level(logging.INFO, "swimring.node")
+    run_simulation(main, seed=0)
+    assert "5 keys with state were handed over" in caplog.text
