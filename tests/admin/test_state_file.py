@@ -8,8 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swimring import Serializer
 from swimring.admin.state_file import DamagedLine, End, Entry, Header, read_line, to_document
 from swimring.codec import decode, encode
+from swimring.recipes._shared.topic_log import MAX_ROWS, TopicLog
+from swimring.recipes.sets import SetRecord
 from swimring.state import StoredReminder
 
 SAMPLE = Path(__file__).parents[1] / "storage/samples/export-1.jsonl"
@@ -48,6 +51,33 @@ def test_a_reminder_comes_back_with_all_its_fields(due):
     )
     entry = Entry(key=b"k", state=encode(1), reminders=[reminder.to_wire(now=0)])
     assert through_json(entry) == entry
+
+
+def shown(kind, state):
+    entry = Entry(key=b"k", state=Serializer(kind).dump(state), reminders=[])
+    assert through_json(entry) == entry
+    return to_document(entry)["state"]
+
+
+def test_members_of_sets_and_payloads_of_topics_are_shown_as_values():
+    scores = shown(SetRecord[float], SetRecord({encode("zoë"): 1.5, encode([1, 2]): 2.0}))
+    assert scores == {"members": {"$map": [[{"$cbor": "zoë"}, 1.5], [{"$cbor": [1, 2]}, 2.0]]}}
+    log = TopicLog()
+    for number in range(MAX_ROWS + 10):
+        log = log.add(f"t{number}", encode(f"tea {number}"), epoch=1, keep=1, call_id="").trim(1, rows=MAX_ROWS)
+    text = json.dumps(shown(TopicLog, log))
+    assert any(log.archive)
+    assert all(f'{{"$cbor": "tea {number}"}}' in text for number in range(MAX_ROWS + 10))
+
+
+def test_other_bytes_stay_bytes():
+    state = {"members": [b"\x18\x01", b"\xff", b""], "picture": [encode("tea")]}  # the first is 1, in a long form
+    assert "$cbor" not in json.dumps(shown(dict[str, list[bytes]], state))
+
+
+@given(VALUES, st.binary(max_size=4))
+def test_any_member_comes_back_byte_for_byte(value, raw):
+    shown(SetRecord[None], SetRecord({encode(value): None, raw: None}))
 
 
 def test_a_file_of_version_1_is_read_and_written_alike():
