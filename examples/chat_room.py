@@ -1,13 +1,16 @@
 """Chat rooms that move with their history, and listeners that follow: ``python examples/chat_room.py``.
 
 The owner of a room's key keeps its last lines. When that node leaves, the next owner has them, and listeners go on
-there with the next line.
+there with the next line. This demonstration has a temporary database; ``swimring dev examples/chat_room.py:app`` keeps
+the rooms from one start to the next.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from dataclasses import dataclass, field
+from functools import partial
+from tempfile import TemporaryDirectory
 
 import trio
 
@@ -23,7 +26,7 @@ class Room:
 
 
 app = Service("chat")
-rooms = app.own_keys(Room, replicas=1)
+rooms = app.own_keys(Room, durable=True)
 
 
 @app.on("say", once=True)
@@ -54,11 +57,12 @@ async def listen(node: Node, name: str, lines: int) -> None:
                 return
 
 
-async def main() -> None:
-    async with open_node(app, name="left", cluster="chat") as left:
+async def main(storage: str) -> None:
+    open_chat = partial(open_node, app, cluster="chat", storage=storage)
+    async with open_chat(name="left") as left:
         join = [str(left.me.address)]
-        async with open_node(app, name="middle", cluster="chat", join=join) as middle, trio.open_nursery() as nursery:
-            async with open_node(app, name="right", cluster="chat", join=join) as right:
+        async with open_chat(name="middle", join=join) as middle, trio.open_nursery() as nursery:
+            async with open_chat(name="right", join=join) as right:
                 await middle.wait_ring(app, nodes=3)
                 lobby = next(key for key in map(str, range(100)) if middle.lookup(key).name == right.name)
                 nursery.start_soon(listen, middle, lobby, 3)
@@ -68,4 +72,5 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main)
+    with TemporaryDirectory() as folder:
+        trio.run(main, f"{folder}/chat.sqlite")

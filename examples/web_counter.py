@@ -1,7 +1,8 @@
 """A web program whose processes are the cluster: ``hypercorn -k trio -w 3 examples.web_counter:web``.
 
 It needs ``pip install "swimring[examples]"``. Count a visit with ``curl -X POST localhost:8000/visits/home``. Each
-request may reach another process. The visits of a page are counted by the process that owns the page.
+request may reach another process. The visits of a page are counted by the process that owns the page, and
+kept in ``.swimring/visits.sqlite``.
 """
 
 from typing import Annotated
@@ -11,7 +12,7 @@ from fastapi import Depends, FastAPI
 from swimring import Caller, Request, Service, asgi
 
 app = Service("visits")
-visits = app.own_keys(int, replicas=1)
+visits = app.own_keys(int, durable=True)
 
 
 @app.on("count", once=True, pure=True)

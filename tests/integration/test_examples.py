@@ -16,7 +16,7 @@ from tests.support.span_collector import receiving
 ROOT = Path(__file__).parents[2]
 
 
-def shown(example: str, *arguments: str, ends_with_state: bool = False) -> list[str]:
+def shown(example: str, *arguments: str, warning: str = "") -> list[str]:
     """Run an example; return the lines that it prints."""
     done = subprocess.run(
         [sys.executable, f"examples/{example}", *arguments],
@@ -27,8 +27,8 @@ def shown(example: str, *arguments: str, ends_with_state: bool = False) -> list[
         check=False,
         timeout=60,
     )
-    assert (done.returncode, len(done.stderr.splitlines())) == (0, ends_with_state), done.stderr
-    assert ("State in memory is lost with its last node" in done.stderr) == ends_with_state
+    assert (done.returncode, len(done.stderr.splitlines())) == (0, bool(warning)), done.stderr
+    assert warning in done.stderr
     return done.stdout.splitlines()
 
 
@@ -47,11 +47,15 @@ def test_the_streams_example_prints_what_it_documents() -> None:
 
 
 def test_the_chat_room_follows_its_key() -> None:
-    assert shown("chat_room.py", ends_with_state=True) == ["ada: hello", "bob: this node leaves now", "ada: still here"]
+    assert shown("chat_room.py", warning="chat.sqlite") == [
+        "ada: hello",
+        "bob: this node leaves now",
+        "ada: still here",
+    ]
 
 
 def test_a_replaced_owner_cannot_write() -> None:
-    assert shown("fenced_table.py", ends_with_state=True) == [
+    assert shown("fenced_table.py", warning="State in memory is lost with its last node") == [
         "right: 10",
         "left: 15",
         "right, too late: refused",
