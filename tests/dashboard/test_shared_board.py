@@ -33,7 +33,10 @@ PEOPLE = (
 )
 
 
-async def test_a_line_that_is_drawn_while_a_process_is_killed_reaches_others_and_can_be_wiped(tmp_path) -> None:
+async def test_a_line_that_is_drawn_while_a_process_is_killed_reaches_others_and_can_be_wiped(
+    monkeypatch, tmp_path
+) -> None:
+    monkeypatch.setenv("SWIMRING_STORAGE", str(tmp_path / "board.sqlite"))
     port, bob = free_port(), "Bob <b>O'Neil & S/\N{BANANA}"  # people type any name
     command = "run", "examples.shared_board:board", "--workers", "3", "--name", "board", "--admin", "off"
     with trio.fail_after(HANGS):

@@ -52,7 +52,10 @@ class Visitor:
             await self.visit_all()
 
 
-async def test_no_request_fails_and_no_state_is_lost_while_the_workers_of_a_web_server_are_replaced() -> None:
+async def test_no_request_fails_and_no_state_is_lost_while_the_workers_of_a_web_server_are_replaced(
+    monkeypatch, tmp_path
+) -> None:
+    monkeypatch.setenv("SWIMRING_STORAGE", str(tmp_path / "visits.sqlite"))
     with trio.fail_after(HANGS):
         async with web_server("examples.web_counter:web", workers=3) as server:
             workers = await wait_workers(server, 3)
