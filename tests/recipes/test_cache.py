@@ -342,9 +342,9 @@ async def test_a_node_that_invalidates_a_value_sees_the_new_one_at_once(network:
     source = Source(takes=0)
     pages = Cache("pages", list[int], load=source.load, fresh_for=60, near_for=30)
     async with node_at(network, "a", pages) as node:
-        for value in ([1], [2]):
+        for value, caller in (([1], node), ([2], node), ([3], node.within(5))):
             source.values["/"] = value
-            await pages.invalidate(node, "/")
+            await pages.invalidate(caller, "/")
             assert await pages.get(node, "/") == value
 
 

@@ -254,8 +254,9 @@ async def test_a_task_that_would_wait_for_its_own_lock_is_refused(network):
         async with locks.hold(node, 7) as lock:
             assert lock.name == "7"
             nursery.start_soon(wait_beside, node)  # another task may wait
-            with pytest.raises(InvalidRequest, match="holds the lock 7 already"):
-                await locks.hold(node, "7").__aenter__()
+            for caller in (node, node.within(5), node.within(5).within(9)):
+                with pytest.raises(InvalidRequest, match="holds the lock 7 already"):
+                    await locks.hold(caller, "7").__aenter__()
             with pytest.raises(Locked):
                 await locks.hold(node, 7, wait=False).__aenter__()
         async with locks.hold(node, "pool", limit=2), locks.hold(node, "pool", limit=2):
