@@ -116,7 +116,7 @@ async def _ask_members(
     with answers:
         for name in names:
             try:
-                answer = Answer(member=name, value=await router.request_at(name, out))
+                answer = Answer(member=name, value=await router.request_at(name, out.copy(hops=0)))
             except NodeClosed:
                 raise
             except Exception as error:  # noqa: BLE001 - the error is the answer of this member

@@ -38,11 +38,11 @@ async def test_an_idle_key_has_few_objects_that_the_garbage_collector_visits(
 ) -> None:
     owned = Service("kv").own_keys(int)
     async with open_nodes("a") as (a,):
-        await a.ownership.run(owned, "first", do_nothing, refuse=lambda: None)
+        await a.ownership.run(owned, "first", do_nothing)
         gc.collect()
         before = len(gc.get_objects())
         for number in range(KEYS):
-            await a.ownership.run(owned, f"k{number}", do_nothing, refuse=lambda: None)
+            await a.ownership.run(owned, f"k{number}", do_nothing)
         await trio.testing.wait_all_tasks_blocked()
         gc.collect()
         assert len(gc.get_objects()) - before < 6 * KEYS
@@ -61,7 +61,7 @@ async def test_idle_keys_are_not_visited_while_no_ring_changes(
     owned = Service("kv").own_keys(int)
     async with open_nodes("a") as (a,):
         for number in range(10):
-            await a.ownership.run(owned, f"k{number}", do_nothing, refuse=lambda: None)
+            await a.ownership.run(owned, f"k{number}", do_nothing)
         await trio.sleep(5)
         monkeypatch.setattr(LeaseTable, "__iter__", count_walks)
         await trio.sleep(100)
@@ -72,7 +72,7 @@ async def test_other_tasks_run_while_many_idle_keys_are_closed(autojump_clock: t
     owned, open_keys = Service("kv").own_keys(int, idle=50.0), set[int]()
     async with open_nodes("a") as (a,):
         for number in range(KEYS):
-            await a.ownership.run(owned, f"k{number}", do_nothing, refuse=lambda: None)
+            await a.ownership.run(owned, f"k{number}", do_nothing)
         await trio.sleep(50)
         for _ in range(100):
             open_keys.add(a.ownership.statistics().scopes)
@@ -91,8 +91,8 @@ async def test_nine_thousand_calls_of_one_key_wait_for_their_turns(autojump_cloc
     async with open_nodes("a") as (a,):
         async with trio.open_nursery() as nursery:
             for _ in range(9_000):
-                nursery.start_soon(lambda: a.ownership.run(owned, "k", add_one, refuse=lambda: None))
-        await a.ownership.run(owned, "k", read, refuse=lambda: None)
+                nursery.start_soon(lambda: a.ownership.run(owned, "k", add_one))
+        await a.ownership.run(owned, "k", read)
     assert counts == [9_000]
 
 
@@ -107,10 +107,10 @@ async def test_calls_of_one_key_past_the_bound_are_refused(
 
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         for _ in range(2):
-            nursery.start_soon(lambda: a.ownership.run(owned, "k", wait, refuse=lambda: None))
+            nursery.start_soon(lambda: a.ownership.run(owned, "k", wait))
         await trio.testing.wait_all_tasks_blocked()
         with pytest.raises(Overloaded, match="2 calls"):
-            await a.ownership.run(owned, "k", wait, refuse=lambda: None)
+            await a.ownership.run(owned, "k", wait)
         ended.set()
 
 
@@ -123,7 +123,7 @@ async def test_a_call_that_is_cancelled_in_the_queue_passes_its_turn_on(autojump
             await trio.sleep(1)
 
         with trio.move_on_after(limit):
-            await a.ownership.run(owned, "k", run, refuse=lambda: None)
+            await a.ownership.run(owned, "k", run)
 
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         for number, limit in enumerate((9, 0.5, 9)):

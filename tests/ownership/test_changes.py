@@ -33,7 +33,7 @@ class Cart:
 async def run(
     node: One, owned: OwnedKeys[Any], handle: Callable[[KeyState[Any]], Awaitable[Any]], **options: Any
 ) -> Any:
-    return await node.ownership.run(owned, "k", handle, refuse=lambda: None, **options)
+    return await node.ownership.run(owned, "k", handle, **options)
 
 
 async def write(own: KeyState[Any], state: object) -> None:

@@ -130,7 +130,7 @@ async def test_a_state_that_cannot_be_encoded_when_its_key_moves_ends_only_its_l
     owned = app.own_keys(Moody)
     async with open_nodes("a", "b") as (a, _b):
         a.believe(a=1, b=0)
-        await a.ownership.run(owned, "k", _nothing, refuse=lambda: None)
+        await a.ownership.run(owned, "k", _nothing)
         assert len(list(a.ownership.open_keys())) == 1
         fine.clear()
         a.believe(a=0, b=1)
@@ -150,7 +150,7 @@ async def test_no_call_waits_for_one_that_runs_under_a_void_fence(
 
     async def call(one: One, handle: Callable[[KeyState[Any]], Awaitable[None]]) -> None:
         with contextlib.suppress(OwnershipLost):
-            await one.ownership.run(owned, "k", handle, refuse=lambda: None)
+            await one.ownership.run(owned, "k", handle)
 
     async with open_nodes("a", "b") as (a, b), trio.open_nursery() as nursery:
         for one in (a, b):
@@ -183,7 +183,7 @@ async def test_a_key_whose_callers_gave_up_before_it_opened_is_closed_when_idle(
         for one in (a, b):
             one.believe(a=1, b=0)
         with trio.move_on_after(JOURNEY / 2) as patience:
-            await a.ownership.run(owned, "k", _nothing, refuse=lambda: None)
+            await a.ownership.run(owned, "k", _nothing)
         assert patience.cancelled_caught
         await trio.sleep(1)
         assert a.ownership.store.promised(STATE_KEY).owner == "a"  # it was open

@@ -34,7 +34,7 @@ class Keys:
             self.found.append(own.state)
             await handle(own)
 
-        await self._node.ownership.run(self._owned, "k", run, refuse=lambda: None)
+        await self._node.ownership.run(self._owned, "k", run)
 
     async def read(self) -> Any:
         await self.call(look)

@@ -42,10 +42,10 @@ async def test_changes_without_a_checkpoint_move_along_after_the_first_release_h
             await trio.sleep(2)
 
         async def call(node: One) -> int:
-            return await node.ownership.run(owned, "k", change, refuse=lambda: None)
+            return await node.ownership.run(owned, "k", change)
 
         await believe(level=STATE_LEVEL, a=0, b=1)
-        await b.ownership.run(owned, "k", write, refuse=lambda: None)
+        await b.ownership.run(owned, "k", write)
         if joined == "before the key was opened":
             await believe(level=0, a=0, b=1)
         await believe(level=0 if joined == "before the key was opened" else STATE_LEVEL, a=1, b=0)

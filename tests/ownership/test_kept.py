@@ -31,8 +31,8 @@ async def test_a_state_is_kept_from_its_checkpoint_to_its_next_change(autojump_c
         seen.append(own.kept)
 
     async with open_nodes("a", "b") as (a, _b):
-        await a.ownership.run(owned, key_of(a), change, refuse=lambda: None)
-        await a.ownership.run(owned, key_of(a), change, refuse=lambda: None)
+        await a.ownership.run(owned, key_of(a), change)
+        await a.ownership.run(owned, key_of(a), change)
     assert seen == [True, False, True] * 2
 
 
@@ -50,7 +50,7 @@ async def test_a_state_is_not_kept_after_a_cancelled_checkpoint(autojump_clock: 
         seen.append(own.kept)
 
     async with open_nodes("a", "b") as (a, _b):
-        await a.ownership.run(owned, key_of(a), give_up, refuse=lambda: None)
+        await a.ownership.run(owned, key_of(a), give_up)
     assert seen == [False, False, True]
 
 
@@ -71,7 +71,7 @@ async def test_a_state_is_not_kept_while_a_later_checkpoint_is_under_way(
             nursery.start_soon(keep, 2)
 
     async with open_nodes("a", "b") as (a, _b):
-        await a.ownership.run(owned, key_of(a), keep_twice, refuse=lambda: None)
+        await a.ownership.run(owned, key_of(a), keep_twice)
     assert seen == [False, True]
 
 
@@ -91,7 +91,7 @@ async def test_a_deletion_that_is_given_up_leaves_a_read_nothing_to_keep_if_ther
 
     async with open_nodes("a", "b") as (a, _b):
         key = key_of(a)
-        await a.ownership.run(owned, key, give_up, refuse=lambda: None)
-        await a.ownership.run(owned, key, create, refuse=lambda: None)
-        await a.ownership.run(owned, key, give_up, refuse=lambda: None)
+        await a.ownership.run(owned, key, give_up)
+        await a.ownership.run(owned, key, create)
+        await a.ownership.run(owned, key, give_up)
     assert seen == [True, False]

@@ -33,10 +33,10 @@ async def test_a_replica_keeps_a_key_that_is_only_read_and_drops_it_after_the_la
     owned = Service("kv").own_keys(int, replicas=1, forget_after=FORGET_AFTER)
     async with open_nodes("a", "b", hosts=hosts(), states=[owned]) as (a, b):
         key = next(f"k{n}" for n in range(99) if a.rings.ring("kv").owners(f"k{n}".encode(), 1) == ("a",))
-        await a.ownership.run(owned, key, write, refuse=lambda: None)
+        await a.ownership.run(owned, key, write)
         for _ in range(10):
             await trio.sleep(FORGET_AFTER / 2)
-            await a.ownership.run(owned, key, read, refuse=lambda: None)
+            await a.ownership.run(owned, key, read)
         assert len(b.ownership.store) == 1
         assert b.asked["touched"] <= 11  # as many as uses
         await trio.sleep(2 * FORGET_AFTER)
@@ -50,10 +50,10 @@ async def test_a_member_of_an_earlier_release_gets_one_report_for_each_use(
     async with open_nodes("a", "b", hosts=hosts(), states=[owned]) as (a, b):
         b.forgets.add("touched")
         key = next(f"k{n}" for n in range(99) if a.rings.ring("kv").owners(f"k{n}".encode(), 1) == ("a",))
-        await a.ownership.run(owned, key, write, refuse=lambda: None)
+        await a.ownership.run(owned, key, write)
         await trio.sleep(20)
         assert b.asked["touched"] == 0  # the checkpoint has told it
-        await a.ownership.run(owned, key, read, refuse=lambda: None)
+        await a.ownership.run(owned, key, read)
         await trio.sleep(FORGET_AFTER - 1)
         assert b.asked["touched"] == 1
 

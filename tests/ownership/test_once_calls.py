@@ -42,9 +42,7 @@ class Caller:
             return own.state
 
         call_id = CallId(caller=b"a caller", number=number)
-        answer = await self._node.ownership.run(
-            self._owned, self._key, handler, access="once", call_id=call_id, refuse=lambda: None
-        )
+        answer = await self._node.ownership.run(self._owned, self._key, handler, access="once", call_id=call_id)
         assert isinstance(answer, int)
         return answer
 
@@ -100,7 +98,7 @@ async def test_a_handler_that_outlives_its_key_leaves_no_change(autojump_clock: 
 
         async def call() -> None:
             try:
-                await a.ownership.run(owned, caller._key, slow, access="once", call_id=None, refuse=lambda: None)
+                await a.ownership.run(owned, caller._key, slow, access="once", call_id=None)
             except OwnershipLost:
                 outcomes.append("lost")
 
@@ -123,15 +121,13 @@ async def test_each_call_has_an_id_that_only_its_repetitions_share(autojump_cloc
             call_ids.append(own.call_id)
 
         for call_id in (CallId(caller=b"a caller", number=1), CallId(caller=b"a caller", number=2), None, None):
-            await a.ownership.run(owned, "k", pay, access="once", call_id=call_id, refuse=lambda: None)
+            await a.ownership.run(owned, "k", pay, access="once", call_id=call_id)
         async with trio.open_nursery() as nursery:
             for number in range(10):  # opened in the same moment, so that they have the same fence
                 nursery.start_soon(
-                    lambda key=f"k{number}": a.ownership.run(
-                        owned, key, pay, access="once", call_id=None, refuse=lambda: None
-                    )
+                    lambda key=f"k{number}": a.ownership.run(owned, key, pay, access="once", call_id=None)
                 )
         assert len(set(call_ids)) == 14
         assert "" not in call_ids
         with pytest.raises(ConfigError, match="once=True"):
-            await a.ownership.run(owned, "k", pay, refuse=lambda: None)
+            await a.ownership.run(owned, "k", pay)

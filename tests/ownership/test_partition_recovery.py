@@ -29,7 +29,7 @@ async def keep(own: KeyState[Any]) -> None:
 async def open_keys(one: One, owned: OwnedKeys[int], keys: Iterable[str]) -> None:
     async with trio.open_nursery() as nursery:
         for key in keys:
-            nursery.start_soon(lambda key=key: one.ownership.run(owned, key, keep, refuse=lambda: None))
+            nursery.start_soon(lambda key=key: one.ownership.run(owned, key, keep))
 
 
 def open_at(one: One) -> set[str]:

@@ -39,7 +39,7 @@ async def do_nothing(_own: KeyState[Any]) -> None:
 async def open_keys(one: One, owned: OwnedKeys[int], keys: Iterable[str]) -> None:
     async with trio.open_nursery() as nursery:
         for key in keys:
-            nursery.start_soon(lambda key=key: one.ownership.run(owned, key, do_nothing, refuse=lambda: None))
+            nursery.start_soon(lambda key=key: one.ownership.run(owned, key, do_nothing))
 
 
 def open_at(one: One) -> set[str]:
@@ -143,7 +143,7 @@ async def test_no_call_begins_and_none_is_answered_before_all_members_have_answe
             async def run(_own: KeyState[Any]) -> None:
                 await trio.sleep(work)
 
-            await a.ownership.run(owned, key, run, refuse=lambda: None)
+            await a.ownership.run(owned, key, run)
             ended.append(trio.current_time())
 
         b.fails.add("presence")

@@ -35,7 +35,7 @@ class Spawns(trio.abc.Instrument):
 async def test_merged_writes_of_a_hot_key_take_less_than_a_tenth_of_a_message_each(autojump_clock) -> None:
     owned = Service("kv").own_keys(int, replicas=2)
     async with open_nodes("a", "b", "c") as (a, b, c):
-        write = partial(a.ownership.run, owned, keys_of(a)[0], add, access="pure", refuse=lambda: None)
+        write = partial(a.ownership.run, owned, keys_of(a)[0], add, access="pure")
 
         async def writer() -> None:
             for _ in range(10):
@@ -51,7 +51,7 @@ async def test_merged_writes_of_a_hot_key_take_less_than_a_tenth_of_a_message_ea
 async def test_checkpoints_in_a_row_start_no_tasks_and_leave_none(autojump_clock) -> None:
     owned, spawns = Service("kv").own_keys(int, replicas=2), Spawns()
     async with open_nodes("a", "b", "c") as (a, _, _):
-        write = partial(a.ownership.run, owned, keys_of(a)[0], add, refuse=lambda: None)
+        write = partial(a.ownership.run, owned, keys_of(a)[0], add)
         await write()
         trio.lowlevel.add_instrument(spawns)
         for _ in range(10):
@@ -67,7 +67,7 @@ async def test_a_slow_replica_is_replaced_in_time_and_gets_only_the_newest_copy_
     async with open_nodes("a", "b", "c") as nodes:
         a, key, answers = nodes[0], keys_of(nodes[0])[0], trio.Event()
         slow = next(one for one in nodes if one.name == a.rings.ring("kv").owners(key, 2)[1])
-        await a.ownership.run(owned, key, add, refuse=lambda: None)
+        await a.ownership.run(owned, key, add)
         answer = slow.answer
 
         async def answer_late(cmd, **fields):
@@ -78,7 +78,7 @@ async def test_a_slow_replica_is_replaced_in_time_and_gets_only_the_newest_copy_
         for _ in range(4):
             await trio.sleep(REPLACE_AFTER / 3)  # so that the timer is not due by chance
             began = trio.current_time()
-            await a.ownership.run(owned, key, add, refuse=lambda: None)
+            await a.ownership.run(owned, key, add)
             assert REPLACE_AFTER <= trio.current_time() - began < REPLACE_AFTER + 3 * JOURNEY
         answers.set()
         await trio.sleep(5 * JOURNEY)
@@ -93,4 +93,4 @@ async def test_a_checkpoint_without_replicas_is_a_point_of_cancellation(autojump
                 await own.checkpoint()
 
     async with open_nodes("a") as (a,):
-        await a.ownership.run(Service("kv").own_keys(int), "k", write, refuse=lambda: None)
+        await a.ownership.run(Service("kv").own_keys(int), "k", write)

@@ -40,7 +40,7 @@ async def test_a_tombstone_waits_for_a_member_that_has_returned_and_is_not_in_th
 
     async with open_nodes("a") as (a,):
         place(a, "a")
-        await a.ownership.run(owned, "k", delete, refuse=lambda: None)
+        await a.ownership.run(owned, "k", delete)
         a.view.members = (*a.view.members, present("b"))
         await trio.sleep(10 * INTERVAL)
         assert a.ownership.store.deleted == 1

@@ -127,7 +127,7 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int) -> None:
             for number in range(7 * 24 * an_hour):
                 key = f"page-{number}"
                 owner = a if a.rings.owner("kv", key).name == "a" else b  # type: ignore[union-attr]
-                await owner.ownership.run(pages, key, write, refuse=lambda: None)
+                await owner.ownership.run(pages, key, write)
                 await trio.sleep(HOUR / an_hour)
                 if number % (24 * an_hour) == 0:
                     for one in (a, b):

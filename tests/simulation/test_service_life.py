@@ -166,7 +166,7 @@ def test_middleware_inside_the_turn_of_a_key_is_found(monkeypatch: pytest.Monkey
             )
             return Chain(terms.middleware, handle, is_stream=False)(request)
 
-        return self._ownership.run(owned, incoming.key, run, refuse=lambda: None)
+        return self._ownership.run(owned, incoming.key, run)
 
     monkeypatch.setattr(RequestHandler, "_pass_middleware", pass_inside_the_turn)
     assert found()

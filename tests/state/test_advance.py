@@ -59,3 +59,16 @@ def test_advance_stores_what_put_would_and_only_where_observers_have_nothing_to_
 def test_a_copy_as_written_keeps_all_other_fields() -> None:
     copy = replace(any_copy(random.Random(1), 5), written=(Fence(1, "a"), 1))
     assert astuple(copy.as_written()) == astuple(replace(copy, written=None))
+
+
+def test_a_copy_from_before_the_limits_of_its_service_counts_from_its_next_checkpoint() -> None:
+    limits = {}
+    store = ReplicaStore(limits_of=lambda key: limits.get(key[0]))
+    first = StateCopy(state_key=("late", b"k"), fence=Fence(1, "a"), sequence=1, replicas=1, state=b"s")
+    store.put(first)
+    limits["late"] = LIMITS
+    store.expect_limits("late")
+    second = replace(first, sequence=2)
+    assert not store.advance(second)
+    store.put(second)
+    assert store.memory_uses[1].size == second.cost
