@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tracemalloc
 
 import pytest
 import trio
@@ -86,6 +87,31 @@ def test_500_writers_of_one_key_wait_for_a_few_round_trips(seed: int) -> None:
             assert await store.put(other.node, "k", 2) > max(versions)
 
     run_simulation(scenario, seed=seed)
+
+
+@pytest.mark.parametrize("expect", [None, 0], ids=["written", "refused"])
+def test_writes_that_wait_hold_no_copy_of_the_state_each(expect: int | None) -> None:
+    async def scenario() -> None:
+        store = KeyValue("kv", bytes)
+
+        @store.on("touch", once=True, pure=True)
+        async def touch(request: Request) -> None:
+            store.of(request).check(expect)
+
+        async with settled_cluster(2, store) as (cluster, _):
+            node = cluster.owner_of("k").node
+            calls = [lambda: store.put(node, "k", bytes(200_000)), *[lambda: node.call(touch, "k")] * 100]
+            await calls[0]()
+            tracemalloc.start()
+            try:
+                with cluster.latency(JOURNEY, JOURNEY):
+                    outcomes = await outcomes_of(calls, every=JOURNEY / 100)
+                assert tracemalloc.get_traced_memory()[1] < 4 * 2**20
+            finally:
+                tracemalloc.stop()
+            assert {type(one) for one in outcomes[1:]} == {type(None) if expect is None else Conflict}
+
+    run_simulation(scenario, seed=1)
 
 
 def test_only_pure_handlers_see_writes_that_are_not_kept(seed: int) -> None:
