@@ -16,7 +16,7 @@ def run(*arguments: str) -> str:
 
 
 def test_the_repaired_shop_loses_nothing() -> None:
-    assert "3 passed" in run("test_carts.py", "test_moves.py")
+    assert "4 passed" in run("test_carts.py", "test_moves.py", "test_random_faults.py")
 
 
 def test_the_naive_shop_loses_items_within_200_seeds_and_the_failure_says_under_which_and_what_was_done() -> None:

@@ -195,15 +195,51 @@ def test_a_reduction_ends_with_its_budget(run):
     assert "the reduction stopped after 0.01 s" in run(WALL_CLOCK, "--swimring-shrink-for=0.01")
 
 
+def test_a_worker_that_ends_leaves_the_failure_and_its_last_output(run):
+    source = WAITS_FOR_NODES.replace("await trio.sleep(1)", "import os; os.write(1, b'two were needed'); os._exit(1)")
+    out = run(source, "--swimring-shrink-for=60", "--capture=no")
+    assert "1 failed" in out
+    assert "a process of the reduction has ended:" in out
+    assert re.search(r"(?m)^two were needed", out)
+
+
+def smallest(scenario, fails, *, at_once=1):
+    def run(some):
+        assert 1 <= len(some) <= at_once
+        return [one if fails(one) else None for one in some]
+
+    *_, last = Reduction(run, at_once=at_once).of_scenario(scenario)
+    return last
+
+
+STEPS = FaultStep(0, "loss", ("n1",), 1), FaultStep(1, "crash", ("n1",), 1)
+TEN_CALLS = Scenario((Plan(STEPS, 2),), (tuple(range(10)),))
+
+
 def test_a_failure_that_needed_faults_is_not_traded_for_one_of_too_few_calls():
-    steps = (FaultStep(0, "loss", ("n1",), 1), FaultStep(1, "crash", ("n1",), 1))
-
     def too_few_answers(scenario):
-        crashes = sum(step.fault == "crash" for step in scenario.plans[0].steps)
-        return scenario if len(scenario.calls[0]) - 5 * crashes < 8 else None
+        return len(scenario.calls[0]) - 5 * sum(step.fault == "crash" for step in scenario.plans[0].steps) < 8
 
-    *_, last = Reduction(lambda some: [*map(too_few_answers, some)]).of_scenario(
-        Scenario((Plan(steps, 2),), (tuple(range(10)),))
-    )
+    last = smallest(TEN_CALLS, too_few_answers)
     assert [step.fault for step in last.plans[0].steps] == ["crash"]
     assert len(last.calls[0]) == 8
+
+
+def test_a_race_that_faults_only_made_more_likely_keeps_none_of_them():
+    def two_calls_meet(scenario):
+        calls = scenario.calls[0]
+        return {3, 4} <= set(calls) and (bool(scenario.plans[0].steps) or len(calls) < 10)
+
+    assert smallest(TEN_CALLS, two_calls_meet) == Scenario((Plan((), 1),), ((3, 4),))
+
+
+@pytest.mark.parametrize("at_once", [1, 3])
+def test_faults_follow_their_nodes_when_fewer_start(at_once):
+    def last_shop_and_first_gateway_crash(scenario):
+        shops, _ = scenario.nodes
+        crashed = {name for step in scenario.plans[0].steps for name in step.nodes}
+        return shops > 1 and {f"n{shops}", f"n{shops + 1}"} <= crashed
+
+    step = FaultStep(30, "crash", ("n2", "n5", "n6"), 8)
+    last = smallest(Scenario((Plan((step,), 60),), (), (5, 3)), last_shop_and_first_gateway_crash, at_once=at_once)
+    assert last == Scenario((Plan((FaultStep(1, "crash", ("n2", "n3"), 0.1),), 3),), (), (2, 1))
