@@ -321,9 +321,11 @@ def test_near_copies_save_calls_and_end_when_a_value_is_invalidated(seed: int) -
 
 def test_a_near_copy_that_is_stored_after_its_invalidation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     put = NearCopies.put
-    monkeypatch.setattr(
-        NearCopies, "put", lambda self, key, value, *, known: put(self, key, value, known=self._invalidations)
-    )
+
+    def put_always(self, key, value, *, known):
+        put(self, key, value, known=known._replace(invalidations=self._invalidations))
+
+    monkeypatch.setattr(NearCopies, "put", put_always)
     assert any(run_simulation(change_and_read, seed, seed=seed) for seed in range(200))
 
 
@@ -346,6 +348,25 @@ async def test_a_node_that_invalidates_a_value_sees_the_new_one_at_once(network:
             source.values["/"] = value
             await pages.invalidate(caller, "/")
             assert await pages.get(node, "/") == value
+
+
+@in_virtual_time
+async def test_an_answer_that_was_on_its_way_for_long_makes_no_near_copy() -> None:
+    source = Source(takes=0.5)
+    source.values["/"] = [1]
+    pages = Cache("pages", list[int], load=source.load, fresh_for=1, near_for=1)
+    async with open_sim_cluster() as cluster:
+        nodes = await cluster.start(2, pages)
+        await cluster.settled()
+        asker = next(one for one in nodes if one is not cluster.owner_of("/"))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pages.get, asker.node, "/")
+            await trio.sleep(0.3)
+            source.values["/"] = [2]
+            asker.pause()
+            await trio.sleep(2.5)
+            asker.resume()
+        assert await pages.get(asker.node, "/") == [2]
 
 
 @simulated

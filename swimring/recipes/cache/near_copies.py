@@ -6,7 +6,7 @@ import copy
 from collections import OrderedDict
 from contextlib import suppress
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from swimring import Missed, NodeClosed
 
@@ -22,6 +22,13 @@ AT_ONCE: Final = 40
 PAUSE: Final = 0.1
 """Seconds for which keys are collected for one broadcast."""
 _HASH: Final = 8
+
+
+class Fetch(NamedTuple):
+    """When a node began to fetch a value, and how many invalidations it had seen by then."""
+
+    began: float
+    invalidations: int
 
 
 class NearCopies(Generic[T]):
@@ -44,24 +51,26 @@ class NearCopies(Generic[T]):
         now = self._node.event_loop.now()
         return sum(until > now for until, _ in self._copies.values())
 
-    async def get(self, key: str) -> tuple[T | None, int]:
+    async def get(self, key: str) -> tuple[T | None, Fetch]:
         """Return a copy that is new enough, or None; and what `put` needs if the value is fetched after this."""
         if self._listening is None:
             self._listening = self._node.event_loop.event()
             self._nursery.start_soon(self._listen)
         await self._listening.wait()
         until, value = self._copies.get(_hash(key), (0.0, None))
-        if self._node.event_loop.now() >= until:
-            return None, self._invalidations
+        fetch = Fetch(self._node.event_loop.now(), self._invalidations)
+        if fetch.began >= until:
+            return None, fetch
         # A caller that changes its value must not change that of the next one.
-        return copy.deepcopy(value), self._invalidations
+        return copy.deepcopy(value), fetch
 
-    def put(self, key: str, value: T, *, known: int) -> None:
+    def put(self, key: str, value: T, *, known: Fetch) -> None:
         """Keep a copy, unless a key became invalid since `get`: the value may have been fetched before."""
-        if known != self._invalidations:
+        # The time counts from the question, because the answer may have been on its way for long.
+        now, hashed, until = self._node.event_loop.now(), _hash(key), known.began + self._keep
+        if known.invalidations != self._invalidations or until <= now:
             return
-        now, hashed = self._node.event_loop.now(), _hash(key)
-        self._copies[hashed] = now + self._keep, copy.deepcopy(value)
+        self._copies[hashed] = until, copy.deepcopy(value)
         self._copies.move_to_end(hashed)
         while len(self._copies) > MOST or next(iter(self._copies.values()))[0] <= now:
             self._copies.popitem(last=False)
