@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 import trio
 
-from swimring import ConfigError, Overloaded, Request, Service
+from swimring import ConfigError, Overloaded, Reminder, Request, Service
 from swimring.ownership.kept_state import KeptState
 from swimring.recipes import Conflict, KeyValue
 from swimring.testing import open_sim_cluster, run_simulation
@@ -126,6 +126,45 @@ def test_only_pure_handlers_see_writes_that_are_not_kept(seed: int) -> None:
                 sizes = await outcomes_of(calls, every=JOURNEY / 10)
         assert log.unkept == []
         assert sizes == sorted(sizes), "no write gets ahead of a call that waits"
+
+    run_simulation(scenario, seed=seed)
+
+
+def test_reminders_and_turns_wait_for_merged_writes_and_shared_reads_do_not(seed: int) -> None:
+    app, kept = Service("counter"), []
+    counters = app.own_keys(int, replicas=1)
+
+    @app.on("add", once=True, pure=True)
+    async def add(request: Request) -> None:
+        counters.of(request).state += 1
+
+    @app.on("look", idempotent=True, shared=True)
+    async def look(request: Request) -> int:
+        return counters.of(request).state
+
+    @app.on("later")
+    async def later(request: Request) -> None:
+        own = counters.of(request)
+        await own.remind("check", after=5 * JOURNEY)
+        own.changes()  # gives the turn back
+        await trio.sleep(5 * JOURNEY)
+        async with own.turn():
+            kept.append(("turn", own.kept))
+
+    @counters.on_reminder("check")
+    async def check(request: Request, _reminder: Reminder) -> None:
+        kept.append(("reminder", counters.of(request).kept))
+
+    async def scenario() -> None:
+        async with settled_cluster(2, app) as (cluster, _):
+            node = cluster.owner_of("k").node
+            await node.call(add, "k")
+            with cluster.latency(JOURNEY, JOURNEY):
+                calls = [lambda: node.call(add, "k"), lambda: node.call(look, "k")]
+                assert await outcomes_of(calls, every=JOURNEY / 10) == [None, 1]
+                calls = [lambda: node.call(later, "k"), *[lambda: node.call(add, "k")] * 50]
+                assert await outcomes_of(calls, every=JOURNEY / 3) == [None] * 51
+        assert sorted(kept) == [("reminder", True), ("turn", True)]
 
     run_simulation(scenario, seed=seed)
 
