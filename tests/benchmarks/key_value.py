@@ -1,8 +1,8 @@
 """The key/value store beside Redis: operations a second of one program on asyncio, at 1 and 100 calls at a time.
 
 Both servers run on loopback in a process of their own and keep nothing on disk. Redis is a program of the system
-(``apt install redis-server``), its client redis-py. The program with a node of its own is a third way, on Trio. Turns
-alternate in one run, and the table has medians.
+(``apt install redis-server``), its client redis-py with hiredis. The program with a node of its own is a third way, on
+Trio. Turns alternate in one run, and the table has medians.
 """
 
 # ruff: noqa: T201, TID251 - a program prints, and this one measures
@@ -105,9 +105,10 @@ async def measure(caller: str, server: str) -> None:
 
 
 def install_redis_client() -> None:
-    """Install redis-py, unless it is there."""
-    if subprocess.run([sys.executable, "-c", "import redis"], capture_output=True, check=False).returncode:
-        subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "redis>=6"], check=True)
+    """Install redis-py with hiredis, its parser in C, unless both are there."""
+    check = [sys.executable, "-c", "from redis.utils import HIREDIS_AVAILABLE; assert HIREDIS_AVAILABLE"]
+    if subprocess.run(check, capture_output=True, check=False).returncode:
+        subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "redis[hiredis]>=6"], check=True)
 
 
 def compare(name: str, callers: Sequence[str], *, rounds: int, unit: str, digits: int = 0) -> None:

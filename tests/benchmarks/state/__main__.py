@@ -1,8 +1,9 @@
-"""What calls with state cost beside commit 4d231db5 and beside Redis: ``nox -s bench -- state``, three minutes.
+"""What calls with state cost beside commit 4d231db5 and beside Redis: ``nox -s bench -- state``, five minutes.
 
-Each side has three nodes and a client on asyncio, in processes of their own on loopback. Redis has two replicas, and
-each write waits for them with ``WAIT``. A figure is the processor time of all processes for one operation, over 1,000
-keys: the median of rounds in which the sides take turns. It needs Linux, git, a C compiler and ``redis-server``.
+Each side has three nodes and a client on asyncio, in processes of their own on loopback. Redis has two replicas, each
+write waits for them with ``WAIT``, and its client is redis-py with hiredis. A figure is the processor time of all
+processes for one operation, over 1,000 keys: the median of rounds in which the sides take turns. It needs Linux, git, a
+C compiler and ``redis-server``.
 """
 
 # ruff: noqa: T201, TID251 - a program prints, and this one measures
@@ -26,6 +27,7 @@ from tests.benchmarks.rpc.installation import ROOT
 
 RELEASE = "4d231db5"
 SIDES = Path(__file__).with_name("sides.py")
+CHECKPOINT_PATH = Path(__file__).with_name("checkpoint_path.py")
 ROWS = {
     "plain call": "plain call",
     "read": "read of an open key",
@@ -40,7 +42,7 @@ ROWS = {
 AT_ONCE = (1, 100, 1_000)
 BESIDE_REDIS = ("get", "put", "hot key")
 SECONDS = 0.25
-"""For each figure of a round, at least."""
+"""For each figure of a round, at least. With 1,000 at a time it is a second, or each task would make one call."""
 
 
 def seconds_of(pid: int) -> float:
@@ -119,6 +121,12 @@ class Cluster(Side):
         while not condition([node.ask() for node in self._nodes]):
             time.sleep(0.25)
 
+    def count_requests(self) -> float:
+        """Return the requests between nodes for each write of a hot key, at 100 at a time."""
+        before = sum(node.ask()["calls"] for node in self._nodes)
+        done = self._client.ask("hot key", 100, 100, SECONDS)
+        return (sum(node.ask()["calls"] for node in self._nodes) - before) / done
+
     def measure_moves(self, keys: int) -> tuple[float, float]:
         """Let a fourth node join and leave; return the microseconds of each for one closed key."""
 
@@ -153,6 +161,11 @@ def build_release(folder: Path) -> Path:
     return folder / "built"
 
 
+def count_path(folder: Path) -> list[float]:
+    """Return the functions and files that a checkpoint of the swimring in ``folder`` passes."""
+    return json.loads(subprocess.check_output([sys.executable, str(CHECKPOINT_PATH)], env=environment(folder)))
+
+
 def measure(release: Path, rows: list[str], *, rounds: int, sizes: list[int]) -> dict[tuple, list[float]]:
     """Return the figures of all rounds, by row, operations at a time, and side."""
     found: dict[tuple, list[float]] = defaultdict(list)
@@ -173,6 +186,10 @@ def measure(release: Path, rows: list[str], *, rounds: int, sizes: list[int]) ->
             if 100 in sizes and not set(BESIDE_REDIS).isdisjoint(rows):
                 sides["redis"] = open_redis(stack)
             measure_calls(sides, [row for row in rows if row != "new key"], sizes, found, rounds=rounds)
+            for side in places if "hot key" in rows else ():
+                found["requests", 100, side].append(sides[side].count_requests())
+        for side, place in places.items():
+            found["path", 0, side] = count_path(place)
         for _ in range(min(rounds, 3)):
             for side, cluster in growing.items():
                 for move, figure in zip(("joins", "drains"), cluster.measure_moves(keys), strict=True):
@@ -194,7 +211,7 @@ def measure_calls(sides: dict[str, Side], rows: list[str], sizes: list[int], fou
         sides[side].measure(row, 100, 100 if row == "hot key" else 1_000)  # opens the keys
     for _ in range(rounds):
         for row, at_once, side in cells:
-            found[row, at_once, side].append(sides[side].measure(row, at_once, at_once, SECONDS))
+            found[row, at_once, side].append(sides[side].measure(row, at_once, at_once, max(SECONDS, at_once / 1e3)))
 
 
 def show(found: dict[tuple, list[float]], rows: list[str], sizes: list[int]) -> None:
@@ -208,6 +225,14 @@ def show(found: dict[tuple, list[float]], rows: list[str], sizes: list[int]) -> 
         print(f"| {ROWS[row]} | " + " | ".join(cell(row, size) for size in sizes) + " |")
     if "new key" in rows:
         print(f"\nFor each closed key: a node joins {cell('joins', 0)}, a node drains {cell('drains', 0)}")
+    print(f"\n| count | today | {RELEASE} |\n|---|---:|---:|")
+    for name, *sides in zip(
+        ("functions", "files"), found["path", 0, "today"], found["path", 0, "release"], strict=True
+    ):
+        print(f"| {name} that a checkpoint with 2 replicas passes | {sides[0]} | {sides[1]} |")
+    if "hot key" in rows:
+        today, release = (found["requests", 100, side][0] for side in ("today", "release"))
+        print(f"| requests between nodes for a write of the hot key, 100 at a time | {today:.2f} | {release:.2f} |")
     compared = [row for row in rows if (row, 100, "redis") in found]
     if compared:
         print("\n| µs, 100 at a time | swimring | Redis | ratio |\n|---|---:|---:|---:|")

@@ -67,13 +67,14 @@ def say(answer):
 
 
 async def serve(name, seed):
-    """Run a node. It answers a line with its numbers of keys, and leaves at the end of the input."""
+    """Run a node. It answers a line with its numbers of keys and calls, and leaves at the end of the input."""
     say(time.process_time())
     async with open_node(*SERVICES, cluster="bench", name=name, listen="127.0.0.1:0", join=[seed]) as node:
         say([str(node.me.address), FRAME_CODEC])
         while await trio.to_thread.run_sync(sys.stdin.readline):
             found = node.ownership_statistics()
-            say({"open": found.scopes, "copies": found.copies, "left": found.keys_left, "members": len(node.members)})
+            keys = {"open": found.scopes, "copies": found.copies, "left": found.keys_left}
+            say({**keys, "members": len(node.members), "calls": node.counters()["calls"]})
     say(time.process_time())
 
 
