@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 
+import pytest
 import trio
 
 from swimring.errors import CallError
@@ -18,6 +19,7 @@ OFTEN = dataclasses.replace(LAN, push_pull_interval=5)
 RARELY = dataclasses.replace(LAN, push_pull_interval=3600)
 
 
+@pytest.mark.costly
 @simulated
 async def test_broadcasts_reach_all_of_thirty_members_once_each_through_loss(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -34,6 +36,7 @@ async def test_broadcasts_reach_all_of_thirty_members_once_each_through_loss(see
         assert queued(*nodes) == 0
 
 
+@pytest.mark.costly
 @simulated
 async def test_gossip_alone_brings_a_broadcast_to_thirty_members_in_two_seconds(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -47,6 +50,7 @@ async def test_gossip_alone_brings_a_broadcast_to_thirty_members_in_two_seconds(
         assert queued(*nodes) == 0
 
 
+@pytest.mark.costly
 @simulated
 async def test_what_was_said_in_a_partition_is_heard_on_both_sides_after_it(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -78,6 +82,7 @@ def naming() -> Service:
     return service
 
 
+@pytest.mark.costly
 def test_a_query_under_crashes_and_a_partition_has_one_answer_or_reason_for_each_member(seed: int) -> None:
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:

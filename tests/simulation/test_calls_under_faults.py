@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from swimring.testing import SimCluster, SimNode, run_simulation
@@ -80,6 +81,7 @@ def test_no_call_fails_while_a_node_joins(seed: int) -> None:
     simulate(rule, seed=seed)
 
 
+@pytest.mark.costly
 def test_calls_outlive_the_restarts_of_all_nodes_one_after_the_other(seed: int) -> None:
     async def rule(cluster: SimCluster, ledger: Ledger, nodes: list[SimNode]) -> Load:
         async with under_load(cluster, ledger) as load:
@@ -93,6 +95,7 @@ def test_calls_outlive_the_restarts_of_all_nodes_one_after_the_other(seed: int) 
     simulate(rule, seed=seed)
 
 
+@pytest.mark.costly
 def test_no_call_fails_while_all_nodes_are_replaced_one_after_the_other(seed: int) -> None:
     async def rule(cluster: SimCluster, ledger: Ledger, nodes: list[SimNode]) -> Load:
         async with under_load(cluster, ledger) as load:

@@ -6,6 +6,7 @@ import math
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from swimring.errors import CallError
@@ -156,6 +157,7 @@ def test_thousands_of_cancelled_calls_of_all_kinds_leave_nothing_behind(in_a_swe
     run_simulation(main, seed=seed)
 
 
+@pytest.mark.costly
 def test_calls_cancelled_while_nodes_crash_and_leave_leave_nothing_behind(seed: int) -> None:
     async def main() -> None:
         rng = dice("cancelled calls", seed)

@@ -273,6 +273,7 @@ def test_a_deadline_and_a_cancellation_reach_over_two_hops(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_a_call_refused_by_a_leaving_peer_has_not_run(seed: int) -> None:
     """Nodes that leave at once, again and again, while many small calls are on their way to them."""
 

@@ -174,11 +174,11 @@ async def test_halves_that_were_apart_for_a_minute_agree_within_45_seconds(seed:
 # ------------------------------------------------------------------------------------------ what Lifeguard is worth
 
 
-def test_blocked_members_get_others_declared_dead_only_without_lifeguard() -> None:
+def test_blocked_members_get_others_declared_dead_only_without_lifeguard(in_a_sweep: bool) -> None:
     """With 5 % loss, one member after the other neither sends nor receives for 5 to 15 s."""
     without = random_pauses(16, kind="blocked", lifeguard=False, bursts=4, seed=0)
     assert without.everywhere > 0
-    for seed in range(4):
+    for seed in range(4 if in_a_sweep else 1):
         with_it = random_pauses(16, kind="blocked", lifeguard=True, bursts=4, seed=seed)
         assert (seed, with_it.everywhere) == (seed, 0)
         assert with_it.agreed_after <= 60

@@ -235,6 +235,7 @@ def test_tombstones_are_forgotten_within_minutes(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_tombstones_wait_an_hour_for_a_dead_member_but_not_for_later_deaths(seed: int) -> None:
     async def scenario() -> None:
         links = Links()
@@ -259,6 +260,7 @@ def test_tombstones_wait_an_hour_for_a_dead_member_but_not_for_later_deaths(seed
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_a_node_that_was_cut_off_for_more_than_an_hour_can_bring_a_deleted_key_back(seed: int) -> None:
     async def scenario() -> None:
         links = Links(replicas=1)

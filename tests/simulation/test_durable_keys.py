@@ -379,6 +379,7 @@ def test_a_drain_saves_what_a_cancelled_handler_has_changed(seed):
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_rolling_restarts_fail_no_call(seed):
     async def scenario(cluster, counters):
         async def add(node, number):

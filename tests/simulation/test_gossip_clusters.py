@@ -15,6 +15,7 @@ from tests.support.gossip_nodes import PORT, Cluster, Rule, open_cluster, record
 LOCAL, LAN = Profile.local(), Profile.lan()
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("profile", [LOCAL, LAN], ids=["local", "lan"])
 @pytest.mark.parametrize("count", [2, 10, 30])
 @simulated
@@ -26,6 +27,7 @@ async def test_a_mass_join_is_complete_within_a_second(profile: Profile, count: 
         assert all(node.recorder.failed_duties == [] for node in nodes)
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("profile", [LOCAL, LAN], ids=["local", "lan"])
 @pytest.mark.parametrize("count", [3, 6, 10])
 @simulated
@@ -114,6 +116,7 @@ async def test_a_restart_under_a_new_generation_is_known_to_all_within_three_rou
         await cluster.settle([*nodes[:9], again])
 
 
+@pytest.mark.costly
 @simulated
 async def test_a_partition_longer_than_all_suspicions_heals(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -163,6 +166,7 @@ async def test_a_lost_update_arrives_while_other_updates_are_repeated(seed: int)
             assert record_of(deaf, a.name).metadata.weight == 7
 
 
+@pytest.mark.costly
 @simulated
 async def test_equal_views_are_never_exchanged_because_of_checksums(seed: int) -> None:
     rarely = dataclasses.replace(LAN, push_pull_interval=1e6)
@@ -174,6 +178,7 @@ async def test_equal_views_are_never_exchanged_because_of_checksums(seed: int) -
         assert [node.gossiper.statistics().exchanges for node in nodes] == before
 
 
+@pytest.mark.costly
 @simulated
 async def test_no_member_is_declared_dead_with_five_percent_packet_loss(seed: int) -> None:
     async with open_cluster() as cluster:

@@ -123,22 +123,23 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int) -> None:
     async def scenario() -> None:
         hosts = {name: SimulatedHost(name, seed=current_seed()) for name in "ab"}
         async with open_nodes("a", "b", hosts=hosts, states=[pages], patience=HOUR) as (a, b):
-            sizes = list[tuple[int, int]]()
+            sizes, entries = list[int](), list[int]()
             for number in range(7 * 24 * an_hour):
                 key = f"page-{number}"
                 owner = a if a.rings.owner("kv", key).name == "a" else b  # type: ignore[union-attr]
                 await owner.ownership.run(pages, key, write)
                 await trio.sleep(HOUR / an_hour)
-                if number % (24 * an_hour) == 0:
+                day, rest = divmod(number, 24 * an_hour)
+                if day and not rest:
+                    sizes.append(a.ownership.store.size + b.ownership.store.size)
+                if day in {1, 6} and not rest:  # a leak only grows, and a look at all objects of the suite is slow
                     for one in (a, b):
                         one.said.clear()
                     gc.collect()
-                    entries = sum(len(one) for one in gc.get_objects() if isinstance(one, dict | set | list))
-                    sizes.append((entries, a.ownership.store.size + b.ownership.store.size))
-            (entries, size), *later = sizes[1:]
-            assert size > 2 * 100 * 2.6 * an_hour
-            assert max(one for one, _ in later) < entries + 10 * an_hour  # a leak in one key of 10 is more
-            assert max(one for _, one in later) < 1.1 * size
+                    entries.append(sum(len(one) for one in gc.get_objects() if isinstance(one, dict | set | list)))
+            assert sizes[0] > 2 * 100 * 2.6 * an_hour
+            assert entries[1] < entries[0] + 10 * an_hour  # a leak in one key of 10 is more
+            assert max(sizes) < 1.1 * sizes[0]
 
     run_simulation(scenario, seed=seed)
 

@@ -205,6 +205,7 @@ def test_a_failed_write_does_not_return_after_the_next_owner_has_answered_withou
     assert told == ["OwnershipLost", 1, 1]
 
 
+@pytest.mark.costly
 def test_keys_of_one_side_have_all_copies_soon_after_a_partition_in_which_the_other_side_read_them(seed: int) -> None:
     async def scenario() -> None:
         records = Records(replicas=2)

@@ -118,5 +118,6 @@ async def hold_the_law(seed):
         await check("after a restart")
 
 
+@pytest.mark.costly
 def test_drawn_values_come_back_after_a_call_a_rollback_a_move_and_a_restart(seed):
     run_simulation(hold_the_law, seed, seed=seed)

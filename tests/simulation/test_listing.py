@@ -14,6 +14,7 @@ from swimring.ownership.replicated import key_listing
 from swimring.service import Request, Service
 from swimring.state import KeyIndex
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from tests.support.planted_bugs import seeds_from
 from tests.support.quick_profile import QUICK
 
 if TYPE_CHECKING:
@@ -105,9 +106,10 @@ def test_a_listing_has_each_lasting_key_once_while_keys_move(seed: int) -> None:
 @pytest.mark.usefixtures("small_pages")
 def test_a_listing_without_the_dropped_keys_is_found_to_miss_some(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(KeyIndex, "dropped_since", lambda _self, _mark: {})
-    assert any(run_simulation(count_listed, 0, seed=seed) != [Counter(KEYS)] * 2 for seed in range(200))
+    assert any(run_simulation(count_listed, 0, seed=seed) != [Counter(KEYS)] * 2 for seed in seeds_from(3))
 
 
+@pytest.mark.costly
 def test_a_listing_has_the_keys_of_nodes_that_have_just_withdrawn_the_service(seed: int) -> None:
     async def scenario() -> None:
         app = Links(replicas=0)

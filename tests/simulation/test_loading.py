@@ -114,6 +114,7 @@ def test_all_calls_that_wait_get_the_failure_of_a_load_and_the_next_one_tries_ag
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_keys_are_loaded_once_at_a_time_and_only_for_calls_while_they_move(seed: int) -> None:
     async def scenario() -> None:
         pages, outcomes, rng = Pages(), list[object](), dice("loading", current_seed())

@@ -10,7 +10,8 @@ import trio
 from swimring.errors import CallError, NodeClosed
 from swimring.recipes import LockLost, Locks
 from swimring.recipes import locks as module
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import current_seed, dice
+from tests.support.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from swimring import Caller
@@ -57,27 +58,26 @@ class Workers:
             await trio.sleep(self.rng.uniform(10, 30))
 
 
-async def hold_under_faults() -> list[str]:
+async def hold_under_faults(cluster: SimCluster) -> list[str]:
     """Let workers hold one lock in turn; return what went wrong."""
     workers = Workers(Locks("locks", lease=5, replicas=1))
-    async with open_sim_cluster() as cluster:
-        owners = await cluster.start(3, workers.locks)
-        others = await cluster.start(3, workers.locks, weight=0)  # they own nothing, so a partition has one owner
-        await cluster.settled()
-        async with trio.open_nursery() as nursery:
-            for one in others:
-                nursery.start_soon(workers.work, one)
-            for _ in range(4):
-                await trio.sleep(workers.rng.uniform(2, 10))
-                await workers.disturb(cluster, owners, others)
-            nursery.cancel_scope.cancel()
+    owners = await cluster.start(3, workers.locks)
+    others = await cluster.start(3, workers.locks, weight=0)  # they own nothing, so a partition has one owner
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        for one in others:
+            nursery.start_soon(workers.work, one)
+        for _ in range(4):
+            await trio.sleep(workers.rng.uniform(2, 10))
+            await workers.disturb(cluster, owners, others)
+        nursery.cancel_scope.cancel()
     assert workers.fences == sorted(set(workers.fences)) != []
     return workers.wrong
 
 
 @pytest.mark.costly
-def test_a_lock_has_one_holder_at_a_time(seed: int) -> None:
-    assert run_simulation(hold_under_faults, seed=seed) == []
+async def test_a_lock_has_one_holder_at_a_time(cluster: SimCluster, seed: int) -> None:
+    assert await hold_under_faults(cluster) == []
 
 
 def test_a_lease_that_is_counted_from_the_answer_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,4 +91,4 @@ def test_a_lease_that_is_counted_from_the_answer_is_found(monkeypatch: pytest.Mo
                 return
 
     monkeypatch.setattr(Locks, "_keep_renewing", renew_from_the_answer)
-    assert any(run_simulation(hold_under_faults, seed=seed) for seed in range(200))
+    assert is_found(hold_under_faults, first=6)

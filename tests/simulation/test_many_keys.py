@@ -12,6 +12,7 @@ from tests.support.settled_cluster import settled_cluster
 KEYS = [f"k{number}" for number in range(200)]
 
 
+@pytest.mark.costly
 def test_each_key_has_its_outcome_while_nodes_crash_drain_and_join(seed: int) -> None:
     app = Service("s")
     counts = app.own_keys(int, replicas=2)

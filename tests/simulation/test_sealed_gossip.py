@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from itertools import pairwise
-from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from swimring.identity import Address
 from swimring.security import Keyring, Sealing, key_id
 from swimring.swim import Metadata, Profile, Status
 from tests.support.gossip_nodes import PORT, Cluster, GossipNode, open_cluster, simulated
-
-if TYPE_CHECKING:
-    import pytest
 
 OLD, NEW, WRONG = bytes([1]) * 32, bytes([2]) * 32, bytes([3]) * 32
 LOCAL, LAN = Profile.local(), Profile.lan()
@@ -47,6 +44,7 @@ async def test_a_sealed_cluster_works_like_a_plain_one_and_sends_no_plain_gossip
         assert not [payload for payload, _ in cluster.tapped if b"wing-7" in payload]
 
 
+@pytest.mark.costly
 @simulated
 async def test_a_wrong_secret_never_merges_although_addresses_are_swapped(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -112,6 +110,7 @@ async def test_a_rotation_of_keys_loses_no_member(seed: int) -> None:
         assert all(payload[1:5] == key_id(NEW) for payload, _ in cluster.tapped[-50:])
 
 
+@pytest.mark.costly
 @simulated
 async def test_a_member_that_was_away_while_the_key_changed_returns_with_the_old_one(
     seed: int,
@@ -182,6 +181,7 @@ async def test_replayed_datagrams_change_nothing(seed: int) -> None:
         assert sum(len(node.recorder.refused) for node in nodes) == len(recorded)
 
 
+@pytest.mark.costly
 @simulated
 async def test_yesterdays_datagrams_change_nothing_after_a_restart(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -198,6 +198,7 @@ async def test_yesterdays_datagrams_change_nothing_after_a_restart(seed: int) ->
         assert {reason for _, reason in fresh.recorder.refused} == {"time"}
 
 
+@pytest.mark.costly
 @simulated
 async def test_a_rolling_restart_from_plain_to_sealed_gossip_loses_no_member(seed: int) -> None:
     stages = [None, Sealing.ACCEPT, Sealing.PREFER, Sealing.REQUIRE]

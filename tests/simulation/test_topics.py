@@ -16,6 +16,7 @@ from swimring.recipes._shared.topic_filters import partition_of
 from swimring.recipes._shared.topic_log import TopicLog
 from swimring.service import KeyState
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from tests.support.planted_bugs import seeds_from
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -250,7 +251,7 @@ def test_a_message_that_is_sent_before_it_is_kept_is_found(monkeypatch: pytest.M
         return ChangesInMemory(own)
 
     monkeypatch.setattr(KeyState, "changes", changes)
-    assert any(run_simulation(lambda: run(kill_owners), seed=seed).wrong() for seed in range(200))
+    assert any(run_simulation(lambda: run(kill_owners), seed=seed).wrong() for seed in seeds_from(1))
 
 
 def test_an_opening_without_an_epoch_of_its_own_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,6 +100,7 @@ def test_a_stopped_process_is_not_hurt_by_those_that_watch_it(seed: int, seconds
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.costly
 def test_losing_datagrams_and_nothing_else_kills_no_member(seed: int) -> None:
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:

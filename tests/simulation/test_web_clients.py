@@ -148,6 +148,7 @@ async def read_topics():  # noqa: PLR0915 - one scenario
     return got, sent
 
 
+@pytest.mark.costly
 def test_a_page_gets_each_message_once_across_connections(seed):
     got, sent = run_simulation(read_topics, seed=seed)
     assert got == sent

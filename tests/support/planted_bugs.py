@@ -7,11 +7,13 @@ from swimring.testing import open_sim_cluster, run_simulation
 SEEDS = 200
 
 
-def is_found(scenario, *, by=(), first=0) -> bool:
-    """Return whether ``scenario(cluster)`` returns findings, or raises an error of the class ``by``, under some seed.
+def seeds_from(first: int) -> list[int]:
+    """Return the seeds to search. ``first`` is known to find the bug, which saves the search as long as that is so."""
+    return [*range(first, SEEDS), *range(first)]
 
-    The seed ``first`` is known to find the bug, which saves the search as long as that is so.
-    """
+
+def is_found(scenario, *, by=(), first=0) -> bool:
+    """Return whether ``scenario(cluster)`` returns findings, or raises an error of class ``by``, under some seed."""
 
     async def main():
         async with open_sim_cluster() as cluster:
@@ -25,4 +27,4 @@ def is_found(scenario, *, by=(), first=0) -> bool:
                 raise
             return True
 
-    return any(finds((first + number) % SEEDS) for number in range(SEEDS))
+    return any(map(finds, seeds_from(first)))
