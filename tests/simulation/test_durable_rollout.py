@@ -170,6 +170,7 @@ def test_a_program_without_durable_keys_logs_an_error_among_durable_members(capl
     assert [one.levelname for one in caplog.records if "finds them empty" in one.getMessage()] == ["ERROR"]
 
 
+@pytest.mark.costly
 @pytest.mark.parametrize("pause", [45, 200])
 def test_a_key_with_a_row_that_an_old_node_deletes_stays_deleted(seed, pause):
     """After 200 s an old node would have forgotten the deletion."""
@@ -213,6 +214,7 @@ def test_a_listing_names_each_key_once_while_the_keys_move_into_the_storage():
     run_simulation(main, seed=0)
 
 
+@pytest.mark.costly
 def test_a_roll_that_also_drops_the_replicas_stalls_no_drain(seed):
     async def main():
         old, new = DurableCounters(durable=False, replicas=2), DurableCounters()
