@@ -389,7 +389,14 @@ class Messages(Workload):
     async def receive(self, messages, got, *, seconds=math.inf):
         with trio.move_on_after(seconds):
             async for message in messages:
-                got.append(None if isinstance(message, Missed) else message.payload)
+                if not isinstance(message, Missed):
+                    got.append(message.payload)
+                elif message.count or not self.may_be_false_alarm():
+                    got.append(None)
+
+    def may_be_false_alarm(self):
+        """Return whether a `Missed` may be a false alarm: the return of a paused node looks like a partition's end."""
+        return self.is_consistent and self.faults("pause") and not self.service.logs.options.durable
 
     async def beside(self, node):
         async with self.service.subscribe(node, self.keys[0]) as messages:
