@@ -29,8 +29,8 @@ async def kill_owners(cluster: SimCluster, service: Service, key: str, call: Cal
     """Kill the owner of ``key`` three times, while it is cut off for a moment. Meanwhile, callers make their calls.
 
     Returns:
-        The operations that they have recorded, without those of an unknown outcome. There are hundreds of these, too
-        many for a search, so the models allow for what they may have done.
+        The operations that they have recorded, without those of an unknown outcome. A search would try all
+        subsets of these, so the models allow for what they may have done.
     """
     rng = dice("kills", cluster.seed)
     await cluster.start(4, service)
