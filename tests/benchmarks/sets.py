@@ -44,7 +44,7 @@ async def main() -> None:
                     await milliseconds(lambda _, name=name: scores.increment(node, name, "member000003")),
                     await milliseconds(lambda _, name=name: scores.top(node, name, 10)),
                 ]
-                print(f"{size:7,}  {'  '.join(f'{figure:8.1f}' for figure in figures)}")
+                print(f"{size:7,}  {'  '.join(f'{figure:8.2f}' for figure in figures)}")
 
 
 if __name__ == "__main__":
