@@ -350,6 +350,24 @@ async def test_a_node_that_invalidates_a_value_sees_the_new_one_at_once(network:
             assert await pages.get(node, "/") == value
 
 
+@simulated
+async def test_a_caller_that_joins_a_load_which_is_too_old_gets_the_next_one(network: SimulatedNetwork) -> None:
+    source = Source(takes=5)
+    source.values["/"] = [1]
+    pages = Cache("pages", list[int], load=source.load, fresh_for=2)
+    async with node_at(network, "a", pages) as node, trio.open_nursery() as nursery:
+
+        async def ask(after: float, expected: list[int]) -> None:
+            await trio.sleep(after)
+            assert await pages.get(node, "/") == expected
+
+        for after, expected in ((0, [1]), (1.5, [1]), (3, [2]), (4, [2])):
+            nursery.start_soon(ask, after, expected)
+        await trio.sleep(0.5)
+        source.values["/"] = [2]
+    assert source.loads == 2
+
+
 @in_virtual_time
 async def test_an_answer_that_was_on_its_way_for_long_makes_no_near_copy() -> None:
     source = Source(takes=0.5)
