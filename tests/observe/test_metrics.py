@@ -8,7 +8,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from swimring.errors import HandlerFailed
 from swimring.instrument import Instruments
-from swimring.observe.metrics import MAX_COMMANDS, OTHER, Metrics
+from swimring.observe.metrics import MAX_COMMANDS, OTHER, Metrics, StatisticsSource
 from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork, VirtualClock
 from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
@@ -252,3 +252,15 @@ def test_refused_held_and_diverted_calls_are_counted_without_keys_and_names() ->
     assert count(metrics, "requests_held_seconds_total", service="kv") == 0.25
     assert count(metrics, "requests_diverted_total", service="kv", reason="slow") == 1
     assert not [name for name in (b"secret-key", b"web-1", b"node-7") if name in metrics.text()]
+
+
+@simulated
+async def test_a_program_can_watch_its_own_source_of_statistics(network: SimulatedNetwork) -> None:
+    class Wrapper(StatisticsSource):
+        def statistics(self):
+            return a.statistics()
+
+    async with nodes_at(network, "ab", Shop().service) as (a, _):
+        metrics = Metrics()
+        metrics.watch(Wrapper())
+        assert count(metrics, "members", state="alive") == 2
