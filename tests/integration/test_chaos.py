@@ -52,4 +52,4 @@ async def test_no_increment_is_missing_or_doubled_after_all_nodes_were_killed() 
 )
 def test_the_check_of_durable_keys_finds_each_violation(answers, final, violation) -> None:
     calls = [{"key": "k", "adds": True, "began": at, "ended": at + 0.5, "value": one} for at, one in enumerate(answers)]
-    assert bool(find_violations(calls, {"k": final})) == bool(violation)
+    assert ["not linearizable" in one for one in find_violations(calls, {"k": final})] == [True] * bool(violation)
