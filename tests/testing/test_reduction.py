@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from swimring.testing import failed_runs
 from swimring.testing.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.reduction import Reduction
 from tests.chaos.planted.reports import Report
+from tests.support.hanging import HANGS
 from tests.support.pytest_process import ENVIRONMENT
 
 pytest_plugins = ["pytester"]
@@ -110,6 +112,7 @@ async def test_it(cluster):
 def run(pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", ENVIRONMENT["PYTHONPATH"])
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the processes start sooner
+    monkeypatch.setattr(failed_runs, "_BUDGET", HANGS)  # a busy machine must not cut a reduction short
 
     def run(source, *arguments):
         pytester.makepyfile(test_it=HEAD + source)
@@ -159,7 +162,7 @@ def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source
 
 
 def test_a_race_is_reduced_to_its_one_turn_and_the_pasted_mark_repeats_it_under_any_seed(run):
-    report = Report.read(run(RACE, "--swimring-shrink-for=60", "--swimring-processes=2", "--capture=no"))
+    report = Report.read(run(RACE, f"--swimring-shrink-for={HANGS}", "--swimring-processes=2", "--capture=no"))
     assert report.left == "1 of 3 nodes and 1 of the turns at which tasks are shuffled"
     assert re.search(r"at 1\d\.\d+ s: .*enter, .*then unlock", report.text)
     assert report.is_repeated_by(run(report.paste(RACE), "--swimring-seed=99"))
@@ -167,7 +170,7 @@ def test_a_race_is_reduced_to_its_one_turn_and_the_pasted_mark_repeats_it_under_
 
 
 def test_a_smaller_run_that_never_ends_is_given_up(run):
-    out = run(WAITS_FOR_NODES, "--swimring-shrink-for=60")
+    out = run(WAITS_FOR_NODES, f"--swimring-shrink-for={HANGS}")
     assert Report.read(out).left == "2 of 3 nodes"
     assert "it also fails if all tasks run in the order of their creation" in out
 
@@ -197,7 +200,7 @@ def test_a_reduction_ends_with_its_budget(run):
 
 def test_a_worker_that_ends_leaves_the_failure_and_its_last_output(run):
     source = WAITS_FOR_NODES.replace("await trio.sleep(1)", "import os; os.write(1, b'two were needed'); os._exit(1)")
-    out = run(source, "--swimring-shrink-for=60", "--capture=no")
+    out = run(source, f"--swimring-shrink-for={HANGS}", "--capture=no")
     assert "1 failed" in out
     assert "a process of the reduction has ended:" in out
     assert re.search(r"(?m)^two were needed", out)
