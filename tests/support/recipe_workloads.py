@@ -293,7 +293,11 @@ class Holders(Workload):
             assert len(holders.result) <= int(key[-1]), "more holders than places"
             return
         with suppress(Locked, LockLost), trio.move_on_after(4) as waiting:
-            await self.hold(node, key, rng.choice([0.1, 0.3, 0.3, 0.3, 1, 1, 6]), waiting, wait=rng.random() < 0.7)
+            try:
+                await self.hold(node, key, rng.choice([0.1, 0.3, 0.3, 0.3, 1, 1, 6]), waiting, wait=rng.random() < 0.7)
+            except CallError:
+                if now() < waiting.deadline - 0.1:  # else the call has no time left for another attempt
+                    raise
 
     async def hold(self, node, key, seconds, waiting, *, wait=True):
         async with AsyncExitStack() as block:
@@ -556,10 +560,18 @@ class People(Workload):
         assert len(present) == len(self.cluster.running)
         assert load.records[-1].value == [present], "the people in the end"
         assert all(self.watched[one.node] == present for one in self.cluster.running), "a watcher stays behind"
-        for began, ended, names in self.sightings if self.is_consistent else ():
+        for began, ended, names in self.sightings:
+            if not self.is_consistent or self.had_poor_links(began, ended):
+                continue
             for name, stay in self.stays.items():
                 if stay.began < began and ended < stay.ended and not self.was_away(stay.node, began, ended):
                     assert name in names, f"{name} is shown as gone at {ended:.3f} s"
+
+    def had_poor_links(self, began, ended):
+        """Return whether reports can have taken more than the 2 s for which the next owner of a place waits."""
+        kinds = "loss", "half-open", "connections refused"
+        poor = (one for one in self.cluster.history.periods if one.text.startswith(kinds))
+        return any(one.began < ended and began < one.ended + 2 for one in poor)
 
     def was_away(self, node, began, ended):
         """Return whether the process of ``node`` was stopped or killed at about that time."""
