@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeAlias
 import trio
 
 from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
 
 from .database import SimulatedDatabase, StorageTrouble
 from .disk import DiskFault, Disks, DiskTrouble, DiskVerdict
@@ -272,7 +273,10 @@ class Faults(ABC):
 
 def names_of(nodes: Nodes) -> list[str]:
     """Return the names of one node, or of several."""
-    return [node.name for node in nodes] if isinstance(nodes, Iterable) else [nodes.name]
+    given = list(nodes) if isinstance(nodes, Iterable) else [nodes]
+    if not all(hasattr(node, "name") for node in given):
+        raise ConfigError("nodes", nodes, "what cluster.start or cluster.run has returned, not a name")
+    return [node.name for node in given]
 
 
 @contextlib.contextmanager

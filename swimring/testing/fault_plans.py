@@ -91,9 +91,12 @@ class StepSource:
         """
         self._names, self._at_most = names, at_most
         self._kinds = sorted(map(_read_kind, [kinds] if isinstance(kinds, str) else kinds))
-        if not (names and self._kinds and at_most >= 1):
-            found = names, [name for name, _ in self._kinds], at_most
-            raise ConfigError("random_faults", found, "running nodes, some kinds, and at_most from 1 on")
+        if not names:
+            raise ConfigError("nodes of random_faults", names, "at least one, from cluster.start or cluster.run")
+        if not self._kinds:
+            raise ConfigError("kinds of random_faults", self._kinds, "at least one")
+        if not at_most >= 1:
+            raise ConfigError("at_most of random_faults", at_most, "1 or more")
 
     def draw(self, rng: random.Random, *, at: float = 0.0, until: float = math.inf) -> FaultStep:
         """Draw a step that begins ``at`` that second, and ends ``until`` that one at the latest."""

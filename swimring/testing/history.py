@@ -111,6 +111,8 @@ class History:
         self._disturbed_at = began
         self.on_fault: Callable[[], object] = _ignore
         """A function that is called at each fault, and at each start and end of a node."""
+        self.test_has_ended = False
+        """From then on nothing counts as a fault: the end of a test kills all nodes."""
 
     @property
     def quiet_for(self) -> float:
@@ -133,7 +135,8 @@ class History:
 
     def note_fault(self, text: str) -> None:
         """Record a fault."""
-        self._faults.append(Happening(at=trio.current_time() - self._began, node="", text=text))
+        if not self.test_has_ended:
+            self._faults.append(Happening(at=trio.current_time() - self._began, node="", text=text))
         self.stir()
 
     def note(self, node: str, text: str) -> None:

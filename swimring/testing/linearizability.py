@@ -6,6 +6,7 @@ outcome may take effect at any moment after it began, or never. It is tried only
 
 from __future__ import annotations
 
+import inspect
 import itertools
 import math
 from collections import defaultdict, deque
@@ -18,12 +19,11 @@ import trio
 
 from swimring.errors import CallError, ConfigError
 
-from .models import UNKNOWN, Operation
+from .models import UNKNOWN, Model, Operation
+from .task_gate import current_host
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Hashable, Iterable, Iterator
-
-    from .models import Model
 
 STEPS: Final = 5_000_000
 """Steps of a model after which a search gives up: about half a minute. A count gives equal results on all machines."""
@@ -31,6 +31,8 @@ _TURN: Final = 1_000
 """Steps for one key before the next one has its turn, so that a hard key hides no violation in an easy one."""
 _SHOWN: Final = 3
 """Calls that a violation shows before the one that does not fit."""
+_DRAWN: Final = 5_000
+"""The last calls of `record_operations` that a run keeps for its picture."""
 
 
 class NotLinearizable(AssertionError):
@@ -50,9 +52,13 @@ class RecordedCall:
     ended: float = math.inf
     """Infinite if the outcome is unknown."""
     result: Any = None
-    """What the call returned. The block of `operation` sets it."""
+    """What the call returned. The block of `operation` sets it; otherwise the model sees None."""
     time: float = 0.0
     """The virtual time at which it began, for people."""
+    latency: float = 0.0
+    """The virtual seconds that its block took."""
+    host: str | None = None
+    """The simulated host that made it; None for the test."""
 
     def __str__(self) -> str:
         outcome = "has an unknown outcome" if self.ended == math.inf else f"returned {self.result!r:.200}"
@@ -62,8 +68,9 @@ class RecordedCall:
 class Operations:
     """The calls that the blocks of `operation` record."""
 
-    def __init__(self) -> None:
-        """Begin an empty history."""
+    def __init__(self, *, drawn: bool = False) -> None:
+        """Begin an empty history. A load has records of its own for the picture, so its history is not ``drawn``."""
+        self.drawn = drawn
         self.calls: dict[RecordedCall, None] = {}
         self.next_moment: Final = itertools.count().__next__
 
@@ -78,6 +85,16 @@ class Operations:
 
 
 recording: Final[ContextVar[Operations]] = ContextVar("swimring_operations")
+_drawn: Final = trio.lowlevel.RunVar[deque[RecordedCall]]("swimring_drawn_calls")
+
+
+def drawn_calls() -> deque[RecordedCall]:
+    """Return the last calls of all blocks of `record_operations` in this run of Trio. Later ones are added to it."""
+    try:
+        return _drawn.get()
+    except LookupError:
+        _drawn.set(deque(maxlen=_DRAWN))
+        return _drawn.get()
 
 
 @contextmanager
@@ -86,7 +103,7 @@ def record_operations() -> Iterator[Collection[RecordedCall]]:
 
     The value of the block is the history for `check_linearizable`.
     """
-    history = Operations()
+    history = Operations(drawn=True)
     with history.recorded():
         yield history.calls.keys()
 
@@ -107,7 +124,10 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
             "operation", name, "use it in the function that cluster.load calls, or in record_operations()"
         )
     call = RecordedCall(
-        operation=Operation(name, key, arguments), began=history.next_moment(), time=trio.current_time()
+        operation=Operation(name, key, arguments),
+        began=history.next_moment(),
+        time=trio.current_time(),
+        host=current_host(),
     )
     history.calls[call] = None
     try:
@@ -116,6 +136,10 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
         if not error.maybe_executed:
             del history.calls[call]
         raise
+    finally:
+        call.latency = trio.current_time() - call.time
+        if history.drawn and call in history.calls:
+            drawn_calls().append(call)
     call.ended = history.next_moment()
 
 
@@ -125,13 +149,18 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
     Raises:
         NotLinearizable: there is none.
         NotDecided: no call has returned, or the search needs more than ``steps``.
+        ConfigError: ``model`` is no `Model`, or gives something that is no state.
     """
+    __tracebackhide__ = True  # pytest then shows the line of the test, and not the search
+    instance = model() if isinstance(model, type) else model
+    if not isinstance(instance, Model):
+        raise ConfigError("model", type(instance), "a subclass of swimring.testing.Model, or an object of one")
+    _check_state(instance, instance.initial, "initial")
     by_key: defaultdict[Hashable, list[RecordedCall]] = defaultdict(list)
     for call in calls:
         by_key[call.operation.key].append(call)
     if all(call.ended == math.inf for some in by_key.values() for call in some):
         raise NotDecided("no call has returned in a block of `with operation(...)`, so there is nothing to check")
-    instance = model() if isinstance(model, type) else model
     searches = deque((key, _search(some, instance)) for key, some in by_key.items())
     while searches:
         if steps <= 0:
@@ -145,13 +174,13 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
 
 def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, None]:
     """Find an order of the calls of one key, depth first. It yields now and then, and raises if there is none."""
+    __tracebackhide__ = True
     calls = sorted(calls, key=lambda call: (call.ended, call.began))
     known = sum(call.ended < math.inf for call in calls)
     running, needs = _running_at_ends(calls, known), _equal_predecessors(calls, known)
     # A position is the set of the calls that are placed, as bits in the order of their ends, and the state after them.
     stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
-    visited: dict[tuple[int, Any], list[int]] = {}
-    furthest, steps = (-1, 0, None), 0
+    visited, furthest, steps = dict[tuple[int, Any], list[int]](), (-1, 0, None, None), 0
     while stack:
         placed, state, path = stack.pop()
         first = ((placed + 1) & ~placed).bit_length() - 1  # the first call that has to be placed
@@ -163,11 +192,10 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
             continue
         earlier.append(spent)
         if first > furthest[0]:
-            furthest = first, placed, path
+            furthest = first, placed, state, path
         following: list[tuple[int, Any, Any]] = []
         for index in (one for one in running[first] if not placed >> one & 1 and not needs[one] & ~placed):
-            call = calls[index]
-            after = model.step(state, call.operation, call.result if index < known else UNKNOWN)
+            after = _step(model, state, call := calls[index])
             if (steps := steps + 1) % _TURN == 0:
                 yield True
             if after is not None and (index < known or after != state):
@@ -176,8 +204,40 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
                     del following[:-1]
                     break
         stack.extend(reversed(following))
-    first, placed, path = furthest
-    raise NotLinearizable(_describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1]))
+    first, placed, state, path = furthest
+    text = _describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1])
+    raise NotLinearizable(f"{text}\nAfter that order, {type(model).__name__} has the state {state!r:.200}")
+
+
+def _step(model: Model, state: Any, call: RecordedCall) -> Any:
+    __tracebackhide__ = True
+    result = UNKNOWN if call.ended == math.inf else call.result
+    try:
+        after = model.step(state, call.operation, result)
+        if after is not None and after is not state:
+            _check_state(model, after, "step")
+    except Exception as error:
+        error.add_note(f"at {call.operation} with the result {result!r:.200}, in the state {state!r:.200}")
+        raise
+    return after
+
+
+def _check_state(model: Model, state: Any, source: str) -> None:
+    """Refuse what is no state. A verdict, alone or paired with a state, is never None and would let all calls fit."""
+    __tracebackhide__ = True
+    is_paired = type(state) is tuple and not isinstance(model.initial, tuple) and any(type(x) is bool for x in state)
+    if is_paired or (type(state) is bool and type(model.initial) is not bool):
+        allowed = "the next state, or None if the result does not fit; a state with a bool needs such an `initial`"
+    elif state is None or inspect.ismethod(state):
+        allowed = "an attribute with the first state, which is not None: write (None,)"
+    else:
+        try:
+            hash(state)
+        except TypeError:
+            allowed = "a state that has a hash in all its parts: a number, text, tuple, frozenset or frozen dataclass"
+        else:
+            return
+    raise ConfigError(f"{type(model).__name__}.{source}", state, allowed)
 
 
 def _equal_predecessors(calls: list[RecordedCall], known: int) -> list[int]:

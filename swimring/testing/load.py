@@ -17,7 +17,7 @@ import trio
 
 from swimring.errors import CallError, ConfigError, NodeClosed
 
-from .linearizability import STEPS, Operations, check_linearizable, recording
+from .linearizability import STEPS, NotDecided, Operations, check_linearizable, recording
 from .simulation import dice
 
 if TYPE_CHECKING:
@@ -190,7 +190,13 @@ class Load(Generic[T]):
             NotLinearizable: no order of the calls of a key fits the model.
             NotDecided: no recorded call has returned, or the search needs more than ``steps`` of the model.
         """
-        check_linearizable(self.operations.calls, model, steps=steps)
+        __tracebackhide__ = True
+        try:
+            check_linearizable(self.operations.calls, model, steps=steps)
+        except NotDecided as error:
+            first = next((f"; its first error: {one.error!r}" for one in self.records if one.error is not None), "")
+            error.add_note(f"{self!r}{first}")
+            raise
 
     async def find_losses(self, check: Check[Any]) -> None:
         """Run ``check`` for every acknowledged call, from the first node that runs."""

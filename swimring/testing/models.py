@@ -32,7 +32,7 @@ class Operation(NamedTuple):
 
 
 class Model(ABC):
-    """The behaviour of one key. States are immutable and hashable, and never None."""
+    """The behaviour of one key: `initial` and `step`. States are immutable and hashable, and never None."""
 
     initial: Any = ()
     """The state of a new key."""
@@ -45,6 +45,18 @@ class Model(ABC):
 
     def _unknown(self, operation: Operation, allowed: str) -> ConfigError:
         return ConfigError(f"operation of {type(self).__name__}", str(operation), allowed)
+
+
+class _Values(tuple[Any, ...]):
+    """A state of users' values, which may lack a hash, as lists and pydantic models do."""
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        try:
+            return super().__hash__()
+        except TypeError:
+            return hash(repr(self))  # equal states with other texts only make the search repeat some work
 
 
 def _if_fits(state: Any, result: Any, expected: Any) -> Any:
@@ -63,9 +75,9 @@ class RegisterModel(Model):
             case "read", ():
                 return _if_fits(state, result, state[0])
             case "write", (value,):
-                return (value,)
+                return _Values([value])
             case "swap", (old, new):
-                return _if_fits((new,) if state[0] == old else state, result, state[0] == old)
+                return _if_fits(_Values([new]) if state[0] == old else state, result, state[0] == old)
         raise self._unknown(operation, "read(), write(value) or swap(old, new)")
 
 
@@ -116,9 +128,9 @@ class QueueModel(Model):
         """See `Model.step`."""
         match operation.name, operation.arguments:
             case "put", (item,):
-                return (*state, item)
+                return _Values([*state, item])
             case "take", ():
-                return _if_fits(state[1:], result, state[0] if state else None)
+                return _if_fits(_Values(state[1:]), result, state[0] if state else None)
         raise self._unknown(operation, "put(item) or take()")
 
 
@@ -127,9 +139,9 @@ class KeyValueModel(Model):
 
     reads = frozenset({"get"})
 
-    def __init__(self, missing: Hashable = None) -> None:
+    def __init__(self, missing: object = None) -> None:
         """``missing`` is what ``get`` returns for a key without a value."""
-        self.initial = (missing,)
+        self.initial = _Values([missing])
 
     def step(self, state: tuple[Any], operation: Operation, result: Any) -> Any:
         """See `Model.step`."""
@@ -137,9 +149,9 @@ class KeyValueModel(Model):
             case "get", ():
                 return _if_fits(state, result, state[0])
             case "put", (value,):
-                return (value,)
+                return _Values([value])
             case "append", (text,):
-                return (text if state[0] is None else state[0] + text,)
+                return _Values([text if state[0] is None else state[0] + text])
             case "delete", ():
                 return self.initial
         raise self._unknown(operation, "get(), put(value), append(text) or delete()")

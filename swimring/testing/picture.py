@@ -148,7 +148,7 @@ def _states(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
 
 
 def _calls(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
-    """Draw the calls of loads in the lanes of their callers, and attempts as lines to the called nodes."""
+    """Draw the calls of loads and programs in their callers' lanes, and attempts as lines to the called nodes."""
     for attempt in cluster.history.attempts:
         if attempt.caller in lanes.top and attempt.called in lanes.top:
             kind = {"ok": "ok", "cancelled": "unknown"}.get(attempt.outcome, "failed")
@@ -158,6 +158,11 @@ def _calls(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
                 (attempt.ended, lanes.top[attempt.called] + 30),
             )
             yield lanes.line(kind, text, start, end)
+    for call in cluster.recorded_calls:
+        y = lanes.top.get(call.host or _FAULTS, _AXIS) + 30
+        outcome = "has an unknown outcome" if call.ended == math.inf else f"returned {_VALUES.repr(call.result)}"
+        kind = "unknown" if call.ended == math.inf else "ok"
+        yield lanes.line(f"call {kind}", f"{call.operation} {outcome}", (call.time, y), (call.time + call.latency, y))
     records = [record for load in cluster.loads for record in load.records]
     records.sort(key=lambda record: (record.outcome is not Outcome.ACKNOWLEDGED, record.began))
     for record in records[-_MOST_CALLS:]:

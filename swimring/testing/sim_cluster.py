@@ -36,6 +36,7 @@ from .determinism_guard import refusing
 from .disk import Disks
 from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultKind, FaultStep, Plan, Scenario, StepSource, plan_faults
 from .history import AttemptRecorder, History
+from .linearizability import drawn_calls
 from .load import open_load
 from .network import LAN, open_simulated_network
 from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
@@ -417,6 +418,8 @@ class SimCluster(BaseCluster[SimNode], Faults):
         """The plans of `random_faults` so far."""
         self.loads: list[Load[Any]] = []
         """The loads so far."""
+        self.recorded_calls = drawn_calls()
+        """The last calls of `record_operations` that have ended, for the picture."""
         self.starts: list[int] = []
         """The number of nodes of each call of `start` so far."""
         self.scenario: Scenario | None = None
@@ -876,6 +879,7 @@ async def open_sim_cluster(
                     yield cluster
                 finally:  # also if the test failed: a paused node would never end by itself
                     cluster.stop_checks()
+                    cluster.history.test_has_ended = True
                     network.processes.kill_all()
                     for node in cluster.running:
                         node.crash()

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import html
 import itertools
 import math
 import random
+import re
 from datetime import timedelta
 
+import pydantic
 import pytest
 import trio
 
@@ -19,6 +22,7 @@ from swimring.testing import (
     CounterModel,
     FaultStep,
     KeyValueModel,
+    Model,
     NotDecided,
     NotLinearizable,
     Operation,
@@ -33,6 +37,8 @@ from swimring.testing import (
     run_simulation,
 )
 from swimring.testing.fault_plans import plan_faults
+from swimring.testing.picture import draw
+from swimring.testing.plugin import failure_report
 from tests.support.quick_profile import QUICK
 
 OPERATIONS = {
@@ -115,6 +121,91 @@ def test_no_verdict_is_a_failure():
         check_linearizable([*hard, call("get", result="x", began=2, ended=3)], KeyValueModel, steps=5_000)
     with pytest.raises(ConfigError, match=r"get\(\), put\(value\)"):
         check_linearizable([call("fetch", began=0, ended=1)], KeyValueModel)
+
+
+class Job(pydantic.BaseModel):
+    number: int
+
+
+@pytest.mark.parametrize("make", [lambda number: Job(number=number), lambda number: {"numbers": [number]}])
+@pytest.mark.parametrize(
+    ("model", "write", "read", "right"),
+    [(KeyValueModel, "put", "get", 2), (RegisterModel, "write", "read", 2), (QueueModel, "put", "take", 1)],
+)
+def test_values_need_no_hash(model, write, read, right, make):
+    writes = [call(write, make(1), began=0, ended=1), call(write, make(2), began=2, ended=3)]
+    check_linearizable([*writes, call(read, result=make(right), began=4, ended=5)], model)
+    with pytest.raises(NotLinearizable):
+        check_linearizable([*writes, call(read, result=make(3 - right), began=4, ended=5)], model)
+
+
+@pytest.mark.parametrize(
+    ("initial", "step", "error", "text"),
+    [
+        (0, lambda state, result: state == result, ConfigError, "Mine.step: found False; the next state"),
+        (0, lambda state, result: (state == result, state), ConfigError, r"Mine.step: found \(False, 0\)"),
+        (0, lambda state, _: {"k": state}, ConfigError, "Mine.step: .* a hash"),
+        ({}, lambda state, _: state, ConfigError, "Mine.initial: .* a hash"),
+        (None, lambda state, _: state, ConfigError, "Mine.initial: .* not None"),
+        (lambda _: 0, lambda state, _: state, ConfigError, "Mine.initial: .* an attribute"),
+        (0, lambda state, _: 1 / state, ZeroDivisionError, r"at read\('k'\) with the result 9, in the state 0"),
+        (True, lambda state, result: False if result == 9 else None, NotLinearizable, "Mine has the state False"),
+    ],
+)
+def test_a_mistake_in_a_model_is_named(initial, step, error, text):
+    model = type("Mine", (Model,), {"initial": initial, "step": lambda _, state, __, result: step(state, result)})
+    calls = [call("read", result=9, began=0, ended=1), call("read", result=8, began=2, ended=3)]
+    with pytest.raises(error, match=text):
+        check_linearizable(calls, model)
+    with pytest.raises(ConfigError, match="a subclass of"):
+        check_linearizable(calls, step)
+
+
+async def test_mistakes_with_faults_and_loads_are_named(cluster):
+    with pytest.raises(ConfigError, match=r"nodes of random_faults: .* cluster\.start"):
+        await cluster.random_faults(1)
+    await cluster.start(1, profile=QUICK)
+    for wrong, text in (({"among": ["n1"]}, "not a name"), ({"kinds": []}, "kinds of"), ({"at_most": 0}, "at_most of")):
+        with pytest.raises(ConfigError, match=text):
+            await cluster.random_faults(1, **wrong)
+
+    async def action(node, _number):
+        with operation("read", "k"):
+            await node.cal()
+
+    async with cluster.load(action, rate=20) as load:
+        await trio.sleep(2)
+    with pytest.raises(NotDecided, match="its first error: AttributeError"):
+        load.check_linearizable(CounterModel)
+
+
+def test_the_picture_has_the_calls_of_programs_and_the_report_only_the_faults_of_the_test():
+    async def client():
+        with operation("read", "<b>") as read:
+            read.result = 7
+        with operation("add", "k", 1):
+            await trio.sleep_forever()
+
+    async def main():
+        async with open_sim_cluster() as cluster:
+            with record_operations():
+                await cluster.run("idle", trio.sleep_forever)
+                ann = await cluster.run("ann", client)
+            await trio.sleep(1)
+            ann.crash()
+            await trio.sleep(1)
+        return cluster
+
+    cluster = run_simulation(main, seed=0)
+    page = draw(cluster, title="", error="", ended=2)
+    [lane] = re.findall(r'y="(\d+)" height="16"><title>[^<]*ann runs', page)
+    calls = re.findall(r'class="call (\w+)" x1="1.0*%" y1="(\d+)" x2="(\d+).*s: (.*)</title>', page)
+    assert [(kind, int(y) - int(lane), end, html.unescape(text)) for kind, y, end, text in calls] == [
+        ("ok", 8, "1", "read('<b>') returned 7"),
+        ("unknown", 8, "49", "add('k', 1) has an unknown outcome"),
+    ]
+    assert "<b>" not in page
+    assert failure_report(cluster, "", hash_seed_known=True).endswith("faults:\n     1.000 s  ann killed")
 
 
 def test_a_plan_follows_from_the_seed_and_keeps_its_bounds():
