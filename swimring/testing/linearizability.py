@@ -59,6 +59,8 @@ class RecordedCall:
     """The virtual seconds that its block took."""
     host: str | None = None
     """The simulated host that made it; None for the test."""
+    mistake: Exception | None = None
+    """An error of its block that only a mistake in a program explains."""
 
     def __str__(self) -> str:
         outcome = "has an unknown outcome" if self.ended == math.inf else f"returned {self.result!r:.200}"
@@ -136,6 +138,9 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
         if not error.maybe_executed:
             del history.calls[call]
         raise
+    except (NameError, AttributeError, TypeError) as error:  # as unknown outcomes, all such calls would fit
+        call.mistake = error
+        raise
     finally:
         call.latency = trio.current_time() - call.time
         if history.drawn and call in history.calls:
@@ -148,7 +153,7 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
 
     Raises:
         NotLinearizable: there is none.
-        NotDecided: no call has returned, or the search needs more than ``steps``.
+        NotDecided: no call has returned, a block has a mistake, or the search needs more than ``steps``.
         ConfigError: ``model`` is no `Model`, or gives something that is no state.
     """
     __tracebackhide__ = True  # pytest then shows the line of the test, and not the search
@@ -158,6 +163,8 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
     _check_state(instance, instance.initial, "initial")
     by_key: defaultdict[Hashable, list[RecordedCall]] = defaultdict(list)
     for call in calls:
+        if call.mistake is not None:
+            raise NotDecided(f"the block of {call.operation} has a mistake: {call.mistake!r}") from call.mistake
         by_key[call.operation.key].append(call)
     if all(call.ended == math.inf for some in by_key.values() for call in some):
         raise NotDecided("no call has returned in a block of `with operation(...)`, so there is nothing to check")

@@ -169,13 +169,13 @@ async def test_mistakes_with_faults_and_loads_are_named(cluster):
         with pytest.raises(ConfigError, match=text):
             await cluster.random_faults(1, **wrong)
 
-    async def action(node, _number):
-        with operation("read", "k"):
-            await node.cal()
+    async def action(node, number):
+        with operation("read", "k") as read:
+            read.result = await node.cal() if number % 2 else 0
 
     async with cluster.load(action, rate=20) as load:
         await trio.sleep(2)
-    with pytest.raises(NotDecided, match="its first error: AttributeError"):
+    with pytest.raises(NotDecided, match="has a mistake: AttributeError"):
         load.check_linearizable(CounterModel)
 
 
