@@ -20,27 +20,31 @@ class Refused(NamedTuple):
 class VersionsModel(Model):
     """A key of a `KeyValue`: ``entry()``, ``put(value, expect)`` and ``delete(expect)``. No value is put twice."""
 
-    initial = (None, 0)
-    """The value, and the greatest version so far."""
+    initial = (None, 0, 0)
+    """The value, its version or None if no caller has seen that yet, and the greatest version so far."""
     reads = frozenset({"entry"})
 
     def __init__(self, versions):
         """``versions`` has the version of each value that a caller has seen."""
-        self._versions = {None: 0, **versions}
+        self._versions = versions
 
     def step(self, state, operation, result):
-        value, greatest = state
-        version = self._versions.get(value)
+        value, version, greatest = state
         if operation.name == "entry":
             return _if_fits(state, result, value)
-        if operation.arguments[-1] not in (None, version):
-            is_unseen = version is None and isinstance(result, Refused) and result.version > greatest
-            return state if is_unseen else _if_fits(state, result, Refused(version))
+        expect = operation.arguments[-1]
+        shown = result.version if isinstance(result, Refused) else expect
+        if version is None and shown is not None and shown > greatest:  # of a put whose outcome is unknown
+            version = greatest = shown
+        if expect not in (None, version):
+            return _if_fits((value, version, greatest), result, Refused(version))
         if operation.name == "delete":
-            return _if_fits((None, greatest), result, value is not None)
+            return _if_fits((None, 0, greatest), result, value is not None)
         value = operation.arguments[0]
-        version = self._versions.get(value, greatest + 1)
-        return _if_fits((value, version), result, version) if version > greatest else None
+        version = self._versions.get(value)
+        if version is not None and version <= greatest:
+            return None
+        return _if_fits((value, version, version or greatest), result, version)
 
 
 class SortedSetModel(Model):

@@ -553,7 +553,7 @@ class People(Workload):
                 self.sightings += [(now(), now(), self.stays.keys() - change.left.keys())]
 
     async def finish(self, node):
-        await trio.sleep_until(max(stay.ended for stay in self.stays.values() if stay.ended < math.inf) + 2)
+        await trio.sleep_until(max(0 if stay.ended == math.inf else stay.ended for stay in self.stays.values()) + 2)
 
     def check(self, load):
         present = {name for name, stay in self.stays.items() if stay.began < stay.ended == math.inf}
