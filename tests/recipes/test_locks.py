@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import timedelta
+from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
 import pytest
@@ -242,6 +243,16 @@ async def test_callers_that_try_at_once_fill_all_places(network, callers, places
             for _ in range(callers):
                 nursery.start_soon(attempt, a)
     assert len(got) == places
+
+
+@simulated
+async def test_a_caller_of_the_program_holds_and_releases_a_lock(network):
+    async with node_at(network, "a", locks) as node:
+        members = ("call", "request", "cast", "follow", "open", "keys", "event_loop")
+        own = SimpleNamespace(**{name: getattr(node, name) for name in members})
+        async with locks.hold(own, "door"):
+            assert len(await locks.holders(node, "door")) == 1
+        assert await locks.holders(node, "door") == []
 
 
 @simulated
