@@ -14,7 +14,7 @@ import trio
 from swimring.errors import CallError, ConnectionLost, StreamLost, Unreachable
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instruments
-from swimring.mux import Limits
+from swimring.mux import GoAwayCode, Limits
 from swimring.rpc import IncomingCall, OutgoingCall, Pool, open_pool
 from swimring.swim import Status
 from swimring.testing import Packet, PacketKind, SimulatedNetwork, Verdict, open_simulated_network, run_simulation
@@ -50,6 +50,7 @@ async def open_host(
     *,
     limits: Limits = LIMITS,
     dead: Collection[tuple[str, int]] = (),
+    generation: int = 1,
 ) -> AsyncIterator[End]:
     witness = Witness()
     lost: list[str] = []
@@ -64,7 +65,7 @@ async def open_host(
 
     async with (
         open_pool(
-            me=NodeId(name, 1),
+            me=NodeId(name, generation),
             cluster="test",
             network=here,
             host=network.host(name),
@@ -335,6 +336,29 @@ def test_a_killed_peer_is_known_at_once_and_a_lost_host_after_its_silence() -> N
             assert a.lost == ["b", "c"]
             with pytest.raises(Unreachable):
                 await a.to(b)
+
+    run_simulation(main, seed=1)
+
+
+def test_a_later_life_ends_the_calls_on_a_duplicate_connection_to_the_last_one() -> None:
+    async def main() -> None:
+        async with AsyncExitStack() as stack:
+            network = await stack.enter_async_context(open_simulated_network())
+            a, b = [await stack.enter_async_context(open_host(network, name, limits=Limits())) for name in "ab"]
+
+            async def wait_at_a() -> None:
+                with pytest.raises(ConnectionLost):
+                    await (await b.to(a)).request(OutgoingCall(cmd="c", fields={"n": 1, "seconds": 100}))
+
+            with trio.fail_after(1):
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(wait_at_a)
+                    await trio.sleep(0.1)
+                    b.pool.current("a").go_away(GoAwayCode.DUPLICATE, "as if dials had crossed")
+                    await trio.sleep(0.1)
+                    network.freeze("a")
+                    async with open_host(network, "a", generation=2) as later:
+                        await later.to(b)
 
     run_simulation(main, seed=1)
 
