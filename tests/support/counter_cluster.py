@@ -75,7 +75,9 @@ class Counters:
             try:
                 await node.call(self.add_merged if is_merged else self.add, key)
             except NodeClosed:
-                return  # the caller has left: nothing was sent
+                if trio.current_time() > began:  # the caller has ended between two attempts
+                    self.maybe[key] += 1
+                return
             except CallError as error:
                 self.failures[type(error).__name__] += 1
                 if not asker.running or asker.node is not node or error.maybe_executed:
