@@ -319,6 +319,7 @@ def test_near_copies_save_calls_and_end_when_a_value_is_invalidated(seed: int) -
     assert run_simulation(change_and_read, seed, seed=seed) == []
 
 
+@pytest.mark.slow
 def test_a_near_copy_that_is_stored_after_its_invalidation_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     put = NearCopies.put
 

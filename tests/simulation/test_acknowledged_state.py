@@ -68,6 +68,7 @@ async def add_around_a_restart(joined: int, how: str, seed: int) -> set[int]:
 
 
 @pytest.mark.parametrize("joined", [1, 2])
+@pytest.mark.three_cases
 def test_a_restart_of_all_seed_nodes_erases_nothing(joined: int, seed: int) -> None:
     how = ("drain", "crash", "freeze")[seed % 3]
     assert run_simulation(add_around_a_restart, joined, how, seed, seed=seed) == {1000 + joined}

@@ -102,6 +102,7 @@ async def test_a_leave_is_seen_as_left_and_never_as_failed(seed: int) -> None:
 
 
 @simulated
+@pytest.mark.three_cases
 async def test_a_restart_under_a_new_generation_is_known_to_all_within_three_rounds_of_gossip(seed: int) -> None:
     async with open_cluster() as cluster:
         nodes = await cluster.start_all(10, profile=LAN)

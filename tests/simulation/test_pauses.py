@@ -318,6 +318,7 @@ class RandomPauses:
         await self._cluster.random_fault(kinds=kinds, among=[node])
 
 
+@pytest.mark.three_cases
 async def test_no_owner_that_was_replaced_during_a_pause_answers(cluster: SimCluster, seed: int) -> None:
     book = Book(replicas=seed % 3, work=0.05 * (seed % 2))
     await cluster.start(5, book.service)
