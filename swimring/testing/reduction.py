@@ -85,7 +85,7 @@ class Reduction:
             return done
         # The failure needed faults, and this candidate needs none. Either the faults only made a race more likely, or
         # the line is like `assert load.acknowledged > 100`, which fails for another reason once calls are left out.
-        # A run that does next to nothing tells the two apart.
+        # If a run without faults and with at most one call for each load fails too, it is the second case.
         plans = calm.plans if calm.calls else tuple(Plan((), 0.0) for _ in calm.plans)
         idle = replace(calm, plans=plans, calls=tuple(numbers[:1] for numbers in calm.calls))
         return without_faults if self.attempt(idle) is None else None

@@ -39,7 +39,7 @@ class Request:
     scenario: Scenario | None
     """None for the test as it is written."""
     until: float
-    """The virtual second at which the run is given up: with less, a test may wait for ever."""
+    """The virtual second at which the worker stops the run. A test may wait for a fault or call that was removed."""
     records_order: bool = False
     """Whether the answer has the turns also if they come from the seed."""
     watched: bool = False

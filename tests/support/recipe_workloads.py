@@ -542,7 +542,8 @@ class People(Workload):
         async with self.staying(node) as name:
             await self.read(node, key)
             await trio.sleep(rng.uniform(0, 2))
-        has_left_at_once = now() < self.stays[name].ended + 2  # the end of a block waits no longer for a silent owner
+        # Leaving waits at most 2 s for the owner. If it took that long, the owner may still list the person.
+        has_left_at_once = now() < self.stays[name].ended + 2
         names = await self.read(node, key)
         assert name not in names or not (has_left_at_once and self.is_consistent), "a person stays after the block"
 
