@@ -1,6 +1,6 @@
 """``python -m swimring``: the command line."""
 
-from .admin.cli import main
+from .cli import main
 
 if __name__ == "__main__":
     main()

@@ -28,7 +28,7 @@ PLACES: Final = 1_024
 """Places that are remembered. Beyond them, the one whose last line is oldest is forgotten."""
 
 _FRAMEWORK: Final = ("trio", "outcome", "swimring")
-_APPLICATIONS: Final = ("swimring.admin.demo", "swimring.admin.bench")
+_APPLICATIONS: Final = ("swimring.cli.demo", "swimring.cli.bench", "swimring.admin.bench")
 
 
 def is_framework(frame: FrameType) -> bool:

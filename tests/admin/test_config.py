@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.admin.cli.config_sources import OPTIONS
 from swimring.admin.config import ConfigFile, Kind, Option, Origin, find_file, parse_value, read_file, resolve
+from swimring.admin.options.config_sources import OPTIONS
 from swimring.errors import ConfigError
 from tests.support.command_runner import Run, run
 

@@ -12,7 +12,7 @@ import json
 from importlib import import_module
 from typing import Any
 
-from swimring.admin.cli.app import app
+from swimring.cli.app import app
 from swimring.node.settings import Settings
 
 WHOLE = ("swimring", "swimring.client", "swimring.testing", "swimring.errors")

@@ -13,9 +13,9 @@ import pytest
 import trio
 
 from swimring import Address
-from swimring.admin.cli.gossip_ping import _path_mtu
+from swimring.cli.gossip_ping import _path_mtu
 from swimring.net import SocketNetwork
-from swimring.testing.seed_sweep import free_processors
+from swimring.testing.failures.seed_sweep import free_processors
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -36,7 +36,7 @@ def test_links_of_a_page_lead_to_a_file_and_a_heading(page: Path) -> None:
 
 @pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_files_that_a_page_names_exist(page: Path) -> None:
-    named = re.findall(r"`((?:swimring|tests|examples|docs)/[\w./@-]+)`", page.read_text())
+    named = re.findall(r"`((?:swimring|tests|benchmarks|examples|docs)/[\w./@-]+)`", page.read_text())
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 

@@ -6,9 +6,9 @@ import random
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from tests.chaos.call_records import Book, arrivals
-from tests.chaos.casty_comparison import Casty, beside, find_casty
-from tests.chaos.scenarios import Found, Plan
+from benchmarks.chaos.call_records import Book, arrivals
+from benchmarks.chaos.casty_comparison import Casty, beside, find_casty
+from benchmarks.chaos.scenarios import Found, Plan
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.chaos.durable import find_violations
+from benchmarks.chaos.durable import find_violations
 from tests.support.hanging import HANGS
 from tests.support.processes import environment
 
@@ -21,7 +21,7 @@ async def run(name: str, *options: str) -> tuple[int, dict[str, Any]]:
     """Run one scenario; return its exit status and findings."""
     with trio.fail_after(HANGS):
         done = await trio.run_process(
-            [sys.executable, "-m", "tests.chaos", name, "--quick", "--json", *options],
+            [sys.executable, "-m", "benchmarks.chaos", name, "--quick", "--json", *options],
             capture_stdout=True,
             check=False,
             env=environment(),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 import anyio
 import pytest
 
-from swimring.admin.cli import main
+from swimring.cli import main
 from swimring.client import connect
 from swimring.security import key_id
 from tests.support.command_table import COMMANDS

@@ -6,13 +6,13 @@ import secrets
 
 import pytest
 
-from swimring.admin.cli import main
-from swimring.admin.cli.client_options import ClientOptions
-from swimring.admin.cli.node_options import NodeOptions
+from swimring.admin.options.client_options import ClientOptions
+from swimring.admin.options.node_options import NodeOptions
+from swimring.cli import main
 from swimring.mux import Secret
 from swimring.node.settings import check_settings
 from swimring.security import Keyring
-from swimring.testing.real_child import ChildSetup
+from swimring.testing.clusters.real_child import ChildSetup
 
 KEY = secrets.token_bytes(32)
 

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 import pytest
 
-from swimring.admin.cli import main
+from swimring.cli import main
 
 Run: TypeAlias = Callable[..., tuple[int, str, str]]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from swimring.admin.cli.app import app
+from swimring.cli.app import app
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

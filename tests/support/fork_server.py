@@ -67,7 +67,7 @@ def _start(path: str) -> str:
 
 def _serve(place: str) -> None:
     for name in _LOADED:
-        import_module(f"swimring.admin.cli.{name}")
+        import_module(f"swimring.cli.{name}")
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX) as listener, selectors.DefaultSelector() as ready:
         listener.bind(place)
@@ -108,7 +108,7 @@ def _run(link: socket.socket) -> None:
 
 
 def _status_of(arguments: list[str]) -> int:
-    from swimring.admin.cli import main
+    from swimring.cli import main
 
     try:
         main(arguments)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.testing.resource_report import connections_of, leftovers
+from swimring.testing.clusters.resource_report import connections_of, leftovers
 
 if TYPE_CHECKING:
     from swimring.rpc.connection import Connection

@@ -36,8 +36,8 @@ from swimring.testing import (
     record_operations,
     run_simulation,
 )
-from swimring.testing.fault_plans import plan_faults
-from swimring.testing.picture import draw
+from swimring.testing.clusters.fault_plans import plan_faults
+from swimring.testing.failures.picture import draw
 from swimring.testing.plugin import failure_report
 from tests.support.quick_profile import QUICK
 

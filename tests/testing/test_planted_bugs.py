@@ -4,8 +4,8 @@ import shutil
 
 import pytest
 
-from swimring.testing import failed_runs
-from tests.chaos.planted.reports import Report
+from benchmarks.chaos.planted.reports import Report
+from swimring.testing.failures import failed_runs
 from tests.support.hanging import HANGS
 from tests.support.pytest_process import ENVIRONMENT, ROOT
 
@@ -27,7 +27,7 @@ def program(name, pytester, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", ENVIRONMENT["PYTHONPATH"])
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the processes start sooner
     monkeypatch.setattr(failed_runs, "_BUDGET", HANGS)  # a busy machine must not cut a reduction short
-    return shutil.copy(ROOT / "tests" / "chaos" / "planted" / f"{name}.py", pytester.path / "test_it.py")
+    return shutil.copy(ROOT / "benchmarks" / "chaos" / "planted" / f"{name}.py", pytester.path / "test_it.py")
 
 
 @pytest.fixture

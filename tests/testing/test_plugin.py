@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swimring.testing.seed_sweep import hash_seed
+from swimring.testing.failures.seed_sweep import hash_seed
 from tests.support.pytest_process import ENVIRONMENT, PLUGIN
 
 pytest_plugins = ["pytester"]

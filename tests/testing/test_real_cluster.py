@@ -14,7 +14,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.service import Service
-from swimring.testing.import_path import ImportPath
+from swimring.testing.clusters.import_path import ImportPath
 from tests.support.hanging import HANGS
 from tests.support.pytest_process import ENVIRONMENT, PYTEST, run_pytest
 

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from swimring.testing import failed_runs
-from swimring.testing.fault_plans import FaultStep, Plan, Scenario
-from swimring.testing.reduction import Reduction
-from tests.chaos.planted.reports import Report
+from benchmarks.chaos.planted.reports import Report
+from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
+from swimring.testing.failures import failed_runs
+from swimring.testing.failures.reduction import Reduction
 from tests.support.hanging import HANGS
 from tests.support.pytest_process import ENVIRONMENT
 

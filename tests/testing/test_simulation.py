@@ -13,7 +13,7 @@ import pytest
 import trio
 import trio.testing
 
-import swimring.testing.simulation as simulation_module
+import swimring.testing.runtime.simulation as simulation_module
 from swimring.errors import ConfigError
 from swimring.identity import Address
 from swimring.testing import NotRepeatable, SimulatedHost, SimulatedNetwork, open_simulated_network, run_simulation

@@ -8,7 +8,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.testing import run_simulation
-from swimring.testing.task_order import Turn, check_decisions, decisions_of, ordering
+from swimring.testing.runtime.task_order import Turn, check_decisions, decisions_of, ordering
 
 
 def take_steps(block, *, seed, steps=1):

@@ -1,0 +1,140 @@
+"""The key/value store beside Redis: operations a second of one program on asyncio, at 1 and 100 calls at a time.
+
+Both servers run on loopback in a process of their own and keep nothing on disk. Redis is a program of the system
+(``apt install redis-server``), its client redis-py with hiredis. The program with a node of its own is a third way, on
+Trio. Turns alternate in one run, and the table has medians.
+"""
+
+# ruff: noqa: T201, TID251 - a program prints, and this one measures
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from contextlib import asynccontextmanager, contextmanager
+from statistics import median
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import trio
+
+from benchmarks.other_side import other_side
+from swimring.client import connect
+from swimring.node import open_node
+from swimring.recipes import KeyValue
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+
+    Operation = Callable[[str], Awaitable[object]]
+
+ROUNDS, SIZES, CALLS, VALUE = 5, (1, 100), {1: 1_500, 100: 6_000}, "x" * 100
+KEYS = [f"key:{number}" for number in range(1_000)]
+CALLERS = ("redis", "swimring, asyncio", "swimring, Trio node")
+
+store = KeyValue("kv", str, replicas=0)
+
+
+async def answer() -> None:
+    async with open_node(store, cluster="bench", name="a", listen="127.0.0.1:0", join=["127.0.0.1:1"]) as node:
+        print(node.me.address, flush=True)
+        await trio.sleep_forever()
+
+
+@contextmanager
+def redis_server(*more: str, pids: list[int] | None = None) -> Iterator[str]:
+    """Run a Redis that keeps nothing on disk, with ``more`` options; add it to ``pids``, and yield its port."""
+    program = shutil.which("redis-server")
+    if program is None:
+        raise SystemExit("no redis-server: apt install redis-server")
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = str(free.getsockname()[1])
+    options = ["--port", port, "--bind", "127.0.0.1", "--save", "", "--appendonly", "no", "--maxclients", "12000"]
+    with subprocess.Popen([program, *options, *more], stdout=subprocess.PIPE, text=True) as server:
+        assert server.stdout is not None
+        if pids is not None:
+            pids.append(server.pid)
+        while "eady to accept" not in server.stdout.readline():
+            pass
+        try:
+            yield port
+        finally:
+            server.terminate()
+
+
+@asynccontextmanager
+async def operations(caller: str, server: str) -> AsyncIterator[dict[str, Operation]]:
+    """Yield what is measured, by name."""
+    if caller == "redis":
+        from redis.asyncio import BlockingConnectionPool, Redis
+
+        pool = BlockingConnectionPool(host="127.0.0.1", port=int(server), max_connections=max(SIZES))
+        async with Redis(connection_pool=pool) as redis:
+            yield {"get": redis.get, "put": lambda key: redis.set(key, VALUE)}
+    elif "node" in caller:
+        async with open_node(cluster="bench", listen="127.0.0.1:0", join=[server]) as node:
+            await node.wait_ring("kv", nodes=1)
+            yield {"get": lambda key: store.get(node, key), "put": lambda key: store.put(node, key, VALUE)}
+    else:
+        async with connect(server) as mesh:
+            yield {"get": lambda key: store.get(mesh, key), "put": lambda key: store.put(mesh, key, VALUE)}
+
+
+async def measure(caller: str, server: str) -> None:
+    figures = {}
+    async with operations(caller, server) as named:
+
+        async def work(operation: Operation, count: int) -> None:
+            for number in range(count):
+                await operation(KEYS[number % len(KEYS)])
+
+        for key in KEYS:
+            await named["put"](key)
+        for name, operation in named.items():
+            for at_once in SIZES:
+                began = time.perf_counter()
+                async with anyio.create_task_group() as tasks:
+                    for _ in range(at_once):
+                        tasks.start_soon(work, operation, CALLS[at_once] // at_once)
+                figures[f"{name}, {at_once} at once"] = CALLS[at_once] / (time.perf_counter() - began)
+    print(json.dumps(figures))
+
+
+def install_redis_client() -> None:
+    """Install redis-py with hiredis, its parser in C, unless both are there."""
+    check = [sys.executable, "-c", "from redis.utils import HIREDIS_AVAILABLE; assert HIREDIS_AVAILABLE"]
+    if subprocess.run(check, capture_output=True, check=False).returncode:
+        subprocess.run([sys.executable, "-m", "pip", "install", "--quiet", "redis[hiredis]>=6"], check=True)
+
+
+def compare(name: str, callers: Sequence[str], *, rounds: int, unit: str, digits: int = 0) -> None:
+    """Run the benchmark ``name`` for each caller in turns, beside Redis, and print the medians."""
+    install_redis_client()
+    found: dict[str, list[dict[str, float]]] = {caller: [] for caller in callers}
+    with other_side(name, "answer") as node, redis_server() as port:
+        for _ in range(rounds):
+            for caller in callers:
+                server = port if caller == "redis" else node
+                command = [sys.executable, "-m", f"benchmarks.{name}", caller, server]
+                done = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True)
+                found[caller].append(json.loads(done.stdout))
+    names = list(found["redis"][0])
+    print(f"| {unit} | " + " | ".join(names) + " |\n|---|" + "---|" * len(names))
+    for caller, figures in found.items():
+        medians = (median(one[name] for one in figures) for name in names)
+        print(f"| {caller} | " + " | ".join(f"{figure:,.{digits}f}" for figure in medians) + " |")
+
+
+if __name__ == "__main__":
+    match sys.argv[1:]:
+        case ["answer"]:
+            trio.run(answer)
+        case [caller, server]:
+            options: dict[str, Any] = {"backend": "trio"} if "node" in caller else {"backend": "asyncio"}
+            anyio.run(measure, caller, server, **options)
+        case _:
+            compare("key_value", CALLERS, rounds=ROUNDS, unit="operations a second")

@@ -1,0 +1,249 @@
+"""Commands, their help texts and examples.
+
+The function of a command is imported when the command is used. So `swimring lookup` does not import Trio, and
+`swimring run` does not import the client.
+"""
+
+from __future__ import annotations
+
+from importlib import metadata
+from typing import Final, NamedTuple
+
+from cyclopts import App, Group, Parameter
+
+from swimring.admin.options.config_sources import sources
+
+
+def _version() -> str:
+    try:
+        return metadata.version("swimring")
+    except metadata.PackageNotFoundError:
+        return "not installed"  # run from a checkout
+
+
+def _show_default(value: object) -> str | None:
+    """Format a default for the help; None if the option is off or not set by default."""
+    if value is None or value is False or value in ("", ()):
+        return None
+    return f"{value:.0f}" if isinstance(value, float) and value.is_integer() else str(value)
+
+
+_SETTINGS: Final = (
+    "Options that say how a node runs or how to reach one are also read from the environment, --join as SWIMRING_JOIN, "
+    "and from swimring.toml, as join: see `swimring config show --origin`."
+)
+
+app = App(
+    name="swimring",
+    help="Turn a few Python processes into one autonomous, sharded service.",
+    help_epilogue=_SETTINGS,
+    version=_version,
+    config=(sources,),
+    default_parameter=Parameter(show_default=_show_default),
+    group_commands=Group("Other", sort_key=9),
+)
+
+
+class _Command(NamedTuple):
+    function: str
+    """MODULE:FUNCTION in this package."""
+    help: str
+    example: str
+
+
+_COMMANDS: Final = {
+    "Develop": {
+        "new": _Command("new:new", "Create a project with a service and tests.", "swimring new shop --template kv"),
+        "dev": _Command(
+            "dev:dev",
+            "Run several nodes on this machine, with keys that kill, drain, freeze and add them.",
+            "swimring dev hello:app --reload",
+        ),
+        "call": _Command(
+            "call:call",
+            "Call a handler and print its result, or each item that it yields. Ctrl-C cancels the call.",
+            "swimring call hello greet --key k1 name=World",
+        ),
+        "schema": _Command(
+            "schema:schema",
+            "Show arguments and results of all handlers, with --json as JSON Schema. It needs no node.",
+            "swimring schema hello:app",
+        ),
+        "completion": _Command(
+            "completion:completion",
+            "Print or install the completion of commands, options and names for bash, zsh or fish.",
+            "swimring completion --install",
+        ),
+    },
+    "Look": {
+        "members": _Command(
+            "members:members", "Show the members of the cluster and their status.", "swimring members --watch"
+        ),
+        "ring": _Command("watch:ring", "Draw the ring of a service with all shares.", "swimring ring hello"),
+        "lookup": _Command(
+            "members:lookup", "Show the owner and the replicas of a key.", "swimring lookup k1 --replicas 2"
+        ),
+        "tail": _Command(
+            "watch:tail",
+            "Print members that join, fail, leave or drain, as it happens, until Ctrl-C.",
+            "swimring tail",
+        ),
+        "top": _Command(
+            "watch:top",
+            "Show calls per second, latencies and errors of each handler in the last minute.",
+            "swimring top --sort p99",
+        ),
+        "trace": _Command("trace:trace", "Show the calls for a key and their durations.", "swimring trace k1 --for 1m"),
+        "doctor": _Command(
+            "doctor:doctor",
+            "Find out why nodes do not reach each other: names, ports, datagrams, clocks, secrets.",
+            "swimring doctor --join 10.0.0.7:7979",
+        ),
+    },
+    "Operate": {
+        "run": _Command(
+            "run:run",
+            "Run a node until Ctrl-C or SIGTERM. It then hands over its keys and leaves.",
+            "swimring run hello:app --listen 10.0.0.7 --secret-file ring.secret",
+        ),
+        "drain": _Command(
+            "operate:drain", "Make a node hand over its keys and leave, and show the progress.", "swimring drain n2"
+        ),
+        "cordon": _Command(
+            "operate:cordon",
+            "Make a node give up its keys and stay. uncordon or a restart undoes it.",
+            "swimring cordon n2",
+        ),
+        "uncordon": _Command("operate:uncordon", "Make a cordoned node take keys again.", "swimring uncordon n2"),
+        "evict": _Command(
+            "operate:evict",
+            "Declare a node dead that runs but cannot serve. Its process stops.",
+            "swimring evict n2",
+        ),
+    },
+    "Test": {
+        "sim": _Command(
+            "sim:sim",
+            "Run tests with the fixture `cluster` under many seeds, and report the lowest one that fails.",
+            "swimring sim --seeds 200",
+        ),
+        "bench": _Command(
+            "bench.command:bench",
+            "Call a handler repeatedly; show rate, latencies and errors.",
+            "swimring bench hello greet name=World --rate 500",
+        ),
+        "demo": _Command(
+            "demo.command:demo",
+            "Count words on three processes, and kill one of them half way.",
+            "swimring demo --keep-running",
+        ),
+    },
+}
+_SUBCOMMANDS: Final = {
+    "state": (
+        "Show, delete, export and import the states that the cluster keeps for keys.",
+        {
+            "list": _Command(
+                "state:list_keys",
+                "List the keys of a service that have a state.",
+                "swimring state list counter --prefix user:",
+            ),
+            "show": _Command(
+                "state:show",
+                "Print the state and the reminders of a key as JSON, as of its last checkpoint.",
+                "swimring state show counter k1",
+            ),
+            "delete": _Command(
+                "state:delete",
+                "Delete the state and the reminders of a key, also one that its type refuses.",
+                "swimring state delete counter k1",
+            ),
+            "export": _Command(
+                "state:export",
+                "Print all states of services as JSON Lines, each as of its own last checkpoint.",
+                "swimring state export counter --prefix user:",
+            ),
+            "import": _Command(
+                "state:import_states",
+                "Give keys the states of an export. Keys that exist are skipped, unless --replace is given.",
+                "swimring state import counter.jsonl",
+            ),
+        },
+    ),
+    "keys": (
+        "Show and change the secret keys of all nodes.",
+        {
+            "list": _Command(
+                "keys:list_keys",
+                "Show the keys of each node, the primary one first.",
+                "swimring keys list --secret-file ring.secret",
+            ),
+            "add": _Command(
+                "keys:add",
+                "Step 1 of 3: install a new key on every node. Nodes accept it, but do not use it yet.",
+                "swimring keys add new.secret --secret-file ring.secret",
+            ),
+            "use": _Command(
+                "keys:use",
+                "Step 2 of 3: make a key the primary one on every node.",
+                "swimring keys use 3f9a01bc --secret-file ring.secret",
+            ),
+            "remove": _Command(
+                "keys:remove",
+                "Step 3 of 3: remove a key from every node. Nodes and clients with only that key are refused.",
+                "swimring keys remove 3f9a01bc --secret-file new.secret",
+            ),
+        },
+    ),
+    "config": (
+        "Show and check the settings of `swimring run` in this folder, or change those of all running nodes.",
+        {
+            "show": _Command(
+                "config:show",
+                "Show all settings. Secrets are hidden.",
+                "swimring config show --origin",
+            ),
+            "check": _Command(
+                "config:check",
+                "Check whether a node would start with these settings, without starting it.",
+                "swimring config check hello:app",
+            ),
+            "set": _Command(
+                "settings_for_all:set_for_all",
+                "Set the log level or a limit on all nodes, also on those that join later.",
+                "swimring config set log-level debug --for 10m",
+            ),
+            "unset": _Command(
+                "settings_for_all:unset",
+                "Let all nodes return to their own value of a setting.",
+                "swimring config unset log-level",
+            ),
+            "list": _Command(
+                "settings_for_all:list_settings",
+                "List what is set for all nodes, with origin, age and end.",
+                "swimring config list",
+            ),
+        },
+    ),
+}
+
+
+def _add(parent: App, name: str, command: _Command, group: Group | None = None) -> None:
+    parent.command(
+        f"{__package__}.{command.function}",
+        name=name,
+        help=command.help,
+        help_epilogue=f"Example: {command.example}",
+        group=group,
+    )
+
+
+_groups = {name: Group(name, sort_key=number) for number, name in enumerate(_COMMANDS)}
+for _title, _commands in _COMMANDS.items():
+    for _name, _command in _commands.items():
+        _add(app, _name, _command, _groups[_title])
+for _name, (_help, _commands) in _SUBCOMMANDS.items():
+    _subapp = App(name=_name, help=_help, group=_groups["Operate"])
+    app.command(_subapp)
+    for _subname, _command in _commands.items():
+        _add(_subapp, _subname, _command)

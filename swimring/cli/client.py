@@ -1,0 +1,85 @@
+"""Connect a command to the cluster that its options select."""
+
+from __future__ import annotations
+
+import math
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import anyio
+
+from swimring.client import Mesh, connect
+from swimring.errors import CallError, NotJoined
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from swimring.admin.options.client_options import ClientOptions
+    from swimring.swim import Member
+
+
+def run_with_client(
+    use: Callable[[Mesh], Awaitable[None]],
+    options: ClientOptions,
+    *,
+    service: str | None = None,
+    endless: bool = False,
+    late: str = "no answer within {:g} s",
+) -> None:
+    """Connect to the cluster and await `use` with the client.
+
+    Args:
+        use: what the command does.
+        options: select the cluster, and bound the whole command by ``--within``.
+        service: the service that the command is about. It selects between clusters on this machine.
+        endless: apply ``--within`` to the connecting only.
+        late: the error text when the time is up.
+
+    Raises:
+        CallError: the command took longer than ``--within``.
+        NotJoined: no node could be reached.
+    """
+    options.check()
+
+    async def run() -> None:
+        until = math.inf if endless else anyio.current_time() + options.within
+        try:
+            async with open_client(options, service=service) as mesh:
+                with anyio.fail_after(until - anyio.current_time()):
+                    await use(mesh)
+        except TimeoutError:
+            raise CallError(late.format(options.within), maybe_executed=True) from None
+
+    anyio.run(run)
+
+
+@asynccontextmanager
+async def open_client(
+    options: ClientOptions, member: Member | None = None, *, cluster: str | None = None, service: str | None = None
+) -> AsyncIterator[Mesh]:
+    """Connect to any node of the cluster, or to one `member` of the cluster with that name.
+
+    Raises:
+        ConfigError: the secret or the certificates cannot be used.
+        NotJoined: no node could be reached within ``--within``.
+    """
+    addresses, connected = options.join if member is None else (member.address,), False
+    try:
+        with anyio.fail_after(options.within) as scope:
+            async with connect(
+                *addresses,
+                cluster=cluster or options.cluster,
+                service=service,
+                secret=options.secret_keys(),
+                encrypt=options.encrypt,
+                tls=options.tls.settings(),
+            ) as mesh:
+                scope.deadline, connected = math.inf, True
+                yield mesh
+    except TimeoutError:
+        if connected:  # the block raised it
+            raise
+        where = ", ".join(map(str, addresses)) or "this machine"
+        raise NotJoined(
+            f"no node answers at {where} within {options.within:g} s: `swimring doctor` looks for the reason"
+        ) from None

@@ -1,0 +1,66 @@
+"""Arguments that name a member or a service. The shell completes them from the running cluster."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import ClientOptions, Tls
+from swimring.errors import SwimringError
+
+from .client import run_with_client
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from cyclopts.completion import CompletionContext
+
+    from swimring.client import Mesh
+
+_WITHIN: Final = 1.5
+"""Seconds that the shell waits for names. Without an answer it offers none."""
+_PLAIN: Final = ("cluster", "join", "secret", "secret_file", "encrypt")
+_TLS: Final = ("tls_cert", "tls_key", "tls_ca", "tls_check_host")
+
+
+def member_names(context: CompletionContext) -> dict[str, str]:
+    """Return the active members, each with its address."""
+    return _query(context, lambda mesh: {one.name: str(one.address) for one in mesh.members if one.status.active})
+
+
+def service_names(context: CompletionContext) -> dict[str, str]:
+    """Return the services of the cluster."""
+    return _query(context, lambda mesh: dict.fromkeys(mesh.services, "service"))
+
+
+def _query(context: CompletionContext, names: Callable[[Mesh], dict[str, str]]) -> dict[str, str]:
+    """Connect with the options on the command line, the environment and the file, and return `names`."""
+    plain, tls = ({name: _value_of(context, name) for name in group} for group in (_PLAIN, _TLS))
+    options = ClientOptions(
+        **{name: value for name, value in plain.items() if value is not None},
+        tls=Tls(**{name: value for name, value in tls.items() if value is not None}),
+        within=_WITHIN,
+    )
+    found: dict[str, str] = {}
+
+    async def collect(mesh: Mesh) -> None:
+        found.update(names(mesh))
+
+    with suppress(SwimringError):
+        run_with_client(collect, options)
+    return found
+
+
+def _value_of(context: CompletionContext, name: str) -> Any:
+    argument = context.get(f"--{name.replace('_', '-')}")
+    return argument.value if argument is not None and argument.provided else None
+
+
+MemberName = Annotated[str, Parameter(help="Name of the node, as in `swimring members`.", completer=member_names)]
+ServiceName = Annotated[str, Parameter(help="The service, such as hello.", completer=service_names)]
+ServiceOption = Annotated[
+    str | None,
+    Parameter(help="The service whose ring is used. Needed only if there are several.", completer=service_names),
+]

@@ -1,0 +1,309 @@
+"""The faults of a simulated cluster. Each is a `with` or `async with` block, and appears in the history by name.
+
+Faults of links that take ``nodes`` affect packets that these nodes send and receive; without ``nodes``, all packets.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from abc import ABC, abstractmethod
+from collections.abc import Iterable
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import TYPE_CHECKING, TypeAlias
+
+import trio
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
+from swimring.testing.network.packet_faults import Fault, Latency, chance
+from swimring.testing.runtime.sim_host import dice
+from swimring.testing.storage.database import SimulatedDatabase, StorageTrouble
+from swimring.testing.storage.disk import DiskFault, Disks, DiskTrouble, DiskVerdict
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from types import TracebackType
+
+    from swimring.testing.network.network import SimProcess, SimulatedNetwork
+    from swimring.testing.runtime.history import History
+    from swimring.testing.runtime.sim_host import Clock
+
+    from .cluster_node import ClusterNode
+    from .fault_plans import FaultStep
+
+    Nodes: TypeAlias = ClusterNode | SimProcess | Iterable[ClusterNode | SimProcess]
+
+
+class FaultBlock(AbstractContextManager[None], AbstractAsyncContextManager[None]):
+    """A fault that lasts as long as its `with` or `async with` block."""
+
+    def __init__(self, fault: AbstractContextManager[None]) -> None:
+        """Wrap ``fault``, which begins when the block does."""
+        self._fault = fault
+
+    def __enter__(self) -> None:
+        """Begin the fault."""
+        self._fault.__enter__()
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """End the fault."""
+        self._fault.__exit__(kind, error, trace)
+
+    async def __aenter__(self) -> None:
+        """Begin the fault."""
+        await trio.lowlevel.checkpoint()
+        self._fault.__enter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """End the fault."""
+        self._fault.__exit__(kind, error, trace)
+        await trio.lowlevel.checkpoint()
+
+
+class Faults(ABC):
+    """The methods of `SimCluster` that begin a fault."""
+
+    network: SimulatedNetwork
+    disks: Disks
+    database: SimulatedDatabase
+    history: History
+
+    def inject(self, fault: Fault) -> FaultBlock:
+        """Apply a fault of your own to the network: see `swimring.testing.Fault`."""
+        return self._named(self.network.inject(fault), repr(fault))
+
+    def inject_disk(self, fault: DiskFault) -> FaultBlock:
+        """Apply a fault of your own to the disks: see `swimring.testing.DiskFault`."""
+        return self._named(self.disks.inject(fault), repr(fault))
+
+    # -------------------------------------------------------------------------------------------------- partitions
+
+    def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
+        """Cut the two groups from each other; the remaining nodes reach both."""
+        a, b = names_of(one), names_of(other)
+        return self._named(self.network.partition(a, b), f"partition {_listed(a)} | {_listed(b)}")
+
+    def isolate(self, nodes: Nodes) -> FaultBlock:
+        """Cut ``nodes`` from all others."""
+        names = names_of(nodes)
+        return self._named(self.network.isolate(names), f"isolate {_listed(names)}")
+
+    def one_way(self, source: Nodes, target: Nodes) -> FaultBlock:
+        """Cut the direction from ``source`` to ``target``; the other direction works."""
+        a, b = names_of(source), names_of(target)
+        return self._named(self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
+
+    @contextlib.asynccontextmanager
+    async def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AsyncIterator[None]:
+        """Alternate between a partition and a whole network every ``interval`` seconds."""
+        interval = to_seconds(interval, "interval")
+        a, b = names_of(one), names_of(other)
+
+        async def flap() -> None:
+            while True:
+                with self.network.partition(a, b):
+                    await trio.sleep(interval)
+                await trio.sleep(interval)
+
+        text = f"partition {_listed(a)} | {_listed(b)} that flaps every {interval:g} s"
+        with self.history.during(text):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(flap)
+                yield
+                nursery.cancel_scope.cancel()
+
+    # ------------------------------------------------------------------------------------------------- poor links
+
+    def loss(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Lose datagrams with this probability; segments and handshakes arrive late, after retransmission."""
+        hosts = _hosts(nodes)
+        return self._named(self.network.loss(probability, hosts), f"loss {probability:g}", hosts)
+
+    def duplication(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Deliver datagrams twice with this probability."""
+        hosts = _hosts(nodes)
+        return self._named(self.network.duplication(probability, hosts), f"duplication {probability:g}", hosts)
+
+    def reordering(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Delay datagrams by up to 50 ms with this probability, so that later ones overtake them."""
+        hosts = _hosts(nodes)
+        return self._named(self.network.reordering(probability, hosts), f"reordering {probability:g}", hosts)
+
+    def corruption(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Flip a bit of a datagram with this probability; checksums detect it in segments, which are sent again."""
+        hosts = _hosts(nodes)
+        return self._named(self.network.corruption(probability, hosts), f"corruption {probability:g}", hosts)
+
+    def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None, *, tail: Duration = 0.0) -> FaultBlock:
+        """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
+        low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
+        text = f"latency {low:g} to {high:g} s" + (f" and {tail:g} s on average" if tail else "")
+        hosts = _hosts(nodes)
+        return self._named(self.network.latency(low, high, hosts, tail=tail), text, hosts)
+
+    def bandwidth(self, bytes_per_second: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Limit each direction between two nodes to ``bytes_per_second``."""
+        text = f"bandwidth {bytes_per_second:g} B/s"
+        hosts = _hosts(nodes)
+        return self._named(self.network.bandwidth(bytes_per_second, hosts), text, hosts)
+
+    # ------------------------------------------------------------------------------------------------- connections
+
+    def refuse(self, nodes: Nodes) -> FaultBlock:
+        """Let ``nodes`` refuse new connections; existing ones and datagrams work."""
+        hosts = names_of(nodes)
+        return self._named(self.network.refuse(hosts), "connections refused", hosts)
+
+    def half_open(self, one: Nodes, other: Nodes) -> FaultBlock:
+        """Silently drop everything on connections that are open between the groups; new connections work."""
+        a, b = names_of(one), names_of(other)
+        return self._named(self.network.half_open(a, b), f"half-open connections {_listed(a)} | {_listed(b)}")
+
+    # ------------------------------------------------------------------------------------------------------ clocks
+
+    @abstractmethod
+    def _clock_of(self, name: str) -> Clock: ...
+
+    def clock_skew(self, seconds: Duration, nodes: Nodes) -> FaultBlock:
+        """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
+        seconds, names = to_seconds(seconds, "seconds"), names_of(nodes)
+        clocks = [self._clock_of(name) for name in names]
+        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", names)
+
+    def clock_drift(self, rate: float, nodes: Nodes) -> FaultBlock:
+        """Let the boot clocks of ``nodes`` gain ``rate`` seconds a second: 0.001 gains 1 ms a second."""
+        names = names_of(nodes)
+        clocks = [self._clock_of(name) for name in names]
+        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", names)
+
+    # ------------------------------------------------------------------------------------------------------- disks
+
+    def full_disk(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Let writing and appending raise `swimring.StoreFull`."""
+        return self._disk(DiskVerdict(full=True), "disk full", nodes)
+
+    def failing_disk(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Let operations raise `swimring.StoreError` with this probability."""
+        verdict = DiskVerdict(failing=chance(probability, "failing_disk"))
+        return self._disk(verdict, f"disk fails {probability:g}", nodes)
+
+    def slow_disk(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
+        """Let operations take ``low`` to ``high`` seconds."""
+        low, high = to_seconds(low, "low"), to_seconds(high, "high")
+        return self._disk(DiskVerdict(latency=Latency(low=low, high=high)), f"disk takes {low:g} to {high:g} s", nodes)
+
+    def torn_writes(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Keep only part of an append that a crash interrupts, or zeros; and of unsynced data of lost machines."""
+        return self._disk(DiskVerdict(torn=True), "torn writes", nodes)
+
+    def forgetful_disk(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Let a killed process lose its unsynced data, as a lost machine does."""
+        return self._disk(DiskVerdict(forgets=True), "what is not synced is lost in a crash", nodes)
+
+    def _disk(self, verdict: DiskVerdict, text: str, nodes: Nodes | None) -> FaultBlock:
+        hosts = _hosts(nodes)
+        trouble = DiskTrouble(verdict, None if hosts is None else frozenset(hosts))
+        return self._named(self.disks.inject(trouble), text, hosts)
+
+    # ----------------------------------------------------------------------------------------------------- storage
+
+    def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Cut ``nodes`` from the database of durable keys. Requests that are under way lose their answers."""
+        return self._storage(StorageTrouble(away=True), "storage away", nodes)
+
+    def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+        """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+        low, high = to_seconds(low, "low"), to_seconds(high, "high")
+        trouble = StorageTrouble(latency=Latency(low=low, high=high))
+        return self._storage(trouble, f"storage takes {low:g} to {high:g} s", nodes)
+
+    def failing_storage(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Lose requests to the database, and its answers, with this probability. Some of the requests arrive late."""
+        trouble = StorageTrouble(loss=chance(probability, "failing_storage"))
+        return self._storage(trouble, f"storage fails {probability:g}", nodes)
+
+    def _storage(self, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
+        hosts = _hosts(nodes)
+        return self._named(self.database.inject(trouble, hosts), text, hosts)
+
+    # ---------------------------------------------------------------------------------------------- steps of plans
+
+    def _block_of(
+        self, step: FaultStep, targets: Nodes, others: Sequence[ClusterNode | SimProcess]
+    ) -> AbstractAsyncContextManager[None]:
+        """Return the fault of a step that affects links, clocks, disks or the storage."""
+        half = dice(self.network.seed, step.nodes).sample(others, (len(others) + 1) // 2)
+        blocks: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {
+            "partition": lambda: self.partition(targets, others),
+            "partial partition": lambda: self.partition(targets, half),
+            "one way": lambda: self.one_way(targets, half),
+            "flapping": lambda: self.flapping(targets, others, interval=1.0),
+            "half open": lambda: self.half_open(targets, half),
+            "refusal": lambda: self.refuse(targets),
+            "loss": lambda: self.loss(0.3, targets),
+            "duplication": lambda: self.duplication(0.5, targets),
+            "reordering": lambda: self.reordering(0.5, targets),
+            "corruption": lambda: self.corruption(0.1, targets),
+            "latency": lambda: self.latency(0.001, 0.3, targets),
+            "bandwidth": lambda: self.bandwidth(50_000, targets),
+            "clock": lambda: self.clock_skew(step.amount, targets),
+            "drift": lambda: self.clock_drift(step.amount, targets),
+            "disk": lambda: self.slow_disk(0.1, 1.0, targets),
+            "full disk": lambda: self.full_disk(targets),
+            "failing disk": lambda: self.failing_disk(0.3, targets),
+            "storage": lambda: self.storage_away(targets),
+            "slow storage": lambda: self.slow_storage(0.05, 1.0, targets),
+            "failing storage": lambda: self.failing_storage(0.3, targets),
+        }
+        return blocks[step.fault]()
+
+    def _named(self, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None) -> FaultBlock:
+        where = "" if hosts is None else f" at {_listed(hosts)}"
+        return FaultBlock(self._recorded(fault, text + where))
+
+    @contextlib.contextmanager
+    def _recorded(self, fault: AbstractContextManager[None], text: str) -> Iterator[None]:
+        with self.history.during(text), fault:
+            yield
+
+
+def names_of(nodes: Nodes) -> list[str]:
+    """Return the names of one node, or of several."""
+    given = list(nodes) if isinstance(nodes, Iterable) else [nodes]
+    if not all(hasattr(node, "name") for node in given):
+        raise ConfigError("nodes", nodes, "what cluster.start or cluster.run has returned, not a name")
+    return [node.name for node in given]
+
+
+@contextlib.contextmanager
+def _skewed(clocks: list[Clock], seconds: float) -> Iterator[None]:
+    for clock in clocks:
+        clock.skew += seconds
+    try:
+        yield
+    finally:
+        for clock in clocks:
+            clock.skew -= seconds
+
+
+@contextlib.contextmanager
+def _drifting(clocks: list[Clock], rate: float) -> Iterator[None]:
+    for clock in clocks:
+        clock.drift += rate
+    try:
+        yield
+    finally:
+        for clock in clocks:
+            clock.drift -= rate
+
+
+def _hosts(nodes: Nodes | None) -> list[str] | None:
+    return None if nodes is None else names_of(nodes)
+
+
+def _listed(names: list[str]) -> str:
+    return " ".join(names) or "nobody"

@@ -1,0 +1,143 @@
+"""Random faults as a plan: a list of steps that follows from the seed, and can be printed and run without some."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
+from swimring.testing.runtime.simulation import dice
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Iterable, Sequence
+
+    from swimring.testing.runtime.task_order import Turn
+
+FAULT_KINDS: Final = ("crash", "freeze", "drain", "pause", "partition", "loss", "clock", "disk", "storage")
+"""The faults that a plan draws from by default."""
+ALL_AT_ONCE: Final = "power cut"
+"""The fault of all nodes."""
+MORE_FAULT_KINDS: Final = (
+    ALL_AT_ONCE, "wipe", "replace", "join", "weight", "slow", "partial partition", "one way", "flapping", "half open",
+    "refusal", "duplication", "reordering", "corruption", "latency", "bandwidth", "drift", "full disk", "failing disk",
+    "slow storage", "failing storage",
+)  # fmt: skip
+"""The faults that a plan has only on request."""
+FaultKind: TypeAlias = str | tuple[str, Duration, Duration]
+"""The name of a fault, alone or with the least and the most seconds of its steps."""
+_LONGEST: Final = 20.0
+"""Seconds of a step: enough for a death by silence, and for both sides of a partition to serve."""
+_AMOUNTS: Final = {"clock": (-3600, -5, 5, 3600), "drift": (-0.01, 0.01), "weight": (2, 3, 4)}
+
+
+@dataclass(frozen=True, slots=True)
+class FaultStep:
+    """One fault of a plan."""
+
+    at: float
+    """Seconds from the start of the plan. A step begins later if the nodes of the one before it are not back yet."""
+    fault: str
+    """One of `FAULT_KINDS`, or of `MORE_FAULT_KINDS`."""
+    nodes: tuple[str, ...]
+    """The names of the nodes or processes that it affects."""
+    seconds: float
+    """How long it lasts, or how long the nodes stay down."""
+    amount: float = 0
+    """The seconds of a "clock", the rate of a "drift" or the factor of a "weight"; 0 to have it drawn."""
+
+    def __post_init__(self) -> None:
+        """Check the kind, and draw the amount.
+
+        Raises:
+            ConfigError: the kind is unknown.
+        """
+        _check_kind(self.fault)
+        if not self.amount and self.fault in _AMOUNTS:  # a field stays when a reduction moves the step
+            object.__setattr__(self, "amount", dice(self).choice(_AMOUNTS[self.fault]))
+
+    def __repr__(self) -> str:
+        amount = f", amount={self.amount!r}" if self.amount else ""
+        return f"FaultStep(at={self.at}, fault={self.fault!r}, nodes={self.nodes!r}, seconds={self.seconds}{amount})"
+
+
+def _check_kind(fault: object) -> None:
+    if fault not in (kinds := FAULT_KINDS + MORE_FAULT_KINDS):
+        raise ConfigError("fault", fault, ", ".join(kinds))
+
+
+def _read_kind(kind: FaultKind) -> tuple[str, tuple[float, ...]]:
+    """Return the name of a kind, and the bounds of its seconds if it has any."""
+    name, *given = kind if isinstance(kind, tuple | list) and kind else (kind,)
+    _check_kind(name)
+    bounds = tuple(to_seconds(bound, f"seconds of {name}") for bound in given)
+    if bounds and not (len(bounds) == 2 and 0 <= bounds[0] <= bounds[1] < math.inf):
+        raise ConfigError("fault", kind, "a name, or (name, least seconds, most seconds)")
+    return name, bounds
+
+
+class StepSource:
+    """Draws steps of some kinds, each for at most ``at_most`` of the nodes ``names``."""
+
+    def __init__(self, names: Sequence[str], kinds: Iterable[FaultKind], at_most: int) -> None:
+        """Check the arguments. A kind that is given twice is drawn twice as often.
+
+        Raises:
+            ConfigError: there are no nodes or kinds, a kind is wrong, or ``at_most`` is below 1.
+        """
+        self._names, self._at_most = names, at_most
+        self._kinds = sorted(map(_read_kind, [kinds] if isinstance(kinds, str) else kinds))
+        if not names:
+            raise ConfigError("nodes of random_faults", names, "at least one, from cluster.start or cluster.run")
+        if not self._kinds:
+            raise ConfigError("kinds of random_faults", self._kinds, "at least one")
+        if not at_most >= 1:
+            raise ConfigError("at_most of random_faults", at_most, "1 or more")
+
+    def draw(self, rng: random.Random, *, at: float = 0.0, until: float = math.inf) -> FaultStep:
+        """Draw a step that begins ``at`` that second, and ends ``until`` that one at the latest."""
+        # Most faults in practice are too short for a verdict of the failure detector, and some are far longer.
+        lasts = rng.uniform(0.05, rng.choice((2.0, _LONGEST)))
+        fault, bounds = rng.choice(self._kinds)
+        nodes = sorted(rng.sample(self._names, rng.randint(1, min(self._at_most, len(self._names)))))
+        lasts = round(min(rng.uniform(*bounds) if bounds else lasts, until - at), 3)
+        return FaultStep(at, fault, tuple(self._names if fault == ALL_AT_ONCE else nodes), lasts)
+
+
+def plan_faults(
+    names: Sequence[str], seconds: float, *, kinds: Iterable[FaultKind], at_most: int, seed: object
+) -> list[FaultStep]:
+    """Draw steps that follow each other within ``seconds``; `StepSource` has the other arguments."""
+    source, plan, now = StepSource(names, kinds, at_most), list[FaultStep](), 0.0
+    for number in itertools.count():
+        rng = dice("fault", seed, number)  # of its own, so that no step depends on the draws of another
+        at = round(now + rng.uniform(0, min(3.0, seconds / 4)), 3)
+        if at >= seconds:
+            break
+        plan.append(source.draw(rng, at=at, until=seconds))
+        now = at + plan[-1].seconds
+    return plan
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """The steps of one call of `SimCluster.random_faults`, and the seconds that the call takes at least."""
+
+    steps: tuple[FaultStep, ...]
+    lasting: float
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """The parts of a test that a reduction varies, each in the order in which the test begins them."""
+
+    plans: tuple[Plan, ...]
+    calls: tuple[tuple[int, ...], ...]
+    """For each load, the numbers of its calls."""
+    nodes: tuple[int, ...] = ()
+    """For each call of `SimCluster.start`, the number of its nodes."""
+    order: tuple[Turn, ...] | None = None
+    """The turns at which tasks do not run in the order of their creation; None if the seed decides all turns."""

@@ -1,0 +1,254 @@
+"""Load on a test cluster: calls at a rate from random nodes, with a record of each.
+
+async with cluster.load(write, rate=20, check=read) as load:
+    ...break things...
+assert load.lost == 0 and load.failed_unexplained == 0
+"""
+
+from __future__ import annotations
+
+import enum
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, TypeVar
+
+import trio
+
+from swimring.errors import CallError, ConfigError, NodeClosed
+from swimring.testing.histories.linearizability import STEPS, NotDecided, Operations, check_linearizable, recording
+from swimring.testing.runtime.simulation import dice
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
+
+    from swimring.node import Node
+    from swimring.testing.histories.models import Model
+
+    from .cluster_node import Asker
+
+T = TypeVar("T")
+
+
+class UnderLoad(Protocol):
+    """The parts of a cluster that a load uses."""
+
+    @property
+    def askers(self) -> Sequence[Asker]:
+        """The nodes that can make calls."""
+        ...
+
+    @property
+    def seed(self) -> int:
+        """The seed from which the times and nodes of the calls are drawn."""
+        ...
+
+    async def settled(self) -> float:
+        """Wait until all nodes agree on the membership."""
+        ...
+
+
+Action: TypeAlias = "Callable[[Node, int], Awaitable[T]]"
+"""An async function that makes the call with a number from a node. The value that it returns is acknowledged."""
+
+Check: TypeAlias = "Callable[[Node, int, T], Awaitable[bool]]"
+"""An async function that returns whether the acknowledged value of the call with a number is still there."""
+
+_MOST_UNDER_WAY: Final = 10_000
+
+
+class Outcome(enum.Enum):
+    """The outcome of a call."""
+
+    ACKNOWLEDGED = "it returned"
+    FAILED = "it raised a CallError, which has the reason and whether the handler may have run"
+    UNEXPLAINED = "it raised anything else"
+    UNFINISHED = "it was cancelled after the patience of the load"
+    VOID = "the node that made it was killed or left before the answer"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Record(Generic[T]):
+    """One call of a load.
+
+    Attributes:
+        number: its number, from 0.
+        asker: the name of the node that made it.
+        began: its start in virtual seconds.
+        latency: its duration in virtual seconds.
+        outcome: its outcome.
+        value: the value that it returned.
+        error: the error that it raised.
+    """
+
+    number: int
+    asker: str
+    began: float
+    latency: float
+    outcome: Outcome
+    value: T | None = None
+    error: Exception | None = None
+
+
+class Load(Generic[T]):
+    """The calls of one load, with a record of each; all records are kept."""
+
+    def __init__(self, cluster: UnderLoad, action: Action[T], *, patience: float, ended: Callable[[], object]) -> None:
+        """Create a load without calls; `SimCluster.load` does this."""
+        self.records: list[Record[T]] = []
+        """The records in the order in which the calls ended."""
+        self.lost_numbers: list[int] = []
+        """The numbers of acknowledged calls whose check failed. The checks run after the block."""
+        self.numbers: list[int] = []
+        """The numbers of the calls that have begun."""
+        self.operations = Operations()
+        """The calls that `operation` has recorded in the action, and in the block of the load."""
+        self._cluster = cluster
+        self._action = action
+        self._patience = patience
+        self._ended = ended
+
+    def __repr__(self) -> str:
+        counts = ", ".join(f"{count} {outcome.name.lower()}" for outcome, count in self.outcomes.items())
+        return f"<Load: {counts or 'no calls'}, {self.lost} lost>"
+
+    @property
+    def outcomes(self) -> Counter[Outcome]:
+        """The number of calls with each outcome."""
+        return Counter(record.outcome for record in self.records)
+
+    @property
+    def acknowledged(self) -> int:
+        """The number of calls that returned."""
+        return self.outcomes[Outcome.ACKNOWLEDGED]
+
+    @property
+    def failed(self) -> int:
+        """The number of calls that did not return although their node was running."""
+        outcomes = self.outcomes
+        return outcomes[Outcome.FAILED] + outcomes[Outcome.UNEXPLAINED] + outcomes[Outcome.UNFINISHED]
+
+    @property
+    def failed_unexplained(self) -> int:
+        """The number of calls that raised anything but a `CallError`, or were cancelled after the patience."""
+        return self.outcomes[Outcome.UNEXPLAINED] + self.outcomes[Outcome.UNFINISHED]
+
+    @property
+    def lost(self) -> int:
+        """The number of acknowledged calls whose check failed. The checks run after the block."""
+        return len(self.lost_numbers)
+
+    def latencies(self) -> list[float]:
+        """Return the latencies of acknowledged calls in virtual seconds, in ascending order."""
+        return sorted(record.latency for record in self.records if record.outcome is Outcome.ACKNOWLEDGED)
+
+    def latency(self, share: float) -> float:
+        """Return the latency in virtual seconds within which a ``share`` of acknowledged calls returned: 0.99 for p99.
+
+        Raises:
+            ConfigError: ``share`` is not above 0 and at most 1, or no call returned.
+        """
+        latencies = self.latencies()
+        if not 0 < share <= 1 or not latencies:
+            raise ConfigError("share", share, "more than 0, at most 1, of at least one call that returned")
+        return latencies[min(len(latencies) - 1, round(share * len(latencies) + 0.5) - 1)]
+
+    async def call(self, asker: Asker, number: int) -> None:
+        """Make one call and record its outcome."""
+        node, began = asker.node, trio.current_time()
+        outcome, value = Outcome.UNFINISHED, None
+        error: Exception | None = None
+        recording.set(self.operations)  # each call has a task of its own
+        try:
+            with trio.move_on_after(self._patience):
+                value = await self._action(node, number)
+                outcome = Outcome.ACKNOWLEDGED
+        except CallError as raised:
+            outcome, error = Outcome.FAILED, raised
+        except Exception as raised:  # noqa: BLE001 - every error of an application is an outcome here
+            outcome, error = Outcome.UNEXPLAINED, raised
+        if outcome is not Outcome.ACKNOWLEDGED and (isinstance(error, NodeClosed) or not _lives(asker, node)):
+            outcome = Outcome.VOID
+        self.records.append(
+            Record(
+                number=number,
+                asker=asker.name,
+                began=began,
+                latency=trio.current_time() - began,
+                outcome=outcome,
+                value=value,
+                error=error,
+            )
+        )
+        self._ended()
+
+    def check_linearizable(self, model: Model | type[Model], *, steps: int = STEPS) -> None:
+        """Check the calls that were recorded with `operation` against ``model``, key by key.
+
+        Raises:
+            NotLinearizable: no order of the calls of a key fits the model.
+            NotDecided: no recorded call has returned, or the search needs more than ``steps`` of the model.
+        """
+        __tracebackhide__ = True
+        try:
+            check_linearizable(self.operations.calls, model, steps=steps)
+        except NotDecided as error:
+            first = next((f"; its first error: {one.error!r}" for one in self.records if one.error is not None), "")
+            error.add_note(f"{self!r}{first}")
+            raise
+
+    async def find_losses(self, check: Check[Any]) -> None:
+        """Run ``check`` for every acknowledged call, from the first node that runs."""
+        node = self._cluster.askers[0].node
+        for record in self.records:
+            if record.outcome is Outcome.ACKNOWLEDGED and not await check(node, record.number, record.value):
+                self.lost_numbers.append(record.number)
+
+    look_for_losses = find_losses  # its name in the first release
+
+
+@asynccontextmanager
+async def open_load(
+    cluster: UnderLoad,
+    action: Action[T],
+    *,
+    rate: float,
+    check: Check[T] | None,
+    patience: float,
+    ended: Callable[[], object] = lambda: None,
+    opened: Callable[[Load[T]], object] = lambda _: None,
+    only: Container[int] | None = None,
+) -> AsyncIterator[Load[T]]:
+    """Run a load as `SimCluster.load` describes; ``opened`` gets it, and ``ended`` is called after each call."""
+    if not rate > 0 or not patience > 0:
+        raise ConfigError("rate, patience", (rate, patience), "calls per virtual second and virtual seconds, above 0")
+    load = Load(cluster, action, patience=patience, ended=ended)
+    opened(load)
+    async with trio.open_nursery() as calls, trio.open_nursery() as making:
+        making.start_soon(_make_calls, cluster, load, calls, rate, only)
+        with load.operations.recorded():  # for the first and the last calls, which a test makes itself
+            yield load
+        making.cancel_scope.cancel()
+    if check is not None:
+        await cluster.settled()
+        await load.find_losses(check)
+
+
+async def _make_calls(
+    cluster: UnderLoad, load: Load[Any], nursery: trio.Nursery, rate: float, only: Container[int] | None
+) -> None:
+    rng = dice("load", cluster.seed, rate)
+    number = 0
+    while True:
+        await trio.sleep(rng.expovariate(rate))  # a Poisson process: arrivals are independent
+        askers = cluster.askers
+        if askers and len(nursery.child_tasks) < _MOST_UNDER_WAY:
+            asker = rng.choice(askers)  # also for a call that is left out, so that the others keep their moments
+            if only is None or number in only:
+                load.numbers.append(number)
+                nursery.start_soon(load.call, asker, number)
+            number += 1
+
+
+def _lives(asker: Asker, node: Node) -> bool:
+    return asker.running and asker.node is node

@@ -1,0 +1,573 @@
+"""Run a cluster of real processes on the loopback of this machine, with the methods of a simulated cluster.
+
+Time is real: `trio.sleep(30)` takes half a minute. The process of the test is a member of weight 0, from which the test
+makes its calls, and to which each node reports its view of the cluster. A method that needs a simulation skips the
+test.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import shutil
+import signal
+import sys
+import tempfile
+from collections import deque
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of endpoints are evaluated
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
+
+import trio
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import CallError, ConfigError
+from swimring.node import Node, NodeProcess, open_node
+from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
+from swimring.service import Middleware, Request, ResourceReplacement, Service
+from swimring.swim import Member, Status
+from swimring.testing.runtime.history import History
+
+from .cluster_node import BaseCluster
+from .import_path import ImportPath
+from .load import open_load
+from .real_child import ChildSetup
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+    from contextlib import AbstractAsyncContextManager
+
+    from swimring.identity import KeyLike
+    from swimring.swim import Profile
+
+    from .cluster_faults import FaultBlock
+    from .cluster_node import Beside
+    from .load import Action, Check, Load
+
+T = TypeVar("T")
+
+SETTLES_WITHIN: Final = 120.0
+"""Seconds after which `RealCluster.settled` fails."""
+
+_OBSERVER: Final = "test"
+_LISTEN: Final = "127.0.0.1:0"
+_RINGS_FOLLOW_WITHIN: Final = 0.6  # a node updates its ring when the membership has been stable, after 0.5 s at most
+_KEPT_LINES: Final = 200
+_RETRY_INTERVAL: Final = 0.1
+
+
+# ------------------------------------------------------------------------------------------- what only simulations have
+
+_NETWORK: Final = "the loopback of this machine cannot be disturbed without root"
+_DISK: Final = "the disk of this machine cannot be disturbed without root"
+_CLOCK: Final = "all processes share the clock of this machine"
+_RULES: Final = "rules are asked at every event, and processes have no moment in common"
+_REASONS: Final = {
+    **dict.fromkeys(["partition", "isolate", "one_way", "flapping", "loss", "duplication", "reordering"], _NETWORK),
+    **dict.fromkeys(["corruption", "latency", "bandwidth", "refuse", "half_open", "inject"], _NETWORK),
+    **dict.fromkeys(["full_disk", "failing_disk", "slow_disk", "torn_writes", "forgetful_disk", "inject_disk"], _DISK),
+    **dict.fromkeys(["storage_away", "slow_storage", "failing_storage", "database"], "the database is a real one"),
+    **dict.fromkeys(["clock_skew", "clock_drift", "skew", "drift"], _CLOCK),
+    **dict.fromkeys(["check", "rules"], _RULES),
+    "network": "there is no simulated network",
+    "freeze": "a machine cannot be lost: all processes are on this one",
+    "slow": "an event loop cannot be made slow from outside",
+}
+
+
+class _SkipsUnsupported:
+    """A class whose missing attributes skip the test: only simulations have them."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        _skip(name)
+
+
+def _skip(what: str, *, because: str = "") -> NoReturn:
+    """Skip the running test, because processes do not offer ``what``."""
+    import pytest  # noqa: PLC0415 - the only use of pytest outside of the plugin
+
+    reason = because or _REASONS.get(what, "only a simulated cluster has that")
+    pytest.skip(f"{what} cannot be had with --swimring-real: {reason}")
+
+
+# ------------------------------------------------------------------------------------------------------------- one node
+
+_builtin: Final = Service("swimring")
+
+
+@_builtin.on("follow", idempotent=True)
+async def _follow(request: Request) -> AsyncIterator[Any]:  # noqa: ARG001 - a declaration; the handler is elsewhere
+    """Every node answers this with all members, and then with their changes."""
+    raise NotImplementedError
+    yield
+
+
+class RealNode(_SkipsUnsupported):
+    """One node over all its lives, each of which is a process."""
+
+    def __init__(self, cluster: RealCluster, name: str, setup: Callable[[], ChildSetup]) -> None:
+        """Create a node that is not running; `RealCluster.start` does this. ``setup`` returns what to start."""
+        self.name = name
+        self.said: deque[str] = deque(maxlen=_KEPT_LINES)
+        """The last 200 lines that its processes wrote to stdout and stderr."""
+        self._cluster = cluster
+        self._setup = setup
+        self._process: NodeProcess | None = None
+        self._ending = False
+        self._ended = trio.Event()
+        self._members: dict[str, Member] = {}
+        self._points = 0
+
+    def __repr__(self) -> str:
+        return f"<RealNode {self.name}, {'paused' if self.paused else 'running' if self.running else 'down'}>"
+
+    @property
+    def running(self) -> bool:
+        """Whether its process runs and has joined."""
+        return self._process is not None and not self._ending
+
+    @property
+    def paused(self) -> bool:
+        """Whether its process runs, but is stopped."""
+        return self.running and self._running_process().frozen
+
+    @property
+    def pid(self) -> int:
+        """The id of its process.
+
+        Raises:
+            ConfigError: the node is not running.
+        """
+        return self._running_process().pid
+
+    @property
+    def node(self) -> Node:
+        """The `Node` in the process of the test, to make calls from: this one is in another process.
+
+        Raises:
+            ConfigError: this node is not running.
+        """
+        self._running_process()
+        return self._cluster.observer.node
+
+    # ------------------------------------------------------------------------------------------------------ signals
+
+    def crash(self) -> None:
+        """Kill the process with SIGKILL."""
+        process = self._end(f"{self.name} killed")
+        process.kill()
+
+    def pause(self) -> None:
+        """Stop the process with SIGSTOP. Does nothing if it is stopped already."""
+        process = self._running_process()
+        if not process.frozen:
+            process.freeze()
+            self._cluster.record_fault(f"pause {self.name}")
+
+    def resume(self) -> None:
+        """Continue the process with SIGCONT. Does nothing if it is not stopped."""
+        if self.paused:
+            self._running_process().resume()
+            self._cluster.record_fault(f"resume {self.name}")
+
+    async def drain(self) -> None:
+        """Send SIGTERM; return when the process has ended."""
+        process = self._end(f"drain {self.name}")
+        process.drain()
+        await self._ended.wait()
+
+    async def restart(self, *, data: bool = True) -> Node:
+        """Start a node that is down under its old name; return when it has joined.
+
+        Args:
+            data: whether it keeps its directory; otherwise that is deleted first.
+
+        Raises:
+            ConfigError: the node is running.
+        """
+        if self.running:
+            raise ConfigError("node", self.name, "this node is running: crash it first, or let it leave")
+        await self._ended.wait()
+        if not data:
+            shutil.rmtree(self._cluster.place / self.name, ignore_errors=True)
+        self._cluster.record_fault(f"restart {self.name}{'' if data else ' without its data'}")
+        await self._cluster.launch(self)
+        return self.node
+
+    def _end(self, text: str) -> NodeProcess:
+        process = self._running_process()
+        self._ending = True
+        self._cluster.record_fault(text)
+        return process
+
+    def _running_process(self) -> NodeProcess:
+        if self._process is None or self._ending:
+            raise ConfigError("node", self.name, "this node is not running")
+        return self._process
+
+    async def live(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Run one process from start to end; it never outlives this task."""
+        self._ended, self._ending, self._members = trio.Event(), False, {}
+        process = NodeProcess(
+            self.name,
+            [sys.executable, "-c", "from swimring.testing.clusters.real_child import main; main()"],
+            on_line=lambda _name, line: self.said.append(line),
+            environment={**os.environ, "PYTHONPATH": os.pathsep.join(path for path in sys.path if path)},
+            setup=self._setup().to_json(),
+        )
+        try:
+            async with trio.open_nursery() as nursery:
+                await nursery.start(process.run)
+                if await process.wait_serving() is not None:
+                    self._process = process
+                    nursery.start_soon(self._follow_members)
+                    task_status.started()
+                    self._cluster.changed()
+                status = await process.wait_ended()
+                nursery.cancel_scope.cancel()
+        finally:
+            self._process = None
+            self._ended.set()
+            self._cluster.changed()
+        if not self._ending or status not in (0, -signal.SIGKILL):
+            lines = "\n".join(self.said)
+            raise AssertionError(f"{self.name} ended by itself, with status {status}; it said:\n{lines}")
+
+    # -------------------------------------------------------------------------------------- its view of the cluster
+
+    async def _follow_members(self) -> None:
+        while True:
+            try:
+                async with self._cluster.observer.node.peer(self.name).open(_follow) as items:
+                    async for piece in items:
+                        self._update_members(piece)
+            except CallError:
+                pass  # the connection was lost while the process was stopped: its end would cancel this task
+            await trio.sleep(_RETRY_INTERVAL)
+
+    def _update_members(self, piece: dict[str, Any]) -> None:
+        if "points" in piece:
+            self._points, self._members = piece["points"], {}
+        for record in piece["members"]:
+            member = Member.from_wire(record)
+            self._members[member.name] = member
+        for name in piece.get("gone", ()):
+            self._members.pop(name, None)
+        if not piece["more"]:
+            self._cluster.changed()
+
+    def sees_alive(self) -> set[str]:
+        """Return the names of the members that are alive in its view; none before its first report."""
+        return {name for name, member in self._members.items() if member.status is Status.ALIVE}
+
+    def ring(self, service: str) -> HashRing:
+        """Build the ring of ``service`` from the members that the node reports."""
+        weights = {
+            name: min(member.metadata.weight, MAX_WEIGHT)
+            for name, member in self._members.items()
+            if member.status.active and service in member.metadata.services
+        }
+        empty = HashRing.build({}, seed=ring_seed(self._cluster.name), points=self._points or 1)
+        return empty.with_nodes(weights)
+
+
+# ---------------------------------------------------------------------------------------------------------- the cluster
+
+
+class Observer:
+    """The node in the process of the test: a member that owns no keys."""
+
+    name: Final = _OBSERVER
+
+    def __init__(self) -> None:
+        """Create an observer that is not running. It starts with the first nodes, because it uses their profile."""
+        self._node: Node | None = None
+
+    @property
+    def running(self) -> bool:
+        """Whether the node is open."""
+        return self._node is not None
+
+    @property
+    def node(self) -> Node:
+        """The `Node`.
+
+        Raises:
+            ConfigError: the cluster has started no node yet.
+        """
+        if self._node is None:
+            raise ConfigError("cluster", None, "no node was started yet")
+        return self._node
+
+    async def live(self, cluster: RealCluster, profile: Profile | str, *, task_status: trio.TaskStatus[None]) -> None:
+        """Run the node until it is cancelled."""
+        async with (
+            open_node(
+                cluster=cluster.name,
+                name=self.name,
+                listen=_LISTEN,
+                profile=profile,
+                weight=0,
+                secret=cluster.secret or None,
+                seal=cluster.seal,
+                drain_within=0.0,
+            ) as self._node,
+            self._node.events() as events,
+        ):
+            task_status.started()
+            async for _ in events:
+                cluster.changed()
+
+
+class RealCluster(BaseCluster[RealNode], _SkipsUnsupported):
+    """The nodes n1, n2, ... in processes of their own; opened by `open_real_cluster`.
+
+    Attributes:
+        history: the faults so far.
+        name: the name of the cluster, unique to this run.
+        seed: the seed from which a load draws the times of its calls.
+        observer: the node in the process of the test.
+        secret: the keys of the cluster.
+        seal: as for `open_node`.
+        place: the folder in which each node has a directory.
+        storage: the database with which later lives start; at first an SQLite file in `place`.
+    """
+
+    if TYPE_CHECKING:
+        partition: Callable[..., FaultBlock]
+        isolate: Callable[..., FaultBlock]
+        one_way: Callable[..., FaultBlock]
+        loss: Callable[..., FaultBlock]
+        latency: Callable[..., FaultBlock]
+        storage_away: Callable[..., FaultBlock]
+        slow_storage: Callable[..., FaultBlock]
+        check: Callable[..., None]
+
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        *,
+        name: str,
+        seed: int,
+        secret: bytes | Sequence[bytes] | None,
+        seal: str,
+        place: Path,
+    ) -> None:
+        """Create a cluster without nodes; `open_real_cluster` does this."""
+        self.name = f"{name}-{secrets.token_hex(4)}"  # other clusters on this machine must not join it
+        self.seed = seed
+        self.history = History(began=trio.current_time())
+        self.observer = Observer()
+        self.secret = [secret] if isinstance(secret, bytes) else list(secret or ())
+        self.seal = seal
+        self.place = place
+        self.storage = str(place / "storage.sqlite")
+        self._nursery = nursery
+        self._nodes: dict[str, RealNode] = {}
+        self._services: set[str] = set()
+        self._change = trio.Event()
+
+    def __repr__(self) -> str:
+        return f"<RealCluster {self.name}: {len(self.running)} of {len(self._nodes)} processes run>"
+
+    @property
+    def askers(self) -> tuple[Observer, ...]:
+        """The nodes from which a load makes its calls: the one in the process of the test."""
+        return (self.observer,)
+
+    async def start(
+        self,
+        count: int,
+        *services: Service,
+        beside: Beside | None = None,
+        profile: Profile | str = "lan",
+        weight: int = 1,
+        zone: str = "",
+        skew: Duration = 0.0,
+        drift: float = 0.0,
+        middleware: Sequence[Middleware] = (),
+        resources: Sequence[ResourceReplacement] = (),
+        **settings: Any,
+    ) -> list[RealNode]:
+        """Start ``count`` more processes at once; return when all have joined.
+
+        They import ``services``, ``beside``, ``middleware``, and the ``resources`` with their openers. The test is
+        skipped if one of them cannot be imported, or if one of the further ``settings`` of `open_node` is an object.
+        """
+        skew = to_seconds(skew, "skew")
+        for name, value in (("skew", skew), ("drift", drift)):
+            if value:
+                _skip(name)
+        for name, value in settings.items():
+            if not isinstance(value, str | int | float | list | dict | None):
+                _skip(name)
+        imported = tuple(_importable(service) for service in services)
+        runs_beside = None if beside is None else _importable(beside)
+        around = tuple(_importable(one) for one in middleware)
+        replaced = tuple((_importable(one.resource), _importable(one.opener)) for one in resources)
+        if not self.observer.running:
+            await self._nursery.start(self.observer.live, self, profile)
+        self._services |= {service.name for service in services}
+
+        def setup(name: str) -> ChildSetup:
+            return ChildSetup(
+                services=imported,
+                beside=runs_beside,
+                middleware=around,
+                resources=replaced,
+                profile=profile,
+                secret=tuple(key.hex() for key in self.secret),
+                settings={
+                    "cluster": self.name,
+                    "name": name,
+                    "listen": _LISTEN,
+                    "join": [str(self.observer.node.me.address)],
+                    "weight": weight,
+                    "zone": zone,
+                    "seal": self.seal,
+                    "state": str(self.place / name),
+                    "storage": self.storage,
+                    **settings,
+                },
+            )
+
+        names = [f"n{len(self._nodes) + number}" for number in range(1, count + 1)]
+        started = [RealNode(self, name, partial(setup, name)) for name in names]
+        self._nodes.update(zip(names, started, strict=True))
+        async with trio.open_nursery() as nursery:
+            for node in started:
+                nursery.start_soon(self.launch, node)
+        return started
+
+    async def launch(self, node: RealNode) -> None:
+        """Start one life of ``node``."""
+        await self._nursery.start(node.live)
+
+    async def power_cut(self, seconds: Duration = 1.0) -> None:
+        """Kill all running processes at once, and start them after ``seconds``; return when all have joined."""
+        seconds = to_seconds(seconds, "seconds")
+        nodes = self.running
+        for node in nodes:
+            node.crash()
+        await trio.sleep(seconds)
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(node.restart)
+
+    # ------------------------------------------------------------------------------------------------ agreement
+
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
+        """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node.
+
+        Raises:
+            ConfigError: no service is named, and the cluster has several or none.
+        """
+        name = service if isinstance(service, str) else self._only_service() if service is None else service.name
+        return {node.name: node.ring(name).lookup(key) or "" for node in self.awake}
+
+    def _only_service(self) -> str:
+        if len(self._services) != 1:
+            raise ConfigError("service", None, f"name one of: {', '.join(sorted(self._services)) or 'none'}")
+        return next(iter(self._services))
+
+    async def settled(self) -> float:
+        """Wait until all `awake` nodes and the test see exactly each other alive, and rings have followed.
+
+        Returns:
+            The seconds it took.
+
+        Raises:
+            AssertionError: it took more than 120 s. The text lists the view of each node.
+        """
+        began = trio.current_time()
+        with trio.move_on_after(SETTLES_WITHIN):
+            while True:
+                while not self._members_agree():
+                    await self._change.wait()
+                with trio.move_on_after(_RINGS_FOLLOW_WITHIN):
+                    while self._members_agree():
+                        await self._change.wait()
+                if self._members_agree():
+                    return trio.current_time() - began
+        raise AssertionError(f"not settled within {SETTLES_WITHIN:.0f} s: {'; '.join(self._views())}")
+
+    def _members_agree(self) -> bool:
+        names = {node.name for node in self.awake} | {_OBSERVER}
+        return all(seen == names for seen in self._alive_by_view().values())
+
+    def _alive_by_view(self) -> dict[str, set[str]]:
+        members = self.observer.node.members
+        own = {member.name for member in members if member.status is Status.ALIVE}
+        return {_OBSERVER: own, **{node.name: node.sees_alive() for node in self.awake}}
+
+    def _views(self) -> list[str]:
+        return [
+            f"{name} sees {', '.join(sorted(seen)) or 'no member yet'}" for name, seen in self._alive_by_view().items()
+        ]
+
+    def changed(self) -> None:
+        """Wake tasks that wait for the cluster to change."""
+        change, self._change = self._change, trio.Event()
+        change.set()
+
+    def record_fault(self, text: str) -> None:
+        """Add a fault to the history."""
+        self.history.note_fault(text)
+        self.changed()
+
+    happened = record_fault  # its name in the first release
+
+    # ----------------------------------------------------------------------------------------------------- load
+
+    def load(
+        self,
+        action: Action[T],
+        *,
+        rate: float,
+        check: Check[T] | None = None,
+        patience: Duration = 60.0,
+    ) -> AbstractAsyncContextManager[Load[T]]:
+        """Make calls as `SimCluster.load` does, in real seconds and all from the process of the test.
+
+        Raises:
+            ConfigError: rate or patience is not above 0.
+        """
+        patience = to_seconds(patience, "patience")
+        return open_load(self, action, rate=rate, check=check, patience=patience)
+
+
+def _importable(thing: object) -> ImportPath:
+    try:
+        return ImportPath.of(thing)
+    except ConfigError as error:
+        _skip(repr(thing), because=str(error))
+
+
+@asynccontextmanager
+async def open_real_cluster(
+    *,
+    name: str = "real",
+    seed: int = 0,
+    secret: bytes | Sequence[bytes] | None = None,
+    seal: str = "require",
+    **others: object,
+) -> AsyncIterator[RealCluster]:
+    """Open a cluster without nodes; the end of the block kills its processes.
+
+    Args:
+        name: the name of the cluster, to which a random suffix is added.
+        seed: the seed from which a load draws the times of its calls; nothing else repeats.
+        secret: the key of a sealed cluster, or several.
+        seal: which packets nodes seal and accept, as for `open_node`.
+        others: arguments that only `open_sim_cluster` has: they skip the test.
+    """
+    for setting in others:
+        _skip(setting)
+    with tempfile.TemporaryDirectory(prefix="swimring-real-") as place:
+        async with trio.open_nursery() as nursery:
+            yield RealCluster(nursery, name=name, seed=seed, secret=secret, seal=seal, place=Path(place))
+            nursery.cancel_scope.cancel()

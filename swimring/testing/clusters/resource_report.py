@@ -1,0 +1,223 @@
+"""Find calls, streams, tasks, credit and connections that are left on a node without work.
+
+These functions read private attributes of the parts of a node, because no other code needs them.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import TYPE_CHECKING
+
+import trio
+
+from swimring.rpc import Loopback, Pool
+from swimring.testing.network.sockets import SimulatedDatagrams, SimulatedListener
+from swimring.testing.network.streams import SimulatedStream
+from swimring.testing.runtime.task_gate import host_of
+from swimring.testing.runtime.trio_internals import scheduler
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Sequence
+
+    from swimring.node import Node
+    from swimring.rpc.connection import Connection
+    from swimring.testing.network.network_core import Life
+
+
+def connections_of(node: Node) -> tuple[Pool, Loopback]:
+    """Return the pool of connections to peers, and the connection of ``node`` to itself."""
+    router = node._router
+    assert router is not None
+    assert isinstance(router._peers, Pool)
+    assert isinstance(router._here, Loopback)
+    return router._peers, router._here
+
+
+def leftovers(node: Node) -> Iterator[str]:
+    """Describe everything that is under way or left over on ``node``, a sentence each."""
+    pool, loopback = connections_of(node)
+    for connection in _all_connections(pool, loopback):
+        if not connection.open or _under_way(connection):
+            yield f"{connection!r} {connection.session!r}"
+    if pool._dials:
+        yield f"dials {pool._dials}"
+    per_peer = Counter(connection.peer_name for connection in pool.connections)
+    yield from (f"{count} connections with {name}" for name, count in per_peer.items() if count > 1)
+    running = scheduler.GLOBAL_RUN_CONTEXT.runner.tasks
+    tasks = Counter(task.coro.__qualname__ for task in running if host_of(task) == node.name)
+    ends = len(pool.connections) + (2 if loopback._calling else 0)
+    expected = {
+        "Workers._work": len(pool.workers._idle) + ends,  # each connection has a reader
+        "Workers._serve_alone": 0,
+        "Connection._write": ends,
+        "OutboundCalls._feed": 0,
+        "ProtocolSwitch._receive": sum(not connection.dialled for connection in pool.connections),
+    }
+    yield from (
+        f"{tasks[name]} tasks {name} instead of {count}" for name, count in expected.items() if tasks[name] != count
+    )
+
+
+def _all_connections(pool: Pool, loopback: Loopback) -> list[Connection]:
+    return [*pool.connections, *([loopback._calling] if loopback._calling else [])]
+
+
+def _under_way(connection: Connection) -> bool:
+    return bool(
+        len(connection.outbound)
+        or len(connection.inbound)
+        or connection.outbound.room.queue
+        or connection.outbound.places.queue
+        or connection.inbound.credit.queue
+        or connection._streams
+        or not connection.session.idle
+        or connection.session.has_bytes_to_send
+        or connection.session._state.local_streams
+        or connection.session._state.peer_streams
+    )
+
+
+# ----------------------------------------------------------------------------------------- while calls are under way
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SuspectedLeak:
+    """A difference between two ends of a connection that is a leak if it lasts.
+
+    Attributes:
+        place: the connection.
+        number: the number of the call or stream; 0 for the connection itself.
+        text: a description of the difference.
+        usual: seconds for which it may last in ordinary operation.
+    """
+
+    place: Connection
+    number: int
+    text: str
+    usual: float = 0.0
+
+
+def suspected_leaks(nodes: Sequence[Node]) -> Iterator[SuspectedLeak]:
+    """Find calls and streams that no task waits for, or that only one end of a connection has."""
+    ends: dict[trio.abc.Stream, Connection] = {}
+    for node in nodes:
+        pool, loopback = connections_of(node)
+        ends.update((connection._stream, connection) for connection in pool.connections)
+        if loopback._calling is not None and loopback._calling.open:
+            yield from _without_task(node.name, loopback._calling)
+    names = {connection: node.name for node in nodes for connection in connections_of(node)[0].connections}
+    for stream, connection in ends.items():
+        if not isinstance(stream, SimulatedStream) or not connection.open or not _quiet(connection, stream):
+            continue
+        peer = stream._peer
+        other = ends.get(peer)
+        name = names[connection]
+        if other is not None and other.open and _quiet(other, peer):
+            yield from _without_task(name, connection)
+            if connection.dialled:
+                yield from _one_sided(name, connection, names[other], other)
+        elif other is None and peer._closed:
+            limits = connection.limits
+            yield SuspectedLeak(
+                place=connection,
+                number=0,
+                text=f"{name} keeps a connection to {connection.peer_name}, whose end is gone",
+                usual=limits.idle_interval + limits.idle_patience,
+            )
+
+
+def _quiet(connection: Connection, stream: SimulatedStream) -> bool:
+    """Return whether nothing from this end is in transit, and nothing waits to be written or read."""
+    writer = connection._writer
+    return not (
+        stream._outgoing._queue
+        or stream._unread
+        or writer._unsent
+        or writer._busy
+        or connection.session._state.send_queue
+    )
+
+
+def _without_task(name: str, connection: Connection) -> Iterator[SuspectedLeak]:
+    session, peer = connection.session, connection.peer_name
+    state = session._state
+    if not (state.local_streams or state.peer_streams):
+        return
+    for number, call in session._calls._outgoing.items():
+        if number not in connection.outbound._pending and not call.cast:
+            text = f"a call of {name} to {peer} has ended, and its handler still runs"
+            yield SuspectedLeak(place=connection, number=number, text=text)
+    for number in session._calls._incoming:
+        if number not in connection.inbound._jobs:
+            text = f"{name} has a call of {peer} that no task serves"
+            yield SuspectedLeak(place=connection, number=number, text=text)
+    for number in session._streams._streams:
+        if number not in connection._streams:
+            text = f"{name} has a stream with {peer} that no task reads or writes"
+            yield SuspectedLeak(place=connection, number=number, text=text)
+
+
+def _one_sided(name: str, connection: Connection, peer: str, other: Connection) -> Iterator[SuspectedLeak]:
+    here, there = connection.session, other.session
+    one, two = here._state, there._state
+    if not (one.local_streams or one.peer_streams or two.local_streams or two.peer_streams):
+        return
+    numbers_here = {*here._calls._outgoing, *here._calls._incoming, *here._streams._streams}
+    numbers_there = {*there._calls._outgoing, *there._calls._incoming, *there._streams._streams}
+    for number in sorted(numbers_here ^ numbers_there):
+        has, lacks = (name, peer) if number in numbers_here else (peer, name)
+        text = f"{has} has a call or a stream with {lacks}, which {lacks} does not have"
+        yield SuspectedLeak(place=connection, number=number, text=text)
+
+
+# ------------------------------------------------------------------------------------------- when a life has ended
+
+
+def tasks_of(host: str) -> list[str]:
+    """Return the names of all tasks that belong to ``host``, without the current task, in order."""
+    current = trio.lowlevel.current_task()
+    tasks = scheduler.GLOBAL_RUN_CONTEXT.runner.tasks
+    return sorted(_label(task) for task in tasks if task is not current and host_of(task) == host)
+
+
+def tasks_by_host() -> dict[str, Counter[str]]:
+    """Count the tasks of each host by name."""
+    counts: dict[str, Counter[str]] = {}
+    for task in scheduler.GLOBAL_RUN_CONTEXT.runner.tasks:
+        host = host_of(task)
+        if host is not None:
+            counts.setdefault(host, Counter())[_label(task)] += 1
+    return counts
+
+
+def work_of(node: Node) -> int:
+    """Count the connections, calls and open keys of ``node``: each takes a few tasks."""
+    pool, loopback = connections_of(node)
+    connections = _all_connections(pool, loopback)
+    calls = sum(len(each.outbound) + len(each.inbound) for each in connections)
+    idle = len(pool.workers._idle)
+    return len(connections) + calls + idle + len(list(node.ownership.open_keys()))
+
+
+def count_tasks() -> int:
+    """Count all tasks of this event loop."""
+    return len(scheduler.GLOBAL_RUN_CONTEXT.runner.tasks)
+
+
+def sockets_of(life: Life) -> list[str]:
+    """Describe the sockets, listeners and ends of connections that ``life`` has opened and not closed."""
+    kinds = (SimulatedDatagrams, SimulatedListener, SimulatedStream)
+    return [repr(socket) for socket in life._sockets if isinstance(socket, kinds)]
+
+
+def _label(task: trio.lowlevel.Task) -> str:
+    code = getattr(task.coro, "cr_code", None)  # only coroutines written in Python have one
+    return f"{task.name} ({_file_name(code.co_filename)}:{code.co_firstlineno})" if code else task.name
+
+
+@functools.lru_cache(maxsize=1024)
+def _file_name(path: str) -> str:
+    return PurePath(path).name

@@ -1,0 +1,984 @@
+"""Run a whole cluster in one process: real nodes on simulated machines.
+
+async def scenario():
+    async with open_sim_cluster() as cluster:
+        one, two, three = await cluster.start(3, service)
+        await cluster.settled()
+        with cluster.partition(one, [two, three]):
+            ...
+
+run_simulation(scenario, seed=7)
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+from collections import Counter
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+
+import trio
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
+from swimring.identity import DEFAULT_PORT, Address
+from swimring.node import NodeSettings, open_node
+from swimring.placement import RangesGained, RangesLost
+from swimring.state import DEFAULT_CAPACITY
+from swimring.swim import Profile, Resynced, Status
+from swimring.testing.histories.linearizability import drawn_calls
+from swimring.testing.network.network import LAN, open_simulated_network
+from swimring.testing.runtime.determinism_guard import refusing
+from swimring.testing.runtime.history import AttemptRecorder, History
+from swimring.testing.runtime.sim_host import Clock
+from swimring.testing.runtime.simulation import dice
+from swimring.testing.runtime.task_gate import TaskGate, belonging_to
+from swimring.testing.storage.database import SimulatedDatabase
+from swimring.testing.storage.disk import Disks
+
+from .cluster_faults import Faults, names_of
+from .cluster_node import BaseCluster
+from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultKind, FaultStep, Plan, Scenario, StepSource, plan_faults
+from .load import open_load
+from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+    from contextlib import AbstractAsyncContextManager
+    from datetime import timedelta
+
+    from swimring.identity import KeyLike
+    from swimring.node import Node, NodeEvent
+    from swimring.rpc.connection import Connection
+    from swimring.service import Middleware, ResourceReplacement, Service
+    from swimring.testing.network.network import SimProcess, SimulatedNetwork
+    from swimring.testing.network.network_core import Life
+    from swimring.testing.network.packet_faults import Latency
+    from swimring.testing.storage.disk import SimulatedDisk
+
+    from .cluster_faults import Nodes
+    from .cluster_node import Beside
+    from .load import Action, Check, Load
+
+T = TypeVar("T")
+
+SETTLES_WITHIN: Final = 600.0
+"""Virtual seconds after which `SimCluster.settled` fails."""
+STARTS_WITHIN: Final = 0.25
+"""Seconds between the start of a process and its first step, when a node restarts."""
+
+_SEEDS: Final = 3
+_SETTINGS: Final = sorted(NodeSettings.__annotations__.keys() - {"name", "listen", "advertise"})
+_RINGS_WITHIN: Final = 10.0
+"""Virtual seconds after which `SimCluster.settled` looks again which nodes offer a service."""
+
+Invariant: TypeAlias = "Callable[[SimCluster], Iterable[str]]"
+"""A synchronous function that yields a sentence for each violation it finds; nothing if the rule holds."""
+
+
+class InvariantBroken(AssertionError):
+    """An invariant does not hold. The text names the invariant, the virtual time and the violations."""
+
+    def __init__(self, name: str, at: float, wrong: list[str]) -> None:
+        """Report that the invariant ``name`` found the violations ``wrong`` at virtual second ``at``."""
+        super().__init__(name, at, wrong)
+        self.name = name
+        self.at = at
+        self.wrong = wrong
+
+    def __str__(self) -> str:
+        return f"{self.name} does not hold at {self.at:.3f} s: {'; '.join(self.wrong)}"
+
+
+def _find_broken(invariants: Iterable[Invariant], cluster: SimCluster) -> InvariantBroken | None:
+    """Return the failure of the first invariant that does not hold."""
+    for invariant in invariants:
+        wrong = list(invariant(cluster))
+        if wrong:
+            return InvariantBroken(getattr(invariant, "__name__", repr(invariant)), trio.current_time(), wrong)
+    return None
+
+
+# ------------------------------------------------------------------------------------------------------------ a node
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSetup:
+    """Arguments with which every life of one simulated node starts.
+
+    Attributes:
+        services: the services it offers.
+        profile: the timings of its membership.
+        weight: its share of the ring.
+        zone: a label of its location.
+        skew: seconds by which its wall clock is ahead.
+        drift: seconds that its boot clock gains in each second.
+        gradual: whether it takes its keys in steps, as for `open_node`.
+        restart_hold: seconds for which the others keep its place in the ring.
+        state_memory: bytes that the states of keys may take.
+        middleware: functions around the calls of all services.
+        resources: other openers for resources of the services.
+        beside: an async function that runs beside the node from its join until it leaves.
+        settings: further arguments of `open_node`.
+    """
+
+    services: tuple[Service, ...] = ()
+    profile: Profile | str = "lan"
+    weight: int = 1
+    zone: str = ""
+    skew: float = 0.0
+    drift: float = 0.0
+    gradual: bool | None = None
+    restart_hold: int | timedelta = 0
+    state_memory: int = DEFAULT_CAPACITY
+    middleware: Sequence[Middleware] = ()
+    resources: Sequence[ResourceReplacement] = ()
+    beside: Beside | None = None
+    settings: Mapping[str, Any] = field(default_factory=dict)
+
+
+class SimNode:
+    """One simulated machine and the node on it. A node that restarts begins another life on the same machine.
+
+    Attributes:
+        name: the name of the node and of its host: n1, n2 and so on.
+        setup: the arguments of each life.
+        clock: the clocks of the machine; see `SimCluster.clock_skew` and `SimCluster.clock_drift`.
+    """
+
+    def __init__(self, cluster: SimCluster, name: str, setup: NodeSetup) -> None:
+        """Create a node that is not running; `SimCluster.start` does this."""
+        self.name = name
+        self.setup = setup
+        self.clock = Clock(skew=setup.skew, drift=setup.drift)
+        self._cluster = cluster
+        self._node: Node | None = None
+        self._killed = False
+        self.killed_at: float | None = None
+        """The virtual time at which the current life was killed, while its tasks still end."""
+        self.left_behind: list[str] = []
+        """Tasks and sockets that outlived the last life, a sentence each; see `swimring.testing.nothing_leaks`."""
+        self._life: Life | None = None
+        self._paused = False
+        self._drain_requested = trio.Event()
+        self._ended = trio.Event()
+        self._scope = trio.CancelScope()
+
+    def __repr__(self) -> str:
+        return f"<SimNode {self.name}, {'paused' if self.paused else 'running' if self.running else 'down'}>"
+
+    @property
+    def running(self) -> bool:
+        """Whether the process runs and has joined."""
+        return self._node is not None and not self._killed
+
+    @property
+    def paused(self) -> bool:
+        """Whether the process runs, but is stopped."""
+        return self._paused and self.running
+
+    @property
+    def node(self) -> Node:
+        """The `Node` of the current life.
+
+        Raises:
+            ConfigError: the node is not running.
+        """
+        if self._node is None or self._killed:
+            raise _not_running(self.name)
+        return self._node
+
+    @property
+    def disk(self) -> SimulatedDisk:
+        """The disk of the machine, which survives restarts. Handlers use it as ``node.store``."""
+        return self._cluster.disks.of(self.name)
+
+    def crash(self) -> None:
+        """Kill the process, as SIGKILL does: it sends no farewell, peers get resets and new connections are refused.
+
+        The machine runs on and keeps everything written to its disk, synced or not.
+        """
+        self._kill("killed")
+        self._cluster.network.crash(self.name)
+
+    def freeze(self) -> None:
+        """Lose the machine: peers receive nothing, not even resets, and unsynced writes are lost."""
+        self._kill("machine lost")
+        self._cluster.network.freeze(self.name)
+
+    def pause(self) -> None:
+        """Stop the process, as SIGSTOP or a long garbage collection does. Does nothing if it is stopped already.
+
+        The kernel goes on: it accepts connections and fills buffers. Timers that are due fire after `resume`.
+
+        Raises:
+            ConfigError: the node is not running.
+        """
+        if not self.running:
+            raise _not_running(self.name)
+        if not self._paused:
+            self._paused = True
+            self._cluster.gate.stop(self.name)
+            self._cluster.history.begin("pause", self.name, f"pause {self.name}")
+            self._cluster.history.note_fault(f"pause {self.name}")
+
+    def resume(self) -> None:
+        """Continue a stopped process. Does nothing if it is not stopped."""
+        if self._paused:
+            self._paused = False
+            self._cluster.gate.resume(self.name)
+            self._cluster.history.end(self.name, "pause")
+            self._cluster.history.note_fault(f"resume {self.name}")
+
+    @contextlib.contextmanager
+    def slow(self, seconds: Duration) -> Iterator[None]:
+        """Delay each step of each task of this node by ``seconds`` within the block.
+
+        Raises:
+            ConfigError: the node is slow already.
+        """
+        seconds = to_seconds(seconds, "seconds")
+        delay = self._cluster.gate.delay(self.name, seconds)
+        with self._cluster.history.during(f"{self.name} is {seconds:g} s slow"), delay:
+            yield
+
+    async def drain(self) -> None:
+        """Shut the node down in good order, as SIGTERM does; return when the process has ended, also by a crash.
+
+        Raises:
+            ConfigError: the node is not running.
+        """
+        if not self.running:
+            raise _not_running(self.name)
+        self._cluster.history.note_fault(f"drain {self.name}")
+        self._drain_requested.set()
+        await self._ended.wait()
+        if not self._killed:
+            self._cluster.network.crash(self.name)  # all sockets are closed; this makes the next start a new life
+
+    async def restart(self, *, data: bool = True) -> Node:
+        """Start a node that is down under its old name; return when it has joined.
+
+        Args:
+            data: whether it keeps its disk; otherwise it starts with an empty one.
+
+        Raises:
+            ConfigError: the node is running.
+        """
+        if self.running:
+            raise ConfigError("node", self.name, "this node is running: crash it first, or let it leave")
+        await self._ended.wait()
+        await trio.sleep(STARTS_WITHIN)
+        self._cluster.history.note_fault(f"restart {self.name}{'' if data else ' without its data'}")
+        if not data:
+            self.disk.wipe()
+        await self._cluster.launch(self)
+        return self.node
+
+    def _kill(self, how: str) -> None:
+        # Cancel the node before its sockets close: it then ends by cancellation, not by socket errors.
+        self.node.hurry()
+        self._killed, self.killed_at = True, trio.current_time()
+        self._scope.cancel()
+        self._paused = False
+        self._cluster.gate.resume(self.name)  # the tasks of a stopped process could not end
+        self._cluster.history.end(self.name, "life", "pause")
+        self._cluster.history.note_fault(f"{self.name} {how}")
+
+    async def live(self, *, task_status: trio.TaskStatus[None]) -> None:
+        """Run one life from start to end."""
+        self._drain_requested, self._ended = trio.Event(), trio.Event()
+        self._killed, self.left_behind = False, []
+        try:
+            with trio.CancelScope() as self._scope:
+                await self._run_node(task_status)
+        except* Exception:
+            if not self._killed:  # errors of a killed process have no effect outside of it
+                raise
+        finally:
+            self._node = self.killed_at = None
+            if self._killed or self._drain_requested.is_set():  # otherwise the node failed, which fails the test
+                self.left_behind = left_behind(self.name, self._life, drained=not self._killed)
+            self._ended.set()
+            self._cluster.history.end(self.name, "life")
+            self._cluster.history.stir()
+
+    async def _run_node(self, task_status: trio.TaskStatus[None]) -> None:
+        setup, cluster = self.setup, self._cluster
+        network, host = cluster.network.at(self.name), cluster.network.host(self.name)
+        host.clock = self.clock
+        is_first, self._life = self._life is None, network.life
+        network.private = True  # no warning that strangers can reach a node without a secret
+        settings: dict[str, Any] = {
+            "cluster": cluster.name,
+            "name": self.name,
+            "listen": f"0.0.0.0:{DEFAULT_PORT}",
+            "advertise": f"{self.name}:{DEFAULT_PORT}",
+            "join": cluster.seeds_for(self),
+            "profile": setup.profile,
+            "weight": setup.weight,
+            "zone": setup.zone,
+            "gradual": setup.gradual,
+            "restart_hold": setup.restart_hold,
+            "state_memory": setup.state_memory,
+            "middleware": setup.middleware,
+            "resources": setup.resources,
+            "insecure": True,
+            "secret": cluster.secret,
+            "seal": cluster.seal,
+            "state": cluster.disks.store(network.life),
+            "storage": cluster.database.connect(self.name),
+            "expect": 1 if is_first else None,  # no member can wait for a node that has never run
+            **setup.settings,
+        }
+        if cluster.watched:
+            settings["instruments"] = (*settings.get("instruments", ()), AttemptRecorder(cluster.history, self.name))
+        async with (
+            open_node(*setup.services, network=network, host=host, **settings) as node,
+            node.events() as events,
+            trio.open_nursery() as nursery,
+        ):
+
+            async def record_events() -> None:
+                services = node.me.metadata.services
+                async for event in events:
+                    cluster.history.note(self.name, _describe(event))
+                    if node.me.metadata.services != services:  # the other nodes learn it in a moment
+                        services = node.me.metadata.services
+                        cluster.history.stir()
+                    cluster.changed()
+
+            nursery.start_soon(record_events)
+            if setup.beside is not None:
+                nursery.start_soon(setup.beside, node)
+            self._node = node
+            cluster.history.begin("life", self.name, f"{self.name} runs")
+            task_status.started()
+            cluster.history.stir()
+            await self._drain_requested.wait()
+            nursery.cancel_scope.cancel()
+
+
+def _describe(event: NodeEvent) -> str:
+    if isinstance(event, RangesLost | RangesGained):
+        return f"{'lost' if isinstance(event, RangesLost) else 'gained'} {event.share:.0%} of {event.service}"
+    if isinstance(event, Resynced):
+        return "resynced"
+    what = type(event).__name__.removeprefix("Member").lower()
+    return f"{event.member.name} {what}"
+
+
+def _not_running(name: str) -> ConfigError:
+    return ConfigError("node", name, "this node is not running")
+
+
+# --------------------------------------------------------------------------------------------------------- the cluster
+
+
+class SimCluster(BaseCluster[SimNode], Faults):
+    """The nodes n1, n2, ... of one cluster on one simulated network; opened by `open_sim_cluster`.
+
+    Attributes:
+        network: the simulated network that connects them.
+        history: the faults so far, and the last events of each node.
+        disks: the disks of the machines, which survive restarts.
+        database: the storage of durable keys, which all nodes share.
+        gate: holds back the tasks of nodes that are paused or slow.
+        name: the name of the cluster.
+        secret: the keys with which later lives start. Running nodes change theirs by calls to ``ns: swimring``.
+        seal: the same for the argument ``seal`` of `open_node`.
+    """
+
+    def __init__(
+        self,
+        network: SimulatedNetwork,
+        gate: TaskGate,
+        nursery: trio.Nursery,
+        *,
+        name: str,
+        secret: bytes | Sequence[bytes] | None = None,
+        seal: str = "require",
+    ) -> None:
+        """Create a cluster without nodes; `open_sim_cluster` does this."""
+        self.network = network
+        self.disks = Disks(network.seed, network.trace)
+        self.database = SimulatedDatabase(network.seed)
+        self.history = History()
+        self.history.on_fault = self.changed
+        self.gate = network.processes.gate = gate
+        network.processes.history = self.history
+        self.name = name
+        self.secret = secret
+        self.seal = seal
+        self._nursery = nursery
+        self._nodes: dict[str, SimNode] = {}
+        self.plans: list[Plan] = []
+        """The plans of `random_faults` so far."""
+        self.loads: list[Load[Any]] = []
+        """The loads so far."""
+        self.recorded_calls = drawn_calls()
+        """The last calls of `record_operations` that have ended, for the picture."""
+        self.starts: list[int] = []
+        """The number of nodes of each call of `start` so far."""
+        self.scenario: Scenario | None = None
+        """Plans, calls and numbers of nodes in place of those of the test; a reduction sets them."""
+        self.watched = False
+        """Whether nodes that start record the attempts of their calls, for a picture."""
+        self._change = trio.Event()
+        self._invariants: list[Invariant] = []
+        self._broken: InvariantBroken | None = None
+        self._ticker = trio.CancelScope()
+
+    def __repr__(self) -> str:
+        return f"<SimCluster {self.name}: {len(self.running)} of {len(self._nodes)} nodes run>"
+
+    @property
+    def seed(self) -> int:
+        """The seed of the network and of the loads."""
+        return self.network.seed
+
+    @property
+    def askers(self) -> tuple[SimNode, ...]:
+        """The nodes from which a load makes its calls."""
+        return self.awake
+
+    @property
+    def quiet_for(self) -> float:
+        """Virtual seconds since the last fault, start or end of a node; 0 during a fault or while a node is paused."""
+        return self.history.quiet_for if self.awake == self.running else 0.0
+
+    async def start(
+        self,
+        count: int,
+        *services: Service,
+        beside: Beside | None = None,
+        profile: Profile | str = "lan",
+        weight: int = 1,
+        zone: str = "",
+        skew: Duration = 0.0,
+        drift: float = 0.0,
+        gradual: bool | None = None,
+        restart_hold: int | timedelta = 0,
+        state_memory: int = DEFAULT_CAPACITY,
+        middleware: Sequence[Middleware] = (),
+        resources: Sequence[ResourceReplacement] = (),
+        **settings: Any,
+    ) -> list[SimNode]:
+        """Start ``count`` more nodes one after the other; return when the last has joined.
+
+        ``beside(node)`` runs beside each of them, in every life, from the join until the node leaves. ``resources``
+        replaces what the services open, such as a database: ``[stock.opened_by(open_fake_stock)]``. Further
+        ``settings`` go to `open_node`, such as ``hand_over_within=60``. With ``expect`` the nodes start together.
+
+        Raises:
+            ConfigError: a setting is wrong, or is the name or the address of a node, which the cluster chooses.
+        """
+        skew = to_seconds(skew, "skew")
+        for name, value in settings.items():
+            if name not in _SETTINGS:
+                raise ConfigError(name, value, f"simulated nodes are n1, n2 and so on, and take {', '.join(_SETTINGS)}")
+        setup = NodeSetup(
+            services=services, profile=profile, weight=weight, zone=zone, skew=skew, drift=drift, beside=beside,
+            gradual=gradual, restart_hold=restart_hold, state_memory=state_memory,
+            middleware=middleware, resources=resources, settings=settings,
+        )  # fmt: skip
+        if self.scenario is not None and len(self.starts) < len(self.scenario.nodes):
+            count = self.scenario.nodes[len(self.starts)]
+        self.starts.append(count)
+        started: list[SimNode] = []
+        if (settings.get("expect") or 1) > 1:  # each waits for the others
+            started = [self._add_node(setup) for _ in range(count)]
+            async with trio.open_nursery() as nursery:
+                for node in started:
+                    nursery.start_soon(self.launch, node)
+        while len(started) < count:
+            started.append(self._add_node(setup))
+            await self.launch(started[-1])
+        return started
+
+    def _add_node(self, setup: NodeSetup) -> SimNode:
+        """Add a machine with the next name; `launch` starts its node."""
+        name = f"n{len(self._nodes) + 1}"
+        self._nodes[name] = SimNode(self, name, setup)
+        return self._nodes[name]
+
+    async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
+        """Start any async function as a process on a host of its own; see `SimulatedNetwork.run`.
+
+        Raises:
+            ConfigError: a process runs on that host already, or the name is one for nodes.
+        """
+        if host.startswith("n") and host[1:].isdigit():
+            raise ConfigError("host", host, "n1, n2 and so on are the hosts of nodes: choose another name")
+        return await self.network.run(host, function, *args)
+
+    async def launch(self, node: SimNode) -> None:
+        """Start one life of ``node``."""
+        with belonging_to(node.name):
+            await self._nursery.start(node.live, name=f"simulated {node.name}")
+
+    async def power_cut(self, seconds: Duration = 1.0) -> None:
+        """Lose all running machines at once, and start them after ``seconds``, each at a random moment of a second.
+
+        Returns when all have joined. Keys in memory are gone then, and so are writes to disks that were not synced.
+        """
+        seconds = to_seconds(seconds, "seconds")
+        nodes, rng = self.running, dice("power cut", self.seed, trio.current_time())
+        for node in nodes:
+            node.freeze()
+
+        async def restart(node: SimNode, after: float) -> None:
+            await trio.sleep(after)
+            await node.restart()
+
+        async with trio.open_nursery() as nursery:
+            for node in nodes:
+                nursery.start_soon(restart, node, seconds + rng.random())
+
+    async def random_faults(
+        self,
+        seconds: Duration,
+        *,
+        kinds: Iterable[FaultKind] = FAULT_KINDS,
+        at_most: int = 1,
+        among: Nodes | None = None,
+    ) -> list[FaultStep]:
+        """Break the cluster for about ``seconds``, by a plan from the seed; return the plan.
+
+        One fault follows the other. Afterwards all nodes run and are connected. For faults that overlap, call this in
+        several tasks, of which only one may end, pause, slow or weigh each node.
+
+        Args:
+            seconds: the time within which the steps are planned.
+            kinds: names from `FAULT_KINDS` and `MORE_FAULT_KINDS`, alone or as (name, least seconds, most seconds).
+            at_most: the most nodes of one step.
+            among: the nodes, and processes of `run`, to choose from. By default these are the awake nodes, or the
+                processes if there is no such node.
+
+        Raises:
+            ConfigError: no node runs, a kind is wrong, or ``at_most`` is below 1.
+        """
+        lasts, seed = to_seconds(seconds, "seconds"), (self.seed, len(self.plans) + 1)
+        steps = plan_faults(self._targets(among), lasts, kinds=self._kinds(kinds), at_most=at_most, seed=seed)
+        return list((await self._run_plan(Plan(tuple(steps), lasts))).steps)
+
+    async def random_fault(
+        self, *, kinds: Iterable[FaultKind] = FAULT_KINDS, at_most: int = 1, among: Nodes | None = None
+    ) -> FaultStep:
+        """Run one step of `random_faults` at once, and return it. The test decides what happens between such steps.
+
+        Raises:
+            ConfigError: no node runs, a kind is wrong, or ``at_most`` is below 1.
+        """
+        step = StepSource(self._targets(among), self._kinds(kinds), at_most).draw(
+            dice("one fault", self.seed, len(self.plans))
+        )
+        await self._run_plan(Plan((step,), step.seconds))
+        return step
+
+    def _targets(self, among: Nodes | None) -> list[str]:
+        if among is not None:
+            return names_of(among)
+        return names_of(self.awake or [one for one in self.network.processes.by_host.values() if one.running])
+
+    def _kinds(self, kinds: Iterable[FaultKind]) -> Iterable[FaultKind]:
+        """Leave out of the default kinds those that need a node, if there is none."""
+        return set(FAULT_KINDS) - {"drain", "disk", "storage"} if kinds is FAULT_KINDS and not self._nodes else kinds
+
+    async def _run_plan(self, plan: Plan) -> Plan:
+        """Run ``plan``, or what a reduction has left of it; return that."""
+        if self.scenario is not None:
+            index = len(self.plans)
+            plan = self.scenario.plans[index] if index < len(self.scenario.plans) else Plan((), plan.lasting)
+        self.plans.append(plan)
+        await self.run_faults(plan.steps, lasting=plan.lasting)
+        return plan
+
+    async def run_faults(self, plan: Iterable[FaultStep], *, lasting: Duration | None = None) -> None:
+        """Run the steps of a plan, such as some of those that `random_faults` has returned.
+
+        With ``lasting``, the call takes at least that many seconds.
+
+        Raises:
+            ConfigError: a step names a node that this cluster lacks.
+        """
+        began = trio.current_time()
+        end = None if lasting is None else began + to_seconds(lasting, "lasting")
+        for step in plan:
+            known: dict[str, SimNode | SimProcess] = {**self._nodes, **self.network.processes.by_host}
+            if missing := sorted(set(step.nodes) - known.keys()):
+                raise ConfigError("nodes of a fault", missing, ", ".join(known))
+            await trio.sleep_until(began + step.at)
+            self.history.note_fault(repr(step))
+            await self._run_step(step, [known[name] for name in step.nodes], known.values())
+        if end is not None:
+            await trio.sleep_until(end)
+
+    async def _run_step(
+        self, step: FaultStep, targets: list[SimNode | SimProcess], everyone: Iterable[SimNode | SimProcess]
+    ) -> None:
+        """Return when the fault of ``step`` has ended, and its targets are back."""
+        running = [one for one in targets if one.running]
+        nodes = [one for one in running if isinstance(one, SimNode)]
+        if step.fault in {"crash", "wipe", "freeze", "drain", "replace", ALL_AT_ONCE}:
+            async with trio.open_nursery() as nursery:
+                if step.fault == ALL_AT_ONCE:
+                    nursery.start_soon(self.power_cut, step.seconds)
+                    running = [one for one in running if one not in nodes]
+                for one in running:
+                    nursery.start_soon(_end_and_restart, one, step)
+            return
+        async with contextlib.AsyncExitStack() as undo:
+            match step.fault:
+                case "pause":
+                    for one in running:
+                        one.pause()
+                        undo.callback(one.resume)
+                case "slow":
+                    for node in nodes:
+                        undo.enter_context(node.slow(0.05))
+                case "join":
+                    for node in nodes:
+                        await self.launch(self._add_node(node.setup))
+                case "weight":
+                    for node in nodes:
+                        await undo.enter_async_context(_heavier(node.node, round(step.amount)))
+                case _:
+                    others = [one for one in everyone if one not in targets]
+                    await undo.enter_async_context(self._block_of(step, targets, others))
+            await trio.sleep(step.seconds)
+
+    def _clock_of(self, name: str) -> Clock:
+        return (self._nodes.get(name) or self.network.processes.by_host[name]).clock
+
+    def seeds_for(self, node: SimNode) -> tuple[Address, ...]:
+        """Return the addresses of n1 to n3 without that of ``node``, whether these nodes exist or not."""
+        names = [f"n{number}" for number in range(1, _SEEDS + 1)]
+        return tuple(Address(name, DEFAULT_PORT) for name in names if name != node.name)
+
+    # ------------------------------------------------------------------------------------------------ agreement
+
+    def owners_of(self, key: KeyLike, service: Service | str | None = None) -> dict[str, str]:
+        """Return the name of the owner of ``key`` in the ring of each `awake` node, by the name of that node."""
+        return {node.name: node.node.lookup(key, service=service).name for node in self.awake}
+
+    async def settled(self) -> float:
+        """Wait until all `awake` nodes see exactly each other alive and have the same rings.
+
+        Returns:
+            The virtual time it took, in seconds.
+
+        Raises:
+            AssertionError: it took more than 600 virtual seconds. The text lists the view of each node.
+        """
+        began = trio.current_time()
+        with trio.move_on_after(SETTLES_WITHIN):
+            while not self._members_agree() or not await self._rings_agree():
+                await self._change.wait()
+            return trio.current_time() - began
+        raise AssertionError(f"not settled within {SETTLES_WITHIN:.0f} s: {'; '.join(self._views())}")
+
+    def changed(self) -> None:
+        """Check the invariants, and wake tasks that wait for the cluster to change."""
+        change, self._change = self._change, trio.Event()
+        change.set()
+        if self._broken is None:
+            self._broken = _find_broken(self._invariants, self)
+            if self._broken is not None:
+                # The empty context makes this a task of no host. A task of a node could be paused with that node.
+                contextvars.Context().run(self._nursery.start_soon, _raise, self._broken)
+                self.history.note_fault(f"the rule {self._broken.name} is broken")
+
+    # ------------------------------------------------------------------------------------------- load and rules
+
+    def load(
+        self,
+        action: Action[T],
+        *,
+        rate: float,
+        check: Check[T] | None = None,
+        patience: Duration = 60.0,
+        only: Iterable[int] | None = None,
+    ) -> AbstractAsyncContextManager[Load[T]]:
+        """Make calls at random moments from random nodes while the block runs; the block ends when all have ended.
+
+        ``action(node, number)`` makes one call; the value that it returns is acknowledged. After the block the cluster
+        settles, and ``check(node, number, value)`` is called for each acknowledged value: where it returns false, the
+        value is lost.
+
+        Args:
+            action: makes one call.
+            rate: calls per virtual second, on average.
+            check: returns whether an acknowledged value is still there.
+            patience: virtual seconds after which a call is cancelled.
+            only: the numbers of the calls to make; the moments of the others pass without a call.
+
+        Raises:
+            ConfigError: rate or patience is not above 0.
+        """
+        patience = to_seconds(patience, "patience")
+        if self.scenario is not None and len(self.loads) < len(self.scenario.calls):
+            only = self.scenario.calls[len(self.loads)]
+        return open_load(
+            self, action, rate=rate, check=check, patience=patience, ended=self.changed, opened=self.loads.append,
+            only=None if only is None else frozenset(only),
+        )  # fmt: skip
+
+    def check(self, *invariants: Invariant) -> None:
+        """Check ``invariants`` at every event; the first that does not hold fails the test.
+
+        Events are: the membership or ring of a node changes; a node starts or ends; a fault begins or ends; a call of a
+        load ends; a virtual second has passed.
+        """
+        if not self._invariants:
+            contextvars.Context().run(self._nursery.start_soon, self._check_every_second)
+        self._invariants += invariants
+        self.changed()
+
+    def stop_checks(self) -> None:
+        """Stop checking invariants at events."""
+        self._invariants.clear()
+        self._ticker.cancel()
+
+    def check_once(self, rules: Iterable[Invariant]) -> None:
+        """Check ``rules`` now.
+
+        Raises:
+            InvariantBroken: one of them does not hold.
+        """
+        broken = _find_broken(rules, self)
+        if broken is not None:
+            raise broken
+
+    stop_asking, ask_for_the_last_time = stop_checks, check_once  # their names in the first release
+
+    async def nothing_left(self, *, after: Duration = 2.0) -> None:
+        """Wait until the cluster is settled, then ``after`` virtual seconds, and check that no node has work left.
+
+        Raises:
+            AssertionError: calls, streams, tasks, connections or credit are left; or the cluster did not settle.
+        """
+        after = to_seconds(after, "after")
+        await self.settled()
+        await trio.sleep(after)
+        await self.settled()
+        left = [f"{node.name}: {what}" for node in self.running for what in leftovers(node.node)]
+        assert not left, "\n".join(["something is left:", *left])
+
+    def disagreements(self) -> list[str]:
+        """Return nothing if all nodes have the right members and rings; else a line for each node with its view."""
+        rings = self._expected_rings()
+        agree = self._members_agree() and all(
+            set(node.node.ring(service).nodes) == names for service, names in rings.items() for node in self.awake
+        )
+        return [] if agree else list(self._views())
+
+    async def _check_every_second(self) -> None:
+        with self._ticker:
+            while True:
+                await trio.sleep(1)
+                self.changed()
+
+    def _members_agree(self) -> bool:
+        names = {node.name for node in self.awake}
+        return all(_alive(node) == names for node in self.awake)
+
+    async def _rings_agree(self) -> bool:
+        """Wait until every ring has the right number of nodes; return False if the membership changed meanwhile."""
+        while self._members_agree():
+            expected = self._expected_rings()
+            with trio.move_on_after(_RINGS_WITHIN) as patience:  # a node may withdraw or offer a service meanwhile
+                for service, names in expected.items():
+                    for node in self.awake:
+                        await node.node.wait_ring(service, nodes=len(names))
+                        if not self._members_agree():
+                            return False
+            if not patience.cancelled_caught and self._expected_rings() == expected:
+                return True
+        return False
+
+    def _expected_rings(self) -> dict[str, set[str]]:
+        """Return the nodes on the ring of each service. One that has withdrawn the service is not among them."""
+        rings: dict[str, set[str]] = {}
+        for node in self.awake:
+            for service in node.setup.services:
+                if node.setup.weight and service.name in node.node.offered_services:
+                    rings.setdefault(service.name, set()).add(node.name)
+        return rings
+
+    def _views(self) -> Iterator[str]:
+        for node in self.awake:
+            rings = (f"{service} on {', '.join(node.node.ring(service).nodes)}" for service in self._expected_rings())
+            yield " and ".join([f"{node.name} sees {', '.join(sorted(_alive(node)))}", *rings])
+
+
+async def _end_and_restart(target: SimNode | SimProcess, step: FaultStep) -> None:
+    if step.fault in {"freeze", ALL_AT_ONCE}:
+        target.freeze()
+    elif step.fault in {"drain", "replace"} and isinstance(target, SimNode):  # a program has no orderly end
+        await target.drain()
+    else:
+        target.crash()
+    await trio.sleep(step.seconds)
+    if isinstance(target, SimNode):
+        await target.restart(data=step.fault not in {"wipe", "replace"})
+    else:
+        await target.restart()
+
+
+@asynccontextmanager
+async def _heavier(node: Node, factor: int) -> AsyncIterator[None]:
+    weight = node.me.metadata.weight
+    await node.update(weight=weight * factor)
+    yield
+    await node.update(weight=weight)
+
+
+def _alive(node: SimNode) -> set[str]:
+    return {member.name for member in node.node.members if member.status is Status.ALIVE}
+
+
+async def _raise(broken: InvariantBroken) -> None:
+    raise broken
+
+
+@asynccontextmanager
+async def open_sim_cluster(
+    *,
+    name: str = "simulated",
+    seed: int | None = None,
+    latency: Latency = LAN,
+    secret: bytes | Sequence[bytes] | None = None,
+    seal: str = "require",
+    rules: Iterable[Invariant] | None = None,
+    strict: bool = False,
+) -> AsyncIterator[SimCluster]:
+    """Open a cluster without nodes on its own network; the end of the block kills the nodes that still run.
+
+    Args:
+        name: the name of the cluster.
+        seed: the seed of the network; None for the seed of the running simulation.
+        latency: the latency of every packet, unless a fault changes it.
+        secret: the key of a sealed cluster, or several.
+        seal: which packets nodes seal and accept, as for `open_node`.
+        rules: invariants that hold from the start, as for `SimCluster.check`, and after all nodes have ended; None for
+            `nothing_leaks`.
+        strict: whether clocks, random numbers and Trio's sockets are refused instead of simulated.
+    """
+    chosen: tuple[Invariant, ...] = (nothing_leaks(),) if rules is None else tuple(rules)
+    async with open_simulated_network(seed=seed, latency=latency) as network:
+        gate = TaskGate(network.core.deliveries)
+        with gate.installed(), refusing(strict=strict):
+            async with trio.open_nursery() as nursery:
+                cluster = SimCluster(network, gate, nursery, name=name, secret=secret, seal=seal)
+                if chosen:
+                    cluster.check(*chosen)
+                try:
+                    yield cluster
+                finally:  # also if the test failed: a paused node would never end by itself
+                    cluster.stop_checks()
+                    cluster.history.test_has_ended = True
+                    network.processes.kill_all()
+                    for node in cluster.running:
+                        node.crash()
+            cluster.check_once(chosen)
+
+
+# ---------------------------------------------------------------------------------------------------------------- leaks
+
+_CHECK_INTERVAL: Final = 1.0
+_TASKS_PER_WORK: Final = 10
+_SHOWN: Final = 5
+
+
+def nothing_leaks(*, grace: Duration = 5.0, tasks: int = 1000) -> Invariant:
+    """Return the invariant that no task, listener, connection or stream outlives its node or call.
+
+    Every simulated cluster has this rule from the start, unless `open_sim_cluster(rules=...)` replaces it. It means:
+
+    - **A node that has ended has left nothing.** When it ends, no task that one of its tasks started runs anywhere. A
+      drained node has also closed its sockets, its listener and its ends of connections; those of a killed process are
+      closed by the kernel.
+    - **A killed node ends.** Its tasks end within the grace.
+    - **A call that has ended is gone on both ends.** Both ends of a connection have the same calls and streams, and a
+      task waits for or serves each of them. Differences disappear within the grace. They are looked for once a virtual
+      second, while both ends run, nothing is in transit between them and the cluster is quiet (`SimCluster.quiet_for`).
+    - **Tasks have a bound.** A node has at most ten tasks for each connection, call and open key, and ``tasks`` more.
+
+    Args:
+        grace: virtual seconds within which leftovers may still disappear.
+        tasks: how many tasks a node may have beside ten for each of its connections, calls and open keys.
+    """
+    grace = to_seconds(grace, "grace")
+    check = _LeakCheck(grace, tasks)
+
+    def nothing_leaks(cluster: SimCluster) -> Iterator[str]:
+        for node in cluster.nodes:
+            yield from node.left_behind
+        yield from check.violations(cluster)
+
+    return nothing_leaks
+
+
+def left_behind(host: str, life: Life | None, *, drained: bool) -> list[str]:
+    """List the tasks and sockets of ``host`` that outlive it; the current task is the last of the node."""
+    left = [f"{host} has ended, and its task {task} has not" for task in tasks_of(host)]
+    if drained and life is not None:
+        left += [f"{host} has left, and has not closed {socket}" for socket in sockets_of(life)]
+    return _shorten(left)
+
+
+class _LeakCheck:
+    """The state of one rule between two checks."""
+
+    def __init__(self, grace: float, tasks: int) -> None:
+        self._grace = grace
+        self._tasks = tasks
+        self._since: dict[tuple[Connection, int, str], float] = {}
+        self._next = 0.0
+        self._count_tasks_above = tasks
+
+    def violations(self, cluster: SimCluster) -> Iterator[str]:
+        now, due = trio.current_time(), False
+        if now >= self._next:
+            self._next, due = now + _CHECK_INTERVAL, True
+            yield from _shorten([*self._killed(cluster, now), *self._lasting_leaks(cluster, now)])
+        if due or count_tasks() > self._count_tasks_above:
+            yield from self._too_many_tasks(cluster)
+
+    def _killed(self, cluster: SimCluster, now: float) -> Iterator[str]:
+        for node in cluster.nodes:
+            if node.killed_at is not None and now - node.killed_at >= self._grace:
+                for task in tasks_of(node.name):
+                    yield f"{node.name} was killed at {node.killed_at:.3f} s, and its task {task} goes on"
+
+    def _lasting_leaks(self, cluster: SimCluster, now: float) -> Iterator[str]:
+        before, self._since = self._since, {}
+        for leak in suspected_leaks([node.node for node in cluster.awake]):
+            identity = leak.place, leak.number, leak.text
+            since = self._since[identity] = before.get(identity, now)
+            if min(now - since, cluster.quiet_for) >= self._grace + leak.usual:
+                yield f"{leak.text} since {since:.3f} s: {leak.place!r}"
+
+    def _too_many_tasks(self, cluster: SimCluster) -> Iterator[str]:
+        """Check the bound of each node, and compute the total below which none can exceed its bound."""
+        self._count_tasks_above = max(self._tasks, count_tasks())
+        if count_tasks() <= self._tasks:
+            return
+        margins = [self._tasks]
+        counts = tasks_by_host()
+        for node in cluster.running:
+            count = counts.get(node.name, Counter())
+            total = count.total()
+            margin = self._tasks + _TASKS_PER_WORK * work_of(node.node) - total
+            margins.append(margin)
+            if margin < 0:
+                most = max(sorted(count), key=count.__getitem__)
+                yield f"{node.name} has {total} tasks, {count[most]} of them {most}"
+        self._count_tasks_above += min(margins)
+
+
+def _shorten(left: list[str]) -> list[str]:
+    return left if len(left) <= _SHOWN else [*left[:_SHOWN], f"and {len(left) - _SHOWN} more of that kind"]

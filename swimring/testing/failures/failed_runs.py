@@ -1,0 +1,187 @@
+"""What the plugin does after a simulated test has failed: it saves a picture, and reduces the failure."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import itertools
+import os
+import re
+import traceback
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring.testing.clusters.fault_plans import Scenario
+from swimring.testing.clusters.sim_cluster import InvariantBroken
+
+from .picture import draw
+from .reduction import MOST_TURNS, Reduction, describe
+from .reduction_workers import Answer, Request, WorkerEnded, Workers, open_workers
+
+if TYPE_CHECKING:
+    import pytest
+
+    from swimring.testing.clusters.sim_cluster import SimCluster
+    from swimring.testing.runtime.task_order import Turn
+
+_BUDGET: Final = 60.0
+"""Seconds for one reduction, unless ``--swimring-shrink-for`` is given."""
+_LONGER: Final = 120.0
+"""Virtual seconds, beyond twice those of the failed run, after which a smaller run is given up."""
+_LONGEST_ERROR: Final = 2_000
+_LIBRARIES: Final = (
+    f"{Path(__file__).parents[2]}{os.sep}",
+    f"{Path(trio.__file__).parent}{os.sep}",
+    contextlib.__file__,
+)
+"""Code through which one error can travel on several ways."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Run:
+    """A simulation that has ended."""
+
+    cluster: SimCluster
+    ended: float
+    """The virtual second at which the test ended."""
+    error: BaseException | None
+    order: tuple[Turn, ...] | None = None
+    """See `Scenario.order`."""
+
+    @property
+    def scenario(self) -> Scenario:
+        """The plans of `random_faults`, the calls of loads and the nodes that the run has begun."""
+        calls = tuple(tuple(load.numbers) for load in self.cluster.loads)
+        return Scenario(tuple(self.cluster.plans), calls, tuple(self.cluster.starts), self.order)
+
+    @property
+    def signature(self) -> str:
+        """A text that is equal for the same kinds of errors at the same lines or rules; empty if the run passed."""
+        return "\n".join(sorted({_signature(error) for error in _leaves(self.error)}))
+
+    @property
+    def message(self) -> str:
+        """The errors in words."""
+        texts = (traceback.format_exception_only(error)[0] for error in _leaves(self.error))
+        return "".join(texts).strip()[:_LONGEST_ERROR]
+
+    def picture(self, title: str) -> str:
+        """Return the run as a page of HTML."""
+        return draw(self.cluster, title=f"{title}, seed {self.cluster.seed}", error=self.message, ended=self.ended)
+
+
+def _leaves(error: BaseException | None) -> list[BaseException]:
+    if isinstance(error, BaseExceptionGroup):
+        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
+    return [] if error is None else [error]
+
+
+def _signature(error: BaseException) -> str:
+    if isinstance(error, InvariantBroken):
+        return f"rule {error.name}"
+    places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    own = [place for place in places if not place[0].startswith(_LIBRARIES)]
+    return f"{type(error).__qualname__} {own} {places[-1:]}"
+
+
+def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str, ended: float) -> str:
+    """Save the picture of a run, reduce its failure if there is a ``signature``, and return the report of both."""
+    lines = [_save(item, picture, seed=seed, suffix="")]
+    budget = item.config.getoption("swimring_shrink_for")
+    budget = _BUDGET if budget is None else budget
+    if not signature or budget <= 0 or item.config.getoption("swimring_no_shrink") or item.get_closest_marker("xfail"):
+        return lines[0]
+    with open_workers(item, seed=seed, budget=budget) as workers:
+        reducer = _Reducer(workers, signature, until=2 * ended + _LONGER)
+        stopped = f"the reduction stopped after {budget:g} s; --swimring-shrink-for gives it more"
+        notes, last = [], None
+        try:
+            try:
+                notes.append(reducer.reduce())
+            except _OutOfTime:
+                notes.append(stopped)
+            last = reducer.draw()
+        except WorkerEnded as error:
+            notes = [stopped if workers.out_of_time.is_set() else f"a process of the reduction has ended:\n{error}"]
+    if reducer.best is not None and reducer.original is not None:
+        lines += ["", *describe(reducer.best, reducer.original)]
+    if last is not None:
+        lines += [f"with these lines, --swimring-seed {seed} gives:"]
+        lines += [f"    {line}" for line in last.message.splitlines()]
+        lines += [_save(item, last.picture, seed=seed, suffix="-reduced")]
+    return "\n".join([*lines, *notes])
+
+
+def _save(item: pytest.Item, picture: str, *, seed: int, suffix: str) -> str:
+    """Write a picture to the file that the user has named, else to pytest's cache; return a line for the report."""
+    config = item.config
+    digest = hashlib.blake2b(item.nodeid.encode(errors="replace"), digest_size=4).hexdigest()
+    name = f"{re.sub(r'[^A-Za-z0-9_]+', '-', item.name)[:80]}-{digest}-seed{seed}"
+    try:
+        if given := config.getoption("swimring_picture"):
+            path = config.invocation_params.dir / Path(given).expanduser()
+            path = path.with_stem(path.stem + (f"-{name}" if len(item.session.items) > 1 else "") + suffix)
+            path.parent.mkdir(parents=True, exist_ok=True)
+        elif hasattr(config, "cache"):
+            path = config.cache.mkdir("swimring") / f"{name}{suffix}.html"
+        else:
+            path = vars(config)["_tmp_path_factory"].getbasetemp() / f"{name}{suffix}.html"
+        path.write_text(picture, encoding="utf-8", errors="backslashreplace")
+    except OSError as error:
+        return f"the picture could not be written: {error}"
+    return f"picture{' of the reduced run' if suffix else ''}: {path}"
+
+
+class _OutOfTime(Exception):
+    """The budget of the reduction is used up."""
+
+
+class _Reducer:
+    """The reduction of one failure in worker processes. `best` is valid whenever it is interrupted."""
+
+    def __init__(self, workers: Workers, signature: str, *, until: float) -> None:
+        self.original: Scenario | None = None
+        self.best: Scenario | None = None
+        self._workers = workers
+        self._signature = signature
+        self._plain = Request(scenario=None, until=until)
+
+    def reduce(self) -> str:
+        """Run all stages; return a sentence about the end."""
+        first = self._failures([self._plain])[0]
+        if first is None or first.scenario is None:
+            return "not reduced: the test does not fail in the same way when it runs alone in a process"
+        self.best = self.original = best = first.scenario
+        reduction = Reduction(self._attempt, at_once=self._workers.count)
+        for best in reduction.of_scenario(self.original):
+            self.best = best
+        if reduction.attempt(replace(best, order=())):
+            return "it also fails if all tasks run in the order of their creation"
+        recorded = self._failures([replace(self._plain, scenario=best, records_order=True)])[0]
+        if recorded is not None and recorded.scenario is not None:
+            for best in itertools.chain([recorded.scenario], reduction.of_order(recorded.scenario)):
+                if len(best.order or ()) <= MOST_TURNS:
+                    self.best = best
+        if self.best.order is None:
+            return f"it needs the order of tasks of this seed at more than {MOST_TURNS} turns"
+        return "it does not fail in this way if all tasks run in the order of their creation"
+
+    def draw(self) -> Answer | None:
+        """Run the smallest failure for its picture."""
+        # The observer of a watched run takes calls along other code, so that run may not fail.
+        for watched in (True, False) if self.best else ():
+            if done := self._failures([replace(self._plain, scenario=self.best, watched=watched, drawn=True)])[0]:
+                return done
+        return None
+
+    def _attempt(self, scenarios: list[Scenario]) -> list[Scenario | None]:
+        if self._workers.out_of_time.is_set():
+            raise _OutOfTime
+        answers = self._failures([replace(self._plain, scenario=one) for one in scenarios])
+        return [None if answer is None else answer.scenario for answer in answers]
+
+    def _failures(self, requests: list[Request]) -> list[Answer | None]:
+        return [answer if answer.signature == self._signature else None for answer in self._workers.run(requests)]

@@ -1,0 +1,158 @@
+"""The processes that run a failed test again and again for its reduction, with fresh fixtures as those of a sweep do.
+
+A worker is pytest for one test. It reads a request from each line of its input, and answers with one line of JSON.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import tempfile
+import threading
+from collections import deque
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
+from swimring.testing.runtime.task_order import Turn
+
+from .seed_sweep import free_processors, start_worker
+
+if TYPE_CHECKING:
+    import subprocess
+    from collections.abc import Callable, Iterator, Sequence
+
+    import pytest
+
+_ANSWER: Final = "swimring answers: "
+"""Precedes an answer. The rest of the output is that of pytest and of the test."""
+_GRACE: Final = 10.0
+"""Seconds that the workers get after the budget, for the run that is under way and for the picture."""
+_LAST_LINES: Final = 40
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request:
+    """One run of the test."""
+
+    scenario: Scenario | None
+    """None for the test as it is written."""
+    until: float
+    """The virtual second at which the worker stops the run. A test may wait for a fault or call that was removed."""
+    records_order: bool = False
+    """Whether the answer has the turns also if they come from the seed."""
+    watched: bool = False
+    """See `SimCluster.watched`."""
+    drawn: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """What became of a run; see `failed_runs.Run`."""
+
+    scenario: Scenario | None = None
+    signature: str = ""
+    message: str = ""
+    picture: str = ""
+
+
+def _read(line: str) -> dict[str, Any]:
+    """Return the fields of a request or an answer."""
+    fields: dict[str, Any] = json.loads(line)
+    if (data := fields["scenario"]) is not None:
+        plans = (
+            Plan(tuple(FaultStep(**step | {"nodes": tuple(step["nodes"])}) for step in plan["steps"]), plan["lasting"])
+            for plan in data["plans"]
+        )
+        turns = (
+            Turn(tuple(tasks), number, int(decision, 16), at) for tasks, number, decision, at in data["order"] or ()
+        )
+        order = None if data["order"] is None else tuple(turns)
+        fields["scenario"] = Scenario(tuple(plans), tuple(map(tuple, data["calls"])), tuple(data["nodes"]), order)
+    return fields
+
+
+def _write(message: Request | Answer) -> str:
+    fields = asdict(message)
+    if message.scenario is not None and message.scenario.order is not None:
+        # The decision for 2,000 tasks has more digits than Python converts to decimal.
+        fields["scenario"]["order"] = [(t.tasks, t.number, hex(t.decision), t.at) for t in message.scenario.order]
+    return json.dumps(fields) + "\n"
+
+
+class WorkerEnded(Exception):
+    """A worker has ended without an answer. The text is the end of its output."""
+
+
+class Workers:
+    """The workers of one reduction."""
+
+    def __init__(self, processes: Sequence[subprocess.Popen[str]]) -> None:
+        """Use ``processes``; `open_workers` does this."""
+        self.count = len(processes)
+        self.out_of_time = threading.Event()
+        """Set when the budget is used up. The workers are killed a little later."""
+        self._processes = processes
+
+    def run(self, requests: Sequence[Request]) -> list[Answer]:
+        """Run at most `count` requests at once.
+
+        Raises:
+            WorkerEnded: a worker was killed after the budget, or has ended by itself.
+        """
+        busy = self._processes[: len(requests)]
+        for process, request in zip(busy, requests, strict=True):
+            assert process.stdin is not None
+            with contextlib.suppress(OSError):  # the worker has ended, and its output says why
+                process.stdin.write(_write(request))
+                process.stdin.flush()
+        return [_answer_of(process) for process in busy]
+
+    def kill(self) -> None:
+        """Kill all workers."""
+        for process in self._processes:
+            process.kill()
+
+
+def _answer_of(process: subprocess.Popen[str]) -> Answer:
+    output = deque[str](maxlen=_LAST_LINES)
+    for line in process.stdout or ():
+        if line.startswith(_ANSWER) and line.endswith("\n"):
+            return Answer(**_read(line.removeprefix(_ANSWER)))
+        output.append(line)
+    raise WorkerEnded("".join(output))
+
+
+@contextlib.contextmanager
+def open_workers(item: pytest.Item, *, seed: int, budget: float) -> Iterator[Workers]:
+    """Start a worker for each free processor, or as many as ``--swimring-processes`` says, for ``budget`` seconds."""
+    count = max(1, item.config.getoption("swimring_processes") or free_processors())
+    options = ["--swimring-reduce", f"--swimring-seed={seed}", "--swimring-seeds=1"]
+    processes: list[subprocess.Popen[str]] = []
+    with tempfile.TemporaryDirectory(prefix="swimring-reduce-") as place, contextlib.ExitStack() as undo:
+        for number in range(count):
+            processes.append(undo.enter_context(start_worker(item, options, Path(place, str(number)))))
+            undo.callback(processes[-1].kill)
+        workers = Workers(processes)
+        for seconds, action in ((budget, workers.out_of_time.set), (budget + _GRACE, workers.kill)):
+            timer = threading.Timer(min(seconds, threading.TIMEOUT_MAX), action)
+            timer.start()
+            undo.callback(timer.cancel)
+        yield workers
+        for process in processes:
+            process.communicate()  # at the end of its input, a worker tears down the fixtures of wider scopes
+
+
+def serve(config: pytest.Config, run: Callable[[Request], Answer]) -> None:
+    """Answer the requests on the input of this process until it ends."""
+    capture = config.pluginmanager.getplugin("capturemanager")
+    if capture is not None:  # pytest has replaced the standard streams, and has no public way to the input
+        capture.suspend_global_capture(in_=True)
+    with os.fdopen(os.dup(0)) as requests, os.fdopen(os.dup(1), "w") as answers:
+        if capture is not None:
+            capture.resume_global_capture()
+        for line in requests:
+            answers.write(f"\n{_ANSWER}{_write(run(Request(**_read(line))))}")
+            answers.flush()

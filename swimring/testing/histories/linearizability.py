@@ -1,0 +1,289 @@
+"""The check of a history of calls for linearizability: each seems to take effect at one moment while it runs.
+
+Keys are checked one by one, by the search of Wing and Gong with Lowe's memory of visited states. A call with an unknown
+outcome may take effect at any moment after it began, or never. It is tried only where no other call fits.
+"""
+
+from __future__ import annotations
+
+import inspect
+import itertools
+import math
+from collections import defaultdict, deque
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import CallError, ConfigError
+from swimring.testing.runtime.task_gate import current_host
+
+from .models import UNKNOWN, Model, Operation
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Generator, Hashable, Iterable, Iterator
+
+STEPS: Final = 5_000_000
+"""Steps of a model after which a search gives up: about half a minute. A count gives equal results on all machines."""
+_TURN: Final = 1_000
+"""Steps for one key before the next one has its turn, so that a hard key hides no violation in an easy one."""
+_SHOWN: Final = 3
+"""Calls that a violation shows before the one that does not fit."""
+_DRAWN: Final = 5_000
+"""The last calls of `record_operations` that a run keeps for its picture."""
+
+
+class NotLinearizable(AssertionError):
+    """No order of the calls of a key fits the model. The text shows where the best order ends."""
+
+
+class NotDecided(AssertionError):
+    """The search has given up, or there was nothing to check. That is no proof of anything."""
+
+
+@dataclass(eq=False, slots=True, kw_only=True)
+class RecordedCall:
+    """One operation in a history. Moments are ordered by their numbers, since many happen at one virtual time."""
+
+    operation: Operation
+    began: float
+    ended: float = math.inf
+    """Infinite if the outcome is unknown."""
+    result: Any = None
+    """What the call returned. The block of `operation` sets it; otherwise the model sees None."""
+    time: float = 0.0
+    """The virtual time at which it began, for people."""
+    latency: float = 0.0
+    """The virtual seconds that its block took."""
+    host: str | None = None
+    """The simulated host that made it; None for the test."""
+    mistake: Exception | None = None
+    """An error of its block that only a mistake in a program explains."""
+
+    def __str__(self) -> str:
+        outcome = "has an unknown outcome" if self.ended == math.inf else f"returned {self.result!r:.200}"
+        return f"{self.time:9.3f} s  {self.operation} {outcome}"
+
+
+class Operations:
+    """The calls that the blocks of `operation` record."""
+
+    def __init__(self, *, drawn: bool = False) -> None:
+        """Begin an empty history. A load has records of its own for the picture, so its history is not ``drawn``."""
+        self.drawn = drawn
+        self.calls: dict[RecordedCall, None] = {}
+        self.next_moment: Final = itertools.count().__next__
+
+    @contextmanager
+    def recorded(self) -> Iterator[None]:
+        """Let `operation` record here within the block, also in the tasks that it starts."""
+        token = recording.set(self)
+        try:
+            yield
+        finally:
+            recording.reset(token)
+
+
+recording: Final[ContextVar[Operations]] = ContextVar("swimring_operations")
+_drawn: Final = trio.lowlevel.RunVar[deque[RecordedCall]]("swimring_drawn_calls")
+
+
+def drawn_calls() -> deque[RecordedCall]:
+    """Return the last calls of all blocks of `record_operations` in this run of Trio. Later ones are added to it."""
+    try:
+        return _drawn.get()
+    except LookupError:
+        _drawn.set(deque(maxlen=_DRAWN))
+        return _drawn.get()
+
+
+@contextmanager
+def record_operations() -> Iterator[Collection[RecordedCall]]:
+    """Collect the calls of `operation` without a load: those of the block, and of tasks and processes that it starts.
+
+    The value of the block is the history for `check_linearizable`.
+    """
+    history = Operations(drawn=True)
+    with history.recorded():
+        yield history.calls.keys()
+
+
+@contextmanager
+def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCall]:
+    """Record the call in the block, for a load or for `record_operations`. The block sets the ``result`` of its value.
+
+    A block that raises or is cancelled has an unknown outcome, unless a `CallError` says that nothing was executed. To
+    let the model see an error of the handler, catch it inside and make it the result.
+
+    Raises:
+        ConfigError: this is outside of the action and the block of a load, and of `record_operations`.
+    """
+    history = recording.get(None)
+    if history is None:
+        raise ConfigError(
+            "operation", name, "use it in the function that cluster.load calls, or in record_operations()"
+        )
+    call = RecordedCall(
+        operation=Operation(name, key, arguments),
+        began=history.next_moment(),
+        time=trio.current_time(),
+        host=current_host(),
+    )
+    history.calls[call] = None
+    try:
+        yield call
+    except CallError as error:
+        if not error.maybe_executed:
+            del history.calls[call]
+        raise
+    except (NameError, AttributeError, TypeError) as error:  # as unknown outcomes, all such calls would fit
+        call.mistake = error
+        raise
+    finally:
+        call.latency = trio.current_time() - call.time
+        if history.drawn and call in history.calls:
+            drawn_calls().append(call)
+    call.ended = history.next_moment()
+
+
+def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model], *, steps: int = STEPS) -> None:
+    """Check that some order of the calls of each key fits ``model`` and the moments at which they began and ended.
+
+    Raises:
+        NotLinearizable: there is none.
+        NotDecided: no call has returned, a block has a mistake, or the search needs more than ``steps``.
+        ConfigError: ``model`` is no `Model`, or gives something that is no state.
+    """
+    __tracebackhide__ = True  # pytest then shows the line of the test, and not the search
+    instance = model() if isinstance(model, type) else model
+    if not isinstance(instance, Model):
+        raise ConfigError("model", type(instance), "a subclass of swimring.testing.Model, or an object of one")
+    _check_state(instance, instance.initial, "initial")
+    by_key: defaultdict[Hashable, list[RecordedCall]] = defaultdict(list)
+    for call in calls:
+        if call.mistake is not None:
+            raise NotDecided(f"the block of {call.operation} has a mistake: {call.mistake!r}") from call.mistake
+        by_key[call.operation.key].append(call)
+    if all(call.ended == math.inf for some in by_key.values() for call in some):
+        raise NotDecided("no call has returned in a block of `with operation(...)`, so there is nothing to check")
+    searches = deque((key, _search(some, instance)) for key, some in by_key.items())
+    while searches:
+        if steps <= 0:
+            keys = ", ".join(repr(key) for key, _ in searches)
+            raise NotDecided(f"the search gave up for {keys}: use more keys, fewer calls at a time, or more steps")
+        key, search = searches.popleft()
+        if next(search, False):
+            searches.append((key, search))
+            steps -= _TURN
+
+
+def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, None]:
+    """Find an order of the calls of one key, depth first. It yields now and then, and raises if there is none."""
+    __tracebackhide__ = True
+    calls = sorted(calls, key=lambda call: (call.ended, call.began))
+    known = sum(call.ended < math.inf for call in calls)
+    running, needs = _running_at_ends(calls, known), _equal_predecessors(calls, known)
+    # A position is the set of the calls that are placed, as bits in the order of their ends, and the state after them.
+    stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
+    visited, furthest, steps = dict[tuple[int, Any], list[int]](), (-1, 0, None, None), 0
+    while stack:
+        placed, state, path = stack.pop()
+        first = ((placed + 1) & ~placed).bit_length() - 1  # the first call that has to be placed
+        if first >= known:
+            return
+        # A position that needed fewer unknown calls can do all that this one can.
+        spent, earlier = placed >> known, visited.setdefault((placed & ((1 << known) - 1), state), [])
+        if any(not other & ~spent for other in earlier):
+            continue
+        earlier.append(spent)
+        if first > furthest[0]:
+            furthest = first, placed, state, path
+        following: list[tuple[int, Any, Any]] = []
+        for index in (one for one in running[first] if not placed >> one & 1 and not needs[one] & ~placed):
+            after = _step(model, state, call := calls[index])
+            if (steps := steps + 1) % _TURN == 0:
+                yield True
+            if after is not None and (index < known or after != state):
+                following.append((placed | 1 << index, after, (call, path)))
+                if call.operation.name in model.reads:  # a read that fits loses nothing by being placed at once
+                    del following[:-1]
+                    break
+        stack.extend(reversed(following))
+    first, placed, state, path = furthest
+    text = _describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1])
+    raise NotLinearizable(f"{text}\nAfter that order, {type(model).__name__} has the state {state!r:.200}")
+
+
+def _step(model: Model, state: Any, call: RecordedCall) -> Any:
+    __tracebackhide__ = True
+    result = UNKNOWN if call.ended == math.inf else call.result
+    try:
+        after = model.step(state, call.operation, result)
+        if after is not None and after is not state:
+            _check_state(model, after, "step")
+    except Exception as error:
+        error.add_note(f"at {call.operation} with the result {result!r:.200}, in the state {state!r:.200}")
+        raise
+    return after
+
+
+def _check_state(model: Model, state: Any, source: str) -> None:
+    """Refuse what is no state. A verdict, alone or paired with a state, is never None and would let all calls fit."""
+    __tracebackhide__ = True
+    is_paired = type(state) is tuple and not isinstance(model.initial, tuple) and any(type(x) is bool for x in state)
+    if is_paired or (type(state) is bool and type(model.initial) is not bool):
+        allowed = "the next state, or None if the result does not fit; a state with a bool needs such an `initial`"
+    elif state is None or inspect.ismethod(state):
+        allowed = "an attribute with the first state, which is not None: write (None,)"
+    else:
+        try:
+            hash(state)
+        except TypeError:
+            allowed = "a state that has a hash in all its parts: a number, text, tuple, frozenset or frozen dataclass"
+        else:
+            return
+    raise ConfigError(f"{type(model).__name__}.{source}", state, allowed)
+
+
+def _equal_predecessors(calls: list[RecordedCall], known: int) -> list[int]:
+    """Return for each call with an unknown outcome the bit of the last such call that asks for the same, else 0.
+
+    Equal calls can stand in for each other, so they are placed in the order in which they began. Otherwise, 30
+    increments of a counter would have a billion subsets to try.
+    """
+    latest: dict[str, int] = {}
+    found = [0] * len(calls)
+    for index in range(known, len(calls)):
+        text = repr(calls[index].operation)  # arguments need not be hashable
+        if text in latest and calls[latest[text]].operation == calls[index].operation:
+            found[index] = 1 << latest[text]
+        latest[text] = index
+    return found
+
+
+def _running_at_ends(calls: list[RecordedCall], known: int) -> list[list[int]]:
+    """Return for each call with an end the calls that run at that moment, the first to end first."""
+    waiting = sorted(range(len(calls)), key=lambda index: calls[index].began, reverse=True)
+    running: set[int] = set()
+    found = []
+    for index in range(known):
+        while waiting and calls[waiting[-1]].began <= calls[index].ended:
+            running.add(waiting.pop())
+        found.append(sorted(running))
+        running.remove(index)
+    return found
+
+
+def _describe(stuck: RecordedCall, path: Any, left: list[RecordedCall]) -> str:
+    before: list[RecordedCall] = []
+    while path is not None and len(before) < _SHOWN:
+        call, path = path
+        before.insert(0, call)
+    lines = [f"the calls of key {stuck.operation.key!r} are not linearizable. The longest order that fits ends with"]
+    lines += [f"  {call}" for call in before] or ["  no call"]
+    lines += ["and cannot go on with", f"  {stuck}"]
+    if others := [f"  {call}" for call in left if call is not stuck]:
+        lines += ["whatever became of", *others[-2 * _SHOWN :]]
+    return "\n".join(lines)

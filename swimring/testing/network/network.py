@@ -1,0 +1,726 @@
+"""A seeded network in one process: hosts are strings, packets take virtual time, and faults are `with` blocks.
+
+    async with open_simulated_network(seed=7) as network:
+        binding = await network.at("a").bind(Address("a", 7979))
+        with network.partition("a", "b"):
+            ...
+
+The first call of `at` creates a host. docs/concepts/simulation.md lists the differences from real networks.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import inspect
+import socket
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
+from swimring.identity import Address
+from swimring.net import Binding, Network
+from swimring.testing.runtime.determinism_guard import is_answering
+from swimring.testing.runtime.history import History
+from swimring.testing.runtime.host_answers import register
+from swimring.testing.runtime.sim_host import Clock, SimulatedHost
+from swimring.testing.runtime.simulation import current_seed, dice
+from swimring.testing.runtime.task_gate import TaskGate, belonging_to
+
+from .network_core import Counters, HostStatistics, Life, NetworkCore, Trace
+from .packet_faults import (
+    Cut,
+    Fault,
+    Hosts,
+    Isolation,
+    Latency,
+    Packet,
+    PacketFault,
+    PacketKind,
+    Refusal,
+    Stale,
+    Verdict,
+    chance,
+    host_set,
+)
+from .sockets import SimulatedDatagrams, SimulatedListener
+from .streams import SimulatedStream, connect_streams
+from .trio_sockets import HostSockets, SocketLayer
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from swimring.net import Datagrams
+
+CONNECT_GIVES_UP_AFTER: Final = 127.0
+"""Seconds after which a handshake without an answer fails, as on Linux by default."""
+
+_FIRST_FREE_PORT: Final = 49_152
+_RECEIVE_BUFFER: Final = 1024
+_BACKLOG: Final = 128
+_BACKLOG_RETRY: Final = 1.0
+
+_LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
+_WILDCARD: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these are compared, not bound
+
+LAN: Final = Latency(low=0.0002, high=0.001)
+"""The usual latency of a simulated network: 0.2 to 1 ms."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class GroupMember:
+    """A socket that receives the datagrams of a multicast group."""
+
+    host: str
+    loopback: bool
+    datagrams: SimulatedDatagrams
+
+
+class SimulatedNetwork:
+    """All hosts and the links between them; opened by `open_simulated_network`."""
+
+    def __init__(
+        self, seed: int, *, latency: Latency, stream_buffer: int, fragmentation: float, resolution: float
+    ) -> None:
+        """Create a network without hosts."""
+        self.seed = seed
+        self.stream_buffer = stream_buffer
+        self.fragmentation = chance(fragmentation, "fragmentation")
+        self.core = NetworkCore(rng=dice("network", seed), latency=latency, resolution=resolution)
+        self.fabric = self.core  # its name in the first release
+        self._lives: dict[str, Life] = {}
+        self._counters: dict[str, Counters] = {}
+        self._datagrams: dict[Address, SimulatedDatagrams] = {}
+        self._listeners: dict[Address, SimulatedListener] = {}
+        self._loopback_only: set[Address] = set()
+        self._names: dict[str, tuple[str, ...]] = {}
+        self._latest: dict[str, HostNetwork] = {}
+        self.processes: ProcessTable
+        self._groups: dict[Address, list[GroupMember]] = {}
+
+    def __repr__(self) -> str:
+        return f"<SimulatedNetwork seed={self.seed} hosts={', '.join(self._lives) or 'none'}>"
+
+    # ------------------------------------------------------------------------------------------------- hosts
+
+    def at(self, host: str) -> HostNetwork:
+        """Return the network as ``host`` sees it. Creates the host, or its next life if the last one has ended."""
+        if host in _LOOPBACK or host in _WILDCARD or not host:
+            raise ConfigError("host", host, "a simulated host has a name of its own: every host has its own loopback")
+        life = self._lives.get(host)
+        if life is None or not life.alive:
+            counters = self._counters.setdefault(host, Counters())
+            life = self._lives[host] = Life(host, life.number + 1 if life else 1, counters)
+            if host in self.core.silent_hosts:
+                self.core.silent_hosts.remove(host)
+                self.core.resume_stalled()
+        return HostNetwork(self, life)
+
+    def host(self, name: str, *, skew: Duration = 0.0, drift: float = 0.0) -> SimulatedHost:
+        """Return the machine of the current life of ``name``.
+
+        Its wall clock is ``skew`` seconds ahead, and its boot clock gains ``drift`` seconds a second.
+        """
+        skew = to_seconds(skew, "skew")
+        number = self.at(name).life.number
+        machine = SimulatedHost(name, seed=self.seed, life=number, skew=skew, drift=drift)
+        register(machine)
+        return machine
+
+    async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
+        """Start ``function(*args)`` as the process of ``host``, whose sockets, clocks and random numbers it gets.
+
+        Returns when the function has called ``task_status.started()``, if it has that parameter, else at once. The
+        process is killed when the network closes.
+
+        Raises:
+            ConfigError: a process runs on that host already, or no simulation is running.
+        """
+        process = SimProcess(self.processes, host, function, args)
+        await self.processes.launch(process)
+        return process
+
+    def set_name(self, name: str, *hosts: str) -> None:
+        """Let ``name`` resolve to ``hosts`` in this order; without hosts it is unknown."""
+        self._names[name] = hosts
+
+    def crash(self, host: str) -> None:
+        """Kill the process on ``host``: its sockets close, peers get resets, and new connections are refused.
+
+        Sockets of the killed process raise `trio.ClosedResourceError`. The next `at` starts a new life.
+        """
+        self._end(host, silently=False)
+
+    def freeze(self, host: str) -> None:
+        """Lose the machine: unlike after `crash`, peers get nothing, and their connections and handshakes hang.
+
+        After the next `at`, the new life answers segments for connections of the old one with a reset.
+        """
+        self._end(host, silently=True)
+
+    def _end(self, host: str, *, silently: bool) -> None:
+        life = self._lives.get(host)
+        if life is None or not life.alive:
+            raise ConfigError("host", host, "only a running host can end")
+        if silently:
+            self.core.silent_hosts.add(host)
+        life.end(silently=silently)
+
+    def statistics(self, host: str) -> HostStatistics:
+        """Return the traffic of ``host`` so far."""
+        return self._counters.get(host, Counters()).snapshot()
+
+    @property
+    def trace(self) -> Trace:
+        """The hash of all deliveries so far."""
+        return self.core.trace
+
+    # ------------------------------------------------------------------------------------------------ faults
+    #
+    # Faults that take `hosts` affect packets from and to these hosts; None is all packets.
+
+    def inject(self, fault: Fault) -> AbstractContextManager[None]:
+        """Apply ``fault`` within the block."""
+        return self.core.inject(fault)
+
+    def partition(self, one: Hosts, other: Hosts) -> AbstractContextManager[None]:
+        """Cut the two groups from each other; the remaining hosts reach both."""
+        return self.inject(_BothWays(host_set(one), host_set(other)))
+
+    def isolate(self, hosts: Hosts) -> AbstractContextManager[None]:
+        """Cut ``hosts`` from all others."""
+        return self.inject(Isolation(host_set(hosts)))
+
+    def one_way(self, source: Hosts, target: Hosts) -> AbstractContextManager[None]:
+        """Cut the direction from ``source`` to ``target``; the other direction works."""
+        return self.inject(Cut(host_set(source), host_set(target)))
+
+    def loss(self, probability: float, hosts: Hosts | None = None) -> AbstractContextManager[None]:
+        """Lose datagrams with this probability; segments and handshakes arrive late, after retransmission."""
+        return self._affect(Verdict(loss=chance(probability, "loss")), hosts)
+
+    def duplication(self, probability: float, hosts: Hosts | None = None) -> AbstractContextManager[None]:
+        """Deliver datagrams twice with this probability."""
+        return self._affect(Verdict(duplicate=chance(probability, "duplication")), hosts)
+
+    def latency(
+        self, low: Duration, high: Duration, hosts: Hosts | None = None, *, tail: Duration = 0.0
+    ) -> AbstractContextManager[None]:
+        """Draw travel times as `Latency` describes, which reorders datagrams."""
+        low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
+        return self._affect(Verdict(latency=Latency(low=low, high=high, tail=tail)), hosts)
+
+    def refuse(self, hosts: Hosts) -> AbstractContextManager[None]:
+        """Let ``hosts`` refuse new connections; existing ones and datagrams work."""
+        return self.inject(Refusal(host_set(hosts)))
+
+    def reordering(self, probability: float, hosts: Hosts | None = None) -> AbstractContextManager[None]:
+        """Delay datagrams by up to 50 ms with this probability, so that later ones overtake them."""
+        return self._affect(Verdict(detour=chance(probability, "reordering")), hosts)
+
+    def corruption(self, probability: float, hosts: Hosts | None = None) -> AbstractContextManager[None]:
+        """Flip a bit of a datagram with this probability; segments are sent again, because of their checksums."""
+        return self._affect(Verdict(corruption=chance(probability, "corruption")), hosts)
+
+    def bandwidth(self, bytes_per_second: float, hosts: Hosts | None = None) -> AbstractContextManager[None]:
+        """Limit each direction between two hosts to ``bytes_per_second``."""
+        if not bytes_per_second > 0:
+            raise ConfigError("bandwidth", bytes_per_second, "more than no bytes per second")
+        return self._affect(Verdict(bandwidth=bytes_per_second), hosts)
+
+    def half_open(self, one: Hosts, other: Hosts) -> AbstractContextManager[None]:
+        """Silently drop everything on connections that are open between the groups; new connections work."""
+        return self.inject(Stale(host_set(one), host_set(other), self.core.connections))
+
+    def _affect(self, verdict: Verdict, hosts: Hosts | None) -> AbstractContextManager[None]:
+        return self.inject(PacketFault(verdict, None if hosts is None else host_set(hosts)))
+
+    # ----------------------------------------------------------------------------- for the sockets of the hosts
+
+    def resolve(self, host: str) -> tuple[str, ...]:
+        """Return the hosts to which a name resolves."""
+        if host in self._lives or host in _LOOPBACK or host in _WILDCARD:
+            return (host,)
+        if hosts := self._names.get(host):
+            return hosts
+        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a simulated host")
+
+    def sockets_of(self, host: str) -> HostSockets:
+        """Return the sockets of the latest life of ``host``. Unlike `at`, this does not revive a killed host."""
+        life = self._lives.get(host) or self.at(host).life
+        if host not in self._latest or self._latest[host].life is not life:
+            self._latest[host] = HostNetwork(self, life)
+        own = self._latest[host]
+        return HostSockets(
+            name=host, bind_listener=own.bind_listener, bind_datagrams=own.bind_datagrams, connect=own.connect
+        )
+
+    def first_host(self, name: str) -> str:
+        """Return the first host that `set_name` gave ``name``, else ``name``."""
+        return next(iter(self._names.get(name, ())), name)
+
+    def knows(self, host: str) -> bool:
+        """Return whether ``host`` was ever created."""
+        return host in self._lives
+
+    def listener(self, target: Address, *, source: str) -> SimulatedListener | None:
+        """Return the listener at ``target``, the address of a simulated host, if ``source`` can reach it."""
+        return None if self._hidden(target, source) else self._listeners.get(target)
+
+    def occupy(
+        self, key: Address, datagrams: SimulatedDatagrams | None, listener: SimulatedListener | None, *, loopback: bool
+    ) -> None:
+        """Bind a port for one protocol or both."""
+        if datagrams is not None:
+            self._datagrams[key] = datagrams
+        if listener is not None:
+            self._listeners[key] = listener
+        if loopback:
+            self._loopback_only.add(key)
+
+    def is_free(self, key: Address) -> bool:
+        """Return whether the port is free for both protocols."""
+        return key not in self._datagrams and key not in self._listeners
+
+    def is_free_for_datagrams(self, key: Address) -> bool:
+        """Return whether the port is free for datagrams."""
+        return key not in self._datagrams
+
+    def is_free_for_listener(self, key: Address) -> bool:
+        """Return whether the port is free for connections."""
+        return key not in self._listeners
+
+    def vacate_datagrams(self, key: Address) -> None:
+        """Free the port for datagrams."""
+        del self._datagrams[key]
+        self._forget_loopback(key)
+
+    def vacate_listener(self, key: Address) -> None:
+        """Free the port for connections."""
+        del self._listeners[key]
+        self._forget_loopback(key)
+
+    def _forget_loopback(self, key: Address) -> None:
+        if self.is_free(key):
+            self._loopback_only.discard(key)
+
+    def _hidden(self, target: Address, source: str) -> bool:
+        return target in self._loopback_only and source != target.host
+
+    def join_group(self, group: Address, member: GroupMember) -> None:
+        """Deliver datagrams for ``group`` to ``member``, too."""
+        self._groups.setdefault(group, []).append(member)
+
+    def quit_group(self, group: Address, member: GroupMember) -> None:
+        """Stop delivering datagrams for ``group`` to ``member``."""
+        self._groups[group].remove(member)
+
+    def send_to_group(self, payload: bytes, source: Address, *, sender: GroupMember, group: Address) -> None:
+        """Send to all members of ``group``, the sender included. Loopback members only reach their own host."""
+        for member in self._groups.get(group, ()):
+            if member.host == sender.host or not (member.loopback or sender.loopback):
+                deliver = functools.partial(self._deliver_to_member, source, member)
+                self._transmit(payload, deliver, source_host=sender.host, target_host=member.host)
+
+    def _deliver_to_member(self, source: Address, member: GroupMember, payload: bytes) -> None:
+        accepted = member.host not in self.core.silent_hosts and member.datagrams.deliver(payload, source)
+        what = "datagram" if accepted else "undelivered"
+        self.trace.record(trio.current_time(), f"{what} {source}>{member.host} in a group", payload)
+
+    def send_datagram(self, payload: bytes, source: Address, *, source_host: str, target: Address) -> None:
+        """Send ``payload`` to ``target``, the address of a simulated host."""
+        deliver = functools.partial(self._deliver, source, source_host, target)
+        self._transmit(payload, deliver, source_host=source_host, target_host=target.host)
+
+    def _transmit(
+        self, payload: bytes, deliver: Callable[[bytes], None], *, source_host: str, target_host: str
+    ) -> None:
+        """Schedule the arrival of a datagram, unless a fault loses it."""
+        core = self.core
+        verdict = core.judge(source_host, target_host, PacketKind.DATAGRAM)
+        if verdict.cut or (verdict.loss and core.rng.random() < verdict.loss):
+            return
+        copies = 2 if verdict.duplicate and core.rng.random() < verdict.duplicate else 1
+        for _ in range(copies):
+            arrival = core.datagram_arrival(payload, source_host, target_host, verdict)
+            if arrival is not None:
+                delay, content = arrival
+                core.deliveries.schedule(trio.current_time() + delay, functools.partial(deliver, content))
+
+    def _deliver(self, source: Address, source_host: str, target: Address, payload: bytes) -> None:
+        found = None if self._hidden(target, source_host) else self._datagrams.get(target)
+        accepted = found is not None and target.host not in self.core.silent_hosts and found.deliver(payload, source)
+        what = "datagram" if accepted else "undelivered"
+        self.trace.record(trio.current_time(), f"{what} {source}>{target}", payload)
+
+
+class HostNetwork(Network):
+    """The network as one host sees it, during one life of that host."""
+
+    simulated = True
+
+    def __init__(self, network: SimulatedNetwork, life: Life) -> None:
+        """Attach ``life`` to ``network``."""
+        self._network = network
+        self._next_port = _FIRST_FREE_PORT
+        self.life = life
+
+    def __repr__(self) -> str:
+        return f"<HostNetwork of {self.life}>"
+
+    async def bind(self, address: Address) -> Binding:
+        """Bind to the name of this host, a wildcard, or a loopback address, which only this host can reach."""
+        binding = await self.reserve(address)
+        binding.listener.listen()
+        return binding
+
+    async def reserve(self, address: Address) -> Binding:
+        """Bind as `bind`, but refuse connections until `SimulatedListener.listen`."""
+        await trio.lowlevel.checkpoint()
+        address = self._own(address, self._network.is_free)
+        return Binding(
+            address=address, datagrams=self.bind_datagrams(address)[1], listener=self.bind_listener(address)[1]
+        )
+
+    def bind_datagrams(self, address: Address) -> tuple[Address, SimulatedDatagrams]:
+        """Bind a port for datagrams only; return its address and the socket."""
+        address = self._own(address, self._network.is_free_for_datagrams)
+        key = self._place(address)
+        datagrams = SimulatedDatagrams(
+            self.life,
+            address=address,
+            capacity=_RECEIVE_BUFFER,
+            send=functools.partial(self._send, address),
+            on_close=functools.partial(self._network.vacate_datagrams, key),
+        )
+        self._network.occupy(key, datagrams, None, loopback=address.host in _LOOPBACK)
+        return address, datagrams
+
+    def bind_listener(self, address: Address) -> tuple[Address, SimulatedListener]:
+        """Bind a port for connections only; return its address and a listener that does not listen yet."""
+        address = self._own(address, self._network.is_free_for_listener)
+        key = self._place(address)
+        listener = SimulatedListener(
+            self.life,
+            address=address,
+            capacity=_BACKLOG,
+            on_close=functools.partial(self._network.vacate_listener, key),
+        )
+        self._network.occupy(key, None, listener, loopback=address.host in _LOOPBACK)
+        return address, listener
+
+    def _own(self, address: Address, is_free: Callable[[Address], bool]) -> Address:
+        """Check that this host can bind ``address``; return it resolved, and with a free port in place of 0."""
+        self._check_alive()
+        address = Address(self._network.resolve(address.host)[0], address.port)
+        if self._place(address).host != self.life.host:
+            raise OSError(errno.EADDRNOTAVAIL, f"cannot bind {address}: that is not {self.life.host}")
+        address = Address(address.host, address.port or self._free_port())
+        if not is_free(self._place(address)):
+            raise OSError(errno.EADDRINUSE, f"cannot bind {address}: Address already in use")
+        return address
+
+    async def connect(self, address: Address) -> SimulatedStream:
+        """Connect to ``address``, of a name to its first host. A cut lets the attempt hang for at most 127 s."""
+        await trio.lowlevel.checkpoint()
+        self._check_alive()
+        target = self._place(Address(self._network.first_host(address.host), address.port))
+        if not self._network.knows(target.host):
+            raise OSError(errno.EHOSTUNREACH, f"no route to host: {address}")
+        self.life.counters.connections_dialled += 1
+        with trio.move_on_after(CONNECT_GIVES_UP_AFTER):
+            return await self._shake_hands(target, address)
+        raise TimeoutError(errno.ETIMEDOUT, f"no answer from {address}")
+
+    async def join_group(self, group: Address, *, interface: str) -> Datagrams:
+        """Join a multicast group on all hosts; with a loopback ``interface``, on this host only."""
+        await trio.lowlevel.checkpoint()
+        self._check_alive()
+        here = Address(self.life.host, group.port)
+        datagrams = SimulatedDatagrams(
+            self.life,
+            address=group,
+            capacity=_RECEIVE_BUFFER,
+            send=lambda payload, to: self._network.send_to_group(payload, here, sender=member, group=to),
+            on_close=lambda: self._network.quit_group(group, member),
+        )
+        member = GroupMember(host=self.life.host, loopback=interface in _LOOPBACK, datagrams=datagrams)
+        self._network.join_group(group, member)
+        return datagrams
+
+    async def resolve(self, address: Address) -> list[Address]:
+        """Resolve a name that `SimulatedNetwork.set_name` has set; a host resolves to itself."""
+        await trio.lowlevel.checkpoint()
+        return [Address(host, address.port) for host in self._network.resolve(address.host)]
+
+    async def _shake_hands(self, target: Address, dialled: Address) -> SimulatedStream:
+        core = self._network.core
+        here, there = self.life.host, target.host
+        while True:
+            verdict = await core.send_handshake(here, there)
+            listener = self._network.listener(target, source=here)
+            if listener is None or not listener.listening or verdict.refused:
+                await core.send_handshake(there, here)
+                raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {dialled}")
+            if not listener.full:
+                break
+            await trio.sleep(_BACKLOG_RETRY)
+        local = Address(dialled.host if dialled.host in _LOOPBACK else here, self._free_port())
+        stream, accepted = self._stream(self.life, local), self._stream(listener.life, dialled)
+        connect_streams(stream, accepted)
+        listener.deliver(accepted, local)
+        core.trace.record(trio.current_time(), f"connection {local}>{dialled}")
+        try:
+            await core.send_handshake(there, here)
+            self._check_alive()
+        except BaseException:
+            stream.close()
+            raise
+        return stream
+
+    def _stream(self, life: Life, local: Address) -> SimulatedStream:
+        network = self._network
+        return SimulatedStream(
+            network.core,
+            life,
+            local=local,
+            capacity=network.stream_buffer,
+            fragmentation=network.fragmentation,
+        )
+
+    def _send(self, bound: Address, payload: bytes, to: Address) -> None:
+        target = self._place(to)
+        source = bound.host if bound.host in _LOOPBACK else self.life.host
+        if to.host in _LOOPBACK:
+            source = to.host
+        self._network.send_datagram(payload, Address(source, bound.port), source_host=self.life.host, target=target)
+
+    def _place(self, address: Address) -> Address:
+        """Replace a loopback or wildcard address by the name of this host."""
+        if address.host in _LOOPBACK or address.host in _WILDCARD:
+            return Address(self.life.host, address.port)
+        return address
+
+    def _free_port(self) -> int:
+        while True:
+            port, self._next_port = self._next_port, self._next_port + 1
+            if self._next_port > 65_535:
+                self._next_port = _FIRST_FREE_PORT
+            if self._network.is_free(Address(self.life.host, port)):
+                return port
+
+    def _check_alive(self) -> None:
+        if not self.life.alive:
+            raise OSError(errno.ENETDOWN, f"this life of {self.life.host} is over")
+
+
+class SimProcess:
+    """A program on a simulated host of its own, over all its lives; `SimulatedNetwork.run` starts it.
+
+    An error of the program fails the test, unless the process was killed before.
+
+    Attributes:
+        name: the name of the host.
+        clock: the clocks of the host.
+        started: the value that the current life has passed to ``task_status.started``.
+    """
+
+    def __init__(
+        self, table: ProcessTable, name: str, function: Callable[..., Awaitable[Any]], args: tuple[Any, ...]
+    ) -> None:
+        """Create a process that is not running."""
+        self.name = name
+        self.clock = Clock()
+        self.started: Any = None
+        self._table = table
+        self._function = function
+        self._args = args
+        self._running = self._paused = False
+        self._result: Any = None
+        self._scope = trio.CancelScope()
+        self._ended = trio.Event()
+        self._ended.set()
+
+    def __repr__(self) -> str:
+        return f"<SimProcess {self.name}, {'paused' if self.paused else 'running' if self.running else 'down'}>"
+
+    @property
+    def running(self) -> bool:
+        """Whether the function has begun, and has neither returned nor been killed."""
+        return self._running
+
+    @property
+    def paused(self) -> bool:
+        """Whether the process runs, but is stopped."""
+        return self._paused
+
+    def crash(self) -> None:
+        """Kill the process, as SIGKILL does: peers get resets, and new connections are refused."""
+        self._check_running()
+        self._table.network.crash(self.name)
+
+    def freeze(self) -> None:
+        """Lose the machine: peers receive nothing, not even resets."""
+        self._check_running()
+        self._table.network.freeze(self.name)
+
+    def pause(self) -> None:
+        """Stop the process, as SIGSTOP does. Its kernel still accepts connections and fills buffers."""
+        self._check_running()
+        if not self._paused:
+            self._paused = True
+            self._table.gate.stop(self.name)
+            self._table.history.begin("pause", self.name, f"pause {self.name}")
+            self._table.history.note_fault(f"pause {self.name}")
+
+    def resume(self) -> None:
+        """Continue a stopped process. Does nothing if it is not stopped."""
+        if self._paused:
+            self._paused = False
+            self._table.gate.resume(self.name)
+            self._table.history.end(self.name, "pause")
+            self._table.history.note_fault(f"resume {self.name}")
+
+    async def restart(self) -> None:
+        """Call the function again with the same arguments; return as `SimulatedNetwork.run` does.
+
+        Raises:
+            ConfigError: the process is running.
+        """
+        if not self._running:
+            self._table.history.note_fault(f"restart {self.name}")
+        await self._table.launch(self)
+
+    async def wait(self) -> Any:
+        """Wait until the current life has ended; return the result of the function, or None if it was killed."""
+        await self._ended.wait()
+        return self._result
+
+    def _check_running(self) -> None:
+        if not self._running:
+            raise ConfigError("process", self.name, "this process is not running")
+
+    def abort(self, *, silently: bool) -> None:
+        """Cancel all tasks; the network calls this when the life of the host ends."""
+        if self._running:
+            self._running = self._paused = False
+            self._scope.cancel()
+            self._table.gate.resume(self.name)  # the tasks of a stopped process could not end
+            self._table.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
+
+    async def live(self, *, task_status: trio.TaskStatus[Any]) -> None:
+        """Run one life from start to end."""
+        network = self._table.network
+        network.host(self.name).clock = self.clock
+        life = network.at(self.name).life
+        life.opened(self)  # before its sockets: the tasks then end by cancellation, not by socket errors
+        self._running, self._result, self._ended = True, None, trio.Event()
+        self._table.history.begin("life", self.name, f"{self.name} runs")
+        try:
+            with trio.CancelScope() as self._scope:
+                if "task_status" in inspect.signature(self._function).parameters:
+                    self._result = await self._function(*self._args, task_status=task_status)
+                else:
+                    task_status.started()
+                    self._result = await self._function(*self._args)
+        except Exception:
+            if self._running:  # errors of a killed process have no effect outside of it
+                raise
+        finally:
+            self._running = False
+            self._table.history.end(self.name, "life", "pause")
+            if life.alive:
+                life.end(silently=False)
+            self._ended.set()
+
+
+class ProcessTable:
+    """The processes of one network, by host.
+
+    Attributes:
+        gate: holds back the tasks of stopped processes. A cluster replaces it by the gate of its nodes.
+        history: the lives, pauses and faults of the processes. A cluster replaces it by its own.
+    """
+
+    def __init__(self, network: SimulatedNetwork, nursery: trio.Nursery, undo: ExitStack) -> None:
+        """Run processes in ``nursery``; ``undo`` is closed after that nursery."""
+        self.network = network
+        self.gate = TaskGate(network.core.deliveries)
+        self.history = History()
+        self.by_host: dict[str, SimProcess] = {}
+        self._unused_gate: TaskGate | None = self.gate
+        self._nursery = nursery
+        self._undo = undo
+
+    async def launch(self, process: SimProcess) -> None:
+        """Start a life of ``process``, after the tasks of the last process on its host have ended."""
+        current_seed()  # raises outside of a simulation, where the sockets of the program would be real
+        before = self.by_host.get(process.name, process)
+        if before.running:
+            raise ConfigError("host", process.name, "a process runs there: crash it first, or choose another host")
+        await before.wait()
+        if self.gate is self._unused_gate:  # only on demand, since Trio has one run queue for all networks
+            self._undo.enter_context(self.gate.installed())
+            self._unused_gate = None
+        self.network.at(process.name)  # raises if no host can have this name
+        self.by_host[process.name] = process
+        with belonging_to(process.name):
+            process.started = await self._nursery.start(process.live, name=f"simulated {process.name}")
+
+    def kill_all(self) -> None:
+        """Kill the processes that still run."""
+        for process in self.by_host.values():
+            if process.running:
+                process.crash()
+
+
+class _BothWays:
+    """A cut in both directions."""
+
+    def __init__(self, one: frozenset[str], other: frozenset[str]) -> None:
+        self._forth, self._back = Cut(one, other), Cut(other, one)
+
+    def judge(self, packet: Packet) -> Verdict:
+        return self._forth.judge(packet).and_also(self._back.judge(packet))
+
+
+@asynccontextmanager
+async def open_simulated_network(
+    *,
+    seed: int | None = None,
+    latency: Latency = LAN,
+    stream_buffer: int = 131_072,
+    fragmentation: float = 0.05,
+    resolution: float = 0.0,
+) -> AsyncIterator[SimulatedNetwork]:
+    """Open a network whose random numbers follow from ``seed``.
+
+    Args:
+        seed: the seed; None for that of the running simulation.
+        latency: the latency of every packet, unless a fault changes it.
+        stream_buffer: bytes in transit or unread, in each direction of a connection, after which `send_all` waits.
+        fragmentation: the probability that sent bytes arrive in two pieces.
+        resolution: seconds to whose multiples arrivals are rounded, which makes large clusters cheaper; 0 for none.
+    """
+    network = SimulatedNetwork(
+        current_seed() if seed is None else seed,
+        latency=latency,
+        stream_buffer=stream_buffer,
+        fragmentation=fragmentation,
+        resolution=resolution,
+    )
+    with ExitStack() as undo:
+        if is_answering():
+            undo.enter_context(SocketLayer(network.resolve, network.sockets_of).installed())
+        async with trio.open_nursery() as nursery:
+            network.processes = ProcessTable(network, nursery, undo)
+            nursery.start_soon(network.core.deliveries.run)
+            try:
+                yield network
+            finally:  # also if the test failed: a paused process would never end by itself
+                network.processes.kill_all()
+            nursery.cancel_scope.cancel()

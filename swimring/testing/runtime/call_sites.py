@@ -1,0 +1,192 @@
+"""Find the line of the user's code that led to a call, on the stack or in the task that waits for the call."""
+
+from __future__ import annotations
+
+import enum
+import functools
+import sysconfig
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from weakref import ReferenceType, WeakKeyDictionary, ref
+
+import trio
+
+from .task_gate import parent_host
+
+if TYPE_CHECKING:
+    from types import CodeType, FrameType
+
+
+class Origin(enum.Enum):
+    """The origin of the code of a frame."""
+
+    USER = "tests and services: everything that is none of the following"
+    LIBRARY = "installed packages"
+    STANDARD = "the standard library, and code made at run time"
+    OURS = "swimring and Trio"
+    MACHINERY = "code that runs, imports, logs, measures and debugs tests; it is never refused"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CallSite:
+    """A line of code and the function that it calls.
+
+    Attributes:
+        file: the file of the line.
+        line: the number of the line.
+        function: the function around the line.
+        called: the function that the line calls, with the refused primitive if that is another one.
+    """
+
+    file: str
+    line: int
+    function: str
+    called: str
+
+    @property
+    def origin(self) -> Origin:
+        """The origin of the line."""
+        return origin_of(self.file)
+
+    def __str__(self) -> str:
+        return f"{self.file}:{self.line}, in {self.function}, calls {self.called}"
+
+
+_OF_TRIO: Final = frozenset({"trio", "trio_util", "outcome", "sniffio", "swimring"})
+_OF_TESTS: Final = frozenset(
+    {"pytest", "_pytest", "pluggy", "hypothesis", "coverage", "pytest_trio", "pytest_cov", "xdist", "execnet", "rich"}
+)
+_EXEMPT_MODULES: Final = frozenset(
+    {
+        "importlib", "logging", "warnings", "traceback", "linecache", "tokenize", "inspect", "pdb", "bdb", "cmd", "gc",
+        "zipimport", "zoneinfo", "gettext", "locale", "mimetypes", "encodings", "faulthandler", "trace", "doctest",
+    }
+)  # fmt: skip
+_FROZEN_IMPORT: Final = ("<frozen importlib", "<frozen zipimport")
+_PACKAGES: Final = ("site-packages", "dist-packages")
+_STANDARD: Final = tuple({sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")})
+_SWIMRING: Final = str(Path(__file__).parents[2])
+_WRAPPERS: Final = frozenset(
+    str(Path(__file__).with_name(name)) for name in ("determinism_guard.py", "host_answers.py")
+)
+_REAL_WAITS: Final = frozenset(str(Path(folder, name)) for folder in _STANDARD for name in ("threading.py", "queue.py"))
+"""Modules that block until the clock shows a time, which a virtual clock would never do."""
+
+
+@functools.lru_cache(maxsize=4096)
+def origin_of(file: str) -> Origin:
+    """Return the origin of ``file``, the name of a file in a code object."""
+    if file.startswith("<"):
+        return Origin.MACHINERY if file.startswith(_FROZEN_IMPORT) else Origin.STANDARD
+    if file.startswith(_SWIMRING):
+        return Origin.OURS
+    parts = Path(file).parts
+    for packages in _PACKAGES:
+        if packages in parts:
+            package = Path(parts[parts.index(packages) + 1]).stem
+            return _origin_of_package(package)
+    for folder in _STANDARD:
+        if file.startswith(folder):
+            module = Path(Path(file).relative_to(folder).parts[0]).stem
+            return Origin.MACHINERY if module in _EXEMPT_MODULES else Origin.STANDARD
+    return Origin.USER
+
+
+def _origin_of_package(package: str) -> Origin:
+    if package in _OF_TRIO:
+        return Origin.OURS
+    return Origin.MACHINERY if package in _OF_TESTS else Origin.LIBRARY
+
+
+def find_refused_call(frame: FrameType | None, primitive: str, *, strict: bool, until: CodeType) -> CallSite | None:
+    """Return the call of ``primitive`` to refuse, searching from ``frame`` outwards to the code ``until``.
+
+    This is the innermost line of the user's code. Returns None if the machinery of tests made the call, or an import.
+    The same goes for calls that a library or Trio makes for its own purposes, unless ``strict``: then the line of the
+    library is returned.
+    """
+    called, library, user = primitive, None, None
+    while frame is not None and frame.f_code is not until:
+        origin = origin_of(frame.f_code.co_filename)
+        if origin is Origin.MACHINERY:
+            if user is None or frame.f_code.co_filename.startswith(_FROZEN_IMPORT):
+                return None
+        elif user is None and origin is not Origin.STANDARD:
+            if origin is not Origin.USER and not strict:
+                return None
+            found = _call_site(frame, called)
+            library = library or found
+            user = found if origin is Origin.USER else None
+        if user is None:
+            called = _outer_name(frame, primitive) or called
+        frame = frame.f_back
+    return user or library
+
+
+def is_called_by_program(frame: FrameType | None, *, until: CodeType) -> bool:
+    """Return whether the user's code or a library makes the call in ``frame``, and not for an import or a test tool."""
+    by_program = by_user = False
+    while frame is not None and frame.f_code is not until:
+        file = frame.f_code.co_filename
+        if file.startswith(_FROZEN_IMPORT):
+            return False
+        if not by_user and file not in _WRAPPERS:
+            # Generated code, such as the `__init__` of a dataclass, counts as code of its module.
+            origin = origin_of(frame.f_globals.get("__file__") or file if file.startswith("<") else file)
+            if origin is Origin.MACHINERY or (not by_program and (origin is Origin.OURS or file in _REAL_WAITS)):
+                return False
+            by_user = origin is Origin.USER
+            by_program = by_program or origin is not Origin.STANDARD
+        frame = frame.f_back
+    return by_program
+
+
+_started_by: Final[WeakKeyDictionary[trio.lowlevel.Task, ReferenceType[trio.lowlevel.Task]]] = WeakKeyDictionary()
+
+
+def note_start(task: trio.lowlevel.Task) -> None:
+    """Record the current task as the one that starts ``task``."""
+    if trio.lowlevel.in_trio_task():
+        _started_by[task] = ref(trio.lowlevel.current_task())
+
+
+def find_waiting_call(primitive: str) -> CallSite | None:
+    """Return the line of the user's code that waits while the current task calls ``primitive`` for it.
+
+    For example, a task of swimring opens a file that a handler streams. Its stack has no line of the user, but the
+    stack of the task that started it may. The search ends at the border of a node: the test that started a node does
+    not wait for its tasks.
+    """
+    task = trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else None
+    while task is not None:
+        starter = _started_by[task]() if task in _started_by else None
+        if starter is None or parent_host(starter) != parent_host(task):
+            return None
+        found = _find_in(starter, primitive)
+        if found is not None:
+            return found
+        task = starter
+    return None
+
+
+def _find_in(task: trio.lowlevel.Task, primitive: str) -> CallSite | None:
+    called = primitive
+    for frame, line in reversed(list(task.iter_await_frames())):
+        if origin_of(frame.f_code.co_filename) is Origin.USER:
+            return _call_site(frame, called, line=line)
+        if origin_of(frame.f_code.co_filename) is Origin.OURS:
+            called = _outer_name(frame, primitive) or called
+    return None
+
+
+def _call_site(frame: FrameType, called: str, *, line: int | None = None) -> CallSite:
+    code = frame.f_code
+    return CallSite(file=code.co_filename, line=line or frame.f_lineno, function=code.co_qualname, called=called)
+
+
+def _outer_name(frame: FrameType, primitive: str) -> str | None:
+    """Return the name of the function of ``frame``; None for generated code, such as methods of dataclasses."""
+    if frame.f_code.co_filename.startswith("<"):
+        return None
+    return f"{frame.f_globals.get('__name__', '?')}.{frame.f_code.co_qualname} ({primitive})"

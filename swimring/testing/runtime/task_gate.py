@@ -1,0 +1,152 @@
+"""Hold back the tasks of single hosts, to simulate processes that are stopped or slow.
+
+Trio cannot suspend a task. But everything that wakes a task appends it to one run queue, so a simulation replaces that
+queue: the tasks of a stopped host wait beside it until the host continues. As with a stopped process, timers fire and
+buffers fill meanwhile, and the tasks notice when they run again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import deque
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring.errors import ConfigError
+
+from .trio_internals import scheduler
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from .delivery_queue import DeliveryQueue
+
+_host: Final[ContextVar[str]] = ContextVar("simulated_host")
+
+
+class TaskGate:
+    """The hosts that are stopped or slow, and their tasks that are ready to run."""
+
+    def __init__(self, deliveries: DeliveryQueue) -> None:
+        """Let all hosts run. ``deliveries`` schedules the delayed steps of slow hosts."""
+        self._deliveries = deliveries
+        self._queue = _RunQueue()
+        self._stopped: dict[str, list[trio.lowlevel.Task]] = {}
+        self._delays: dict[str, float] = {}
+
+    @contextlib.contextmanager
+    def installed(self) -> Iterator[None]:
+        """Replace Trio's run queue within the block. The tasks of all hosts have to end before the block does."""
+        runner = scheduler.GLOBAL_RUN_CONTEXT.runner
+        before = runner.runq
+        self._queue.extend(before)
+        runner.runq = self._queue
+        try:
+            yield
+        finally:
+            before.clear()
+            before.extend(self._queue)
+            runner.runq = before
+
+    def stop(self, host: str) -> None:
+        """Hold back the tasks of ``host`` from their next step on."""
+        self._stopped.setdefault(host, [])
+        self._update_filter()
+
+    def resume(self, host: str) -> None:
+        """Run the tasks of ``host`` that were held back, in the order in which they were woken."""
+        for task in self._stopped.pop(host, ()):
+            self._queue.admit(task)
+        self._update_filter()
+
+    @contextlib.contextmanager
+    def delay(self, host: str, seconds: float) -> Iterator[None]:
+        """Run every task of ``host`` ``seconds`` after it was woken, within the block.
+
+        Raises:
+            ConfigError: the host has a delay already.
+        """
+        if host in self._delays:
+            raise ConfigError("host", host, "its event loop is slow already: one delay at a time")
+        self._delays[host] = seconds
+        self._update_filter()
+        try:
+            yield
+        finally:
+            del self._delays[host]
+            self._update_filter()
+
+    def _update_filter(self) -> None:
+        self._queue.set_filter(self._may_run if self._stopped or self._delays else None)
+
+    def _may_run(self, task: trio.lowlevel.Task) -> bool:
+        """Return whether ``task`` may run; if not, keep it to run it later."""
+        host = host_of(task)
+        if host is None:
+            return True
+        if host in self._stopped:
+            self._stopped[host].append(task)
+            return False
+        delay = self._delays.get(host)
+        if delay is None:
+            return True
+        self._deliveries.schedule(trio.current_time() + delay, lambda: self._run_delayed(host, task))
+        return False
+
+    def _run_delayed(self, host: str, task: trio.lowlevel.Task) -> None:
+        if host in self._stopped:
+            self._stopped[host].append(task)
+        else:
+            self._queue.admit(task)
+
+
+class _RunQueue(deque[trio.lowlevel.Task]):
+    """A run queue with an optional filter. Without one, `append` is that of `deque`, at no extra cost for each step."""
+
+    def set_filter(self, may_run: Callable[[trio.lowlevel.Task], bool] | None) -> None:
+        """Append only tasks for which ``may_run`` returns true; all tasks if it is None."""
+        if may_run is None:
+            vars(self).pop("append", None)
+        else:
+            vars(self)["append"] = lambda task: self.admit(task) if may_run(task) else None
+
+    def admit(self, task: trio.lowlevel.Task) -> None:
+        """Append ``task`` without asking the filter."""
+        super().append(task)
+
+
+def host_of(task: trio.lowlevel.Task) -> str | None:
+    """Return the host to which ``task`` belongs; None if it belongs to no simulated node.
+
+    These are the tasks that a task of the host has started, wherever they run, and those inside of nurseries of the
+    host, whatever has started them: when the test makes a call, the connection that it dials belongs to the node.
+    """
+    ancestor: trio.lowlevel.Task | None = task
+    while ancestor is not None:
+        host = ancestor.context.get(_host)
+        if host is not None:
+            return host
+        ancestor = None if ancestor.parent_nursery is None else ancestor.parent_nursery.parent_task
+    return None
+
+
+def current_host() -> str | None:
+    """Return the host of the current task; None outside of tasks, too."""
+    return host_of(trio.lowlevel.current_task()) if trio.lowlevel.in_trio_task() else None
+
+
+def parent_host(task: trio.lowlevel.Task) -> str | None:
+    """Return the host whose tasks have started ``task``."""
+    return task.context.get(_host)
+
+
+@contextlib.contextmanager
+def belonging_to(host: str) -> Iterator[None]:
+    """Assign tasks that are started within the block, and the tasks that they start, to ``host``."""
+    token = _host.set(host)
+    try:
+        yield
+    finally:
+        _host.reset(token)

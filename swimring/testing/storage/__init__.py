@@ -1,0 +1,3 @@
+"""Simulated disks and the simulated database."""
+
+__all__: list[str] = []
