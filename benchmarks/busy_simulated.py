@@ -25,10 +25,10 @@ if TYPE_CHECKING:
 LAN = Profile.lan()
 
 
-async def waits(members: int, losses: int, *, stands_still: float) -> list[float]:
+async def waits(members: int, losses: int, *, is_stalled: float) -> list[float]:
     """Seconds from the first suspicion of each lost machine to the first verdict.
 
-    Each process works for up to a second and then stands still, with its timers, for up to ``stands_still`` seconds.
+    Each process works for up to a second and then stalls, with its timers, for up to ``is_stalled`` seconds.
     """
     found = []
     async with open_crowd(profile=LAN) as crowd:
@@ -38,8 +38,8 @@ async def waits(members: int, losses: int, *, stands_still: float) -> list[float
             victim = dice("victims", number).choice(crowd.present)
             async with trio.open_nursery() as nursery:
                 for person in crowd.present:
-                    if stands_still and person is not victim:
-                        nursery.start_soon(_be_busy, crowd, person, stands_still)
+                    if is_stalled and person is not victim:
+                        nursery.start_soon(_be_busy, crowd, person, is_stalled)
                 await trio.sleep(2)
                 found.append(await _lose(crowd, victim))
                 nursery.cancel_scope.cancel()
@@ -48,12 +48,12 @@ async def waits(members: int, losses: int, *, stands_still: float) -> list[float
     return found
 
 
-async def _be_busy(crowd: Crowd, person: CrowdMember, stands_still: float) -> None:
+async def _be_busy(crowd: Crowd, person: CrowdMember, is_stalled: float) -> None:
     rng = dice("busy", person.name, trio.current_time())
     while True:
         await trio.sleep(rng.uniform(0, 1))
         with crowd.paused([person]):
-            await trio.sleep(rng.uniform(0, stands_still))
+            await trio.sleep(rng.uniform(0, is_stalled))
 
 
 async def _lose(crowd: Crowd, victim: CrowdMember) -> float:
@@ -80,11 +80,11 @@ def main() -> None:
     collect_rarely()
     logging.getLogger("swimring").setLevel(logging.ERROR)
     print(f"shortest: {shortest_suspicion(LAN, arguments.members):.1f} s")
-    for stands_still in (0.0, 1.0):
-        scenario = functools.partial(waits, arguments.members, arguments.losses, stands_still=stands_still)
+    for is_stalled in (0.0, 1.0):
+        scenario = functools.partial(waits, arguments.members, arguments.losses, is_stalled=is_stalled)
         found = run_simulation(scenario, seed=1)
         print(
-            f"stands still for up to {stands_still:.0f} s: median {median(found):.1f}, 95th percentile "
+            f"stands still for up to {is_stalled:.0f} s: median {median(found):.1f}, 95th percentile "
             f"{quantiles(found, n=20)[-1]:.1f}, longest {max(found):.1f}",
             flush=True,
         )

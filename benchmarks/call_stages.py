@@ -1,7 +1,8 @@
 """Where the time of one call at a time goes, stage by stage on both sides: `nox -s bench -- call_stages`.
 
-A stage lasts from one mark to the next: the wait for the socket is over, bytes are read, a turn of the event loop ends,
-bytes are written, the next wait begins. Medians of 3,000 calls with `within=`. Marks cost about a microsecond each.
+A stage lasts from one mark to the next: the wait for the socket is over, bytes are read, an iteration of the event loop
+ends, bytes are written, the next wait begins. Medians of 3,000 calls with `within=`. Marks cost about a microsecond
+each.
 """
 
 # ruff: noqa: T201, TID251 - a program prints, and this one measures

@@ -187,7 +187,7 @@ class Spread:
 
     Attributes:
         members: how many there are.
-        busy: whether ten other updates a second were under way.
+        busy: whether ten other updates a second were in flight.
         log: the natural logarithm of the number of members.
         half: mean intervals until half of them knew.
         all: until the last one did.

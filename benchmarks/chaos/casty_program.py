@@ -77,7 +77,7 @@ class LoadGenerator:
         self._refs: dict[str, Any] = {}
         self._book = Book()
         self._records: list[Record] = []
-        self._under_way = self._skipped = self._asked_again = 0
+        self._in_flight = self._skipped = self._asked_again = 0
         self._making: asyncio.Task[None] | None = None
         self._stopping = False
 
@@ -156,7 +156,7 @@ class LoadGenerator:
                 await asyncio.sleep(max(0.0, due - time.monotonic()))
                 if self._stopping:
                     return
-                if self._under_way >= MOST_UNDER_WAY:
+                if self._in_flight >= MOST_UNDER_WAY:
                     self._skipped += 1
                 elif idempotent:
                     calls.create_task(self._read_one(key, due, patience[1]))
@@ -165,7 +165,7 @@ class LoadGenerator:
 
     async def _add_one(self, key: str, due: float, patience: float) -> None:
         self._book.began[key] += 1
-        self._under_way += 1
+        self._in_flight += 1
         least, began, error = self._book.acknowledged[key] + 1, time.monotonic(), ""
         try:
             async with asyncio.timeout(patience):
@@ -178,11 +178,11 @@ class LoadGenerator:
             error = f"{type(failed).__name__} maybe"
         if error:
             self._book.fail(key, error)
-        self._under_way -= 1
+        self._in_flight -= 1
         self._records.append(record_of(key, due, began, error, patience, idempotent=False))
 
     async def _read_one(self, key: str, due: float, patience: float) -> None:
-        self._under_way += 1
+        self._in_flight += 1
         least, began, error = self._book.acknowledged[key], time.monotonic(), ""
         try:
             async with asyncio.timeout(patience):
@@ -192,7 +192,7 @@ class LoadGenerator:
             error = "late"
         except Exception as failed:  # noqa: BLE001 - whatever it is, it is counted
             error = type(failed).__name__
-        self._under_way -= 1
+        self._in_flight -= 1
         self._records.append(record_of(key, due, began, error, patience, idempotent=True))
 
     async def _read(self, key: str) -> int:

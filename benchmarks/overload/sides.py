@@ -226,7 +226,7 @@ async def offer(call, *, rate, warm, seconds, cancels=False):
 
 def finish(found):
     print(json.dumps(found), flush=True)
-    os._exit(0)  # thousands of calls are under way
+    os._exit(0)  # thousands of calls are in flight
 
 
 async def measure_goodput(system, case, load):

@@ -19,7 +19,7 @@ FIRST_TOKENS: Final = 10.0
 EARNED: Final = 1.5
 """Tokens that an answer returns. With 1.1, a caller takes too long to find the capacity of a handler."""
 FREE_AFTER: Final = 0.05
-"""Seconds after the last refusal from which on one attempt may be under way without a token."""
+"""Seconds after the last refusal from which on one attempt may be in flight without a token."""
 
 
 class CallBudget:
@@ -34,7 +34,7 @@ class CallBudget:
         """When it ends."""
         self._event_loop = event_loop
         self._tokens = FIRST_TOKENS
-        self._under_way = 0
+        self._in_flight = 0
         self._free_at = -math.inf
         self._waiting: OrderedDict[Event, None] = OrderedDict()
         self._granted: dict[Event, float] = {}  # the tokens of calls that are woken and have not run yet
@@ -45,7 +45,7 @@ class CallBudget:
 
     def take_nowait(self, *, now: float) -> bool:
         """Return whether an attempt may be sent at once. If so, `end_attempt` has to follow."""
-        if self._tokens < 1 and (self._under_way or now < self._free_at):
+        if self._tokens < 1 and (self._in_flight or now < self._free_at):
             return False
         self._take()
         return True
@@ -74,11 +74,11 @@ class CallBudget:
             raise
         if self._granted.pop(granted, None) is None:
             del self._waiting[granted]
-            self._under_way += 1
+            self._in_flight += 1
 
     def end_attempt(self, earned: float) -> None:
         """End an attempt that `take` or `take_nowait` has allowed."""
-        self._under_way -= 1
+        self._in_flight -= 1
         self.earn(earned)
 
     def earn(self, tokens: float) -> None:
@@ -88,13 +88,13 @@ class CallBudget:
 
     def _grant(self) -> None:
         # Without the attempt that needs no token, nothing could earn one any more.
-        while self._waiting and (self._tokens >= 1 or not self._under_way):
+        while self._waiting and (self._tokens >= 1 or not self._in_flight):
             granted, _ = self._waiting.popitem()
             self._granted[granted] = self._take()
             granted.set()
 
     def _take(self) -> float:
-        self._under_way += 1
+        self._in_flight += 1
         token = 1.0 if self._tokens >= 1 else 0.0
         self._tokens -= token
         return token

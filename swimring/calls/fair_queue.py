@@ -1,4 +1,4 @@
-"""Tasks that wait for room or credit, served in the order in which they came."""
+"""Tasks that wait for capacity or credit, served in the order in which they came."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class FairQueue:
         """Whether a new task may go ahead: no other waits, and ``ready`` holds."""
         return not self.queue and ready()
 
-    async def wait_turn(self, ready: Callable[[], bool], *, gives_up: Callable[[], bool] | None = None) -> None:
+    async def wait_in_line(self, ready: Callable[[], bool], *, gives_up: Callable[[], bool] | None = None) -> None:
         """Wait until this task is the first and ``ready`` holds, or until it ``gives_up``, which is asked every second.
 
         The caller takes what it waited for without another await, and then calls `wake_first`.

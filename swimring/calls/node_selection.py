@@ -21,22 +21,23 @@ class NodeSelection:
     """The load balancer of one caller, or of a node that forwards calls."""
 
     def __init__(self, *, clock: Callable[[], float], instruments: Instruments, by_cost: bool) -> None:
-        """Start without measurements. Unless ``by_cost``, all members take turns, in whichever zone they are."""
+        """Start without measurements. Unless ``by_cost``, round robin chooses among all members, in any zone."""
         self._clock = clock
         self._instruments = instruments
         self._by_cost = by_cost
         self._choice = NodeChoice()
 
-    def order(self, service: str, members: Sequence[Member], *, turn: int, zone: str) -> tuple[list[Member], str]:
+    def order(self, service: str, members: Sequence[Member], *, rotation: int, zone: str) -> tuple[list[Member], str]:
         """Return ``members`` in the order in which a call tries them.
 
-        The text names the member whose ``turn`` it is and the reason, if that member is avoided; else it is empty.
+        The text names the member that ``rotation`` points at and the reason, if that member is avoided; else it is
+        empty.
         """
-        due = turn % len(members) if members else 0
+        due = rotation % len(members) if members else 0
         if len(members) < 2 or not self._by_cost:
             return [*members[due:], *members[:due]], ""
         nodes = [(member.id, member.metadata.zone) for member in members]
-        indices, reason = self._choice.order(service, nodes, turn=turn, zone=zone, now=self._clock())
+        indices, reason = self._choice.order(service, nodes, rotation=rotation, zone=zone, now=self._clock())
         if reason is not None:
             self._instruments.notify(Instrument.node_avoided, service, members[due].name, reason)
         return [members[at] for at in indices], "" if reason is None else f"{members[due].name}: {reason}"
@@ -44,11 +45,11 @@ class NodeSelection:
     def begin_attempt(self, service: str, node: NodeId) -> Callable[[BaseException | None], None]:
         """Count an attempt in the cost of ``node``; return the function that takes its error, or None, at its end."""
         cost, began = self._choice.cost_of(service, node), self._clock()
-        cost.under_way += 1
+        cost.in_flight += 1
 
         def end(error: BaseException | None) -> None:
             now = self._clock()
-            cost.under_way -= 1
+            cost.in_flight -= 1
             cost.measure(now - began, failed=error is not None and _is_failure(error), now=now)
 
         return end

@@ -1,9 +1,9 @@
 """The sending side of a connection.
 
 One task waits for the stream. What others queue while it is busy leaves in one piece. A lone small call, or a good part
-of a burst, is sent at once where the stream allows it. That saves a turn of the task, and the other side can start. The
-task does the same with the rest of a burst. What is not taken at once is left to the task, so a cancelled call never
-leaves half a frame behind.
+of a burst, is sent at once where the stream allows it. That saves a wake-up of the task, and the other side can start.
+The task does the same with the rest of a burst. What is not taken at once is left to the task, so a cancelled call
+never leaves half a frame behind.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class Writer:
             return  # `run` looks again when it has written what it has
         self._queued += 1
         if self._send_now is None or not (alone or self._queued >= _BATCH):
-            if self._queued == 1:  # one wake-up is enough for all that follows before `run` has its turn
+            if self._queued == 1:  # one wake-up is enough for all that follows before `run` runs
                 self._work.wake()
             return
         self._queued = 0
@@ -82,11 +82,11 @@ class Writer:
             self._work.wake()
 
     def flush_bulk(self) -> None:
-        """Write a large piece of a byte stream. What the kernel takes at once needs no turn of the task."""
+        """Write a large piece of a byte stream. What the kernel takes at once needs no wake-up of the task."""
         self.flush(alone=True)
 
     def flush_more(self) -> None:
-        """Write a small piece of a byte stream, together with others that follow in this turn."""
+        """Write a small piece of a byte stream, together with others that follow in this loop iteration."""
         self.flush(alone=False)
 
     async def run(self, written: Callable[[], None]) -> None:

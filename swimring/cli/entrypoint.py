@@ -20,7 +20,7 @@ from typing import Any, Final
 from swimring._internal.control_characters import escape_control
 from swimring.errors import CallError, ConfigError, MissingExtra, NotJoined, SwimringError, Unreachable, hide_keys
 
-from .standard_streams import NO_ROOM, is_of_stdout, open_missing_streams
+from .standard_streams import NO_SPACE, is_of_stdout, open_missing_streams
 
 FAILED: Final = 1
 USAGE: Final = 2
@@ -59,7 +59,7 @@ def _handle_unwritable_stdout(error: BaseException) -> int:
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
-    if isinstance(error, OSError) and error.errno in NO_ROOM:
+    if isinstance(error, OSError) and error.errno in NO_SPACE:
         print(f"swimring: the output is incomplete: {error.strerror}", file=sys.stderr)  # noqa: T201 - as below
     return FAILED
 

@@ -73,7 +73,7 @@ def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
 
 
 def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
-    """Make a node hand over its keys and leave; show the progress."""
+    """Make a node hand off its keys and leave; show the progress."""
 
     async def run(cluster: _Cluster) -> None:
         began, member = anyio.current_time(), cluster.member(node)
@@ -116,7 +116,7 @@ def departed_status(name: str, gone: Member | None, *, done: bool) -> str:
 
 
 class _ProgressBar:
-    """Number of keys handed over, as a bar on stderr if that is a terminal."""
+    """Number of keys handed off, as a bar on stderr if that is a terminal."""
 
     def __init__(self, name: str) -> None:
         console = Console(stderr=True)

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
     from _typeshed import ReadableBuffer
 
-NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
 def is_of_stdout(error: BaseException) -> bool:
@@ -23,7 +23,7 @@ def is_of_stdout(error: BaseException) -> bool:
     if isinstance(error, BaseExceptionGroup):  # several tasks may have written
         return all(map(is_of_stdout, error.exceptions))
     # rich raises SystemExit for a closed pipe.
-    return isinstance(error, BrokenPipeError | SystemExit) or (isinstance(error, OSError) and error.errno in NO_ROOM)
+    return isinstance(error, BrokenPipeError | SystemExit) or (isinstance(error, OSError) and error.errno in NO_SPACE)
 
 
 def open_missing_streams() -> None:

@@ -1,4 +1,4 @@
-"""``swimring run --workers N``: run N nodes, restart those that crash, replace them in turn, drain them together."""
+"""``swimring run --workers N``: run N nodes, restart those that crash, roll them, drain them together."""
 
 from __future__ import annotations
 
@@ -158,7 +158,7 @@ async def _supervise(
         ) as fleet:
             workers = _Workers(fleet, output, shutdown, commands)
             async with trio.open_nursery() as nursery:
-                for worker in workers.kept:
+                for worker in workers.supervised:
                     await nursery.start(workers.keep_running, worker, name=f"swimring worker {worker.label}")
                 nursery.start_soon(workers.handle_sighup, reloads, name="swimring reload")
                 nursery.start_soon(workers.handle_sigusr2, name="swimring replacement")
@@ -200,7 +200,7 @@ class _Workers:
 
     def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, labels: Iterable[str]) -> None:
         self.status = 0
-        self.kept = [_Worker(label) for label in labels]
+        self.supervised = [_Worker(label) for label in labels]
         """The workers that were not given up."""
         self._fleet = fleet
         self._output = output
@@ -237,10 +237,10 @@ class _Workers:
         """Handle the end of a worker that was drained, or whose settings are wrong."""
         process = worker.process
         self._output.print_ended(process, f"worker {process.label} has ended, status {process.status}")
-        self.kept = [other for other in self.kept if other is not worker]
+        self.supervised = [other for other in self.supervised if other is not worker]
         worker.changed.set()
         self.status = self.status or process.status or 0
-        if self.status or not self.kept:
+        if self.status or not self.supervised:
             self._shutdown.request()
 
     async def handle_sighup(self, reloads: bool) -> None:  # noqa: FBT001 - started by a nursery
@@ -250,10 +250,10 @@ class _Workers:
                 if not reloads:
                     self._output.print_event(NOTHING_TO_RELOAD)
                     continue
-                for worker in self.kept:
+                for worker in self.supervised:
                     worker.process.reload()
 
-    # ----------------------------------------------------------------------------------------- replacing in turn
+    # ----------------------------------------------------------------------------------------- replacing one at a time
 
     async def handle_sigusr2(self) -> None:
         """Replace the workers after each signal. A further one begins anew, so a start that hangs blocks no repair."""
@@ -271,12 +271,12 @@ class _Workers:
             self._stop("the program does not start, see the lines of 0 above")
             return
         # Workers that are down come first: the others can leave only when those take keys again.
-        for worker in sorted(self.kept, key=lambda worker: worker.process.state == "serving"):
+        for worker in sorted(self.supervised, key=lambda worker: worker.process.state == "serving"):
             if worker.process.state == "serving":
                 await self._wait_for_others(worker)
-            if worker not in self.kept:
+            if worker not in self.supervised:
                 continue
-            if len(self.kept) == 1 and worker.process.state == "serving":
+            if len(self.supervised) == 1 and worker.process.state == "serving":
                 self._stop(f"no other worker is left to take the keys of worker {worker.label}")
                 return
             if not await (await worker.replace()).wait_ready():
@@ -293,7 +293,7 @@ class _Workers:
 
     async def _wait_for_others(self, leaving: _Worker) -> None:
         """Wait until the other workers take all their keys, so that no state is on its way when one more leaves."""
-        for other in self.kept:
+        for other in self.supervised:
             if other is leaving:
                 continue
             with trio.move_on_after(_SLOW):
@@ -303,7 +303,7 @@ class _Workers:
             await self._wait_ready(other)
 
     async def _wait_ready(self, worker: _Worker) -> None:
-        while worker in self.kept:
+        while worker in self.supervised:
             process, changed = worker.process, worker.changed
             if process is not worker.outgoing and await process.wait_ready():
                 return

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 _REMEMBERED: Final = 10
 _JUST_NOW: Final = 0.25
-"""Seconds after a standstill for which bytes from its time may wait to be read."""
+"""Seconds after a stall for which bytes from its time may wait to be read."""
 _TICKS: Final = 4
 """Measurements per probe interval. Every block of the loop that is longer than their distance shows up."""
 
@@ -57,12 +57,12 @@ class LoopLag:
         late = sum(end - max(began + half, start) for began, end in self._latest_stalls() if end > start)
         return late > (trio.current_time() - start) / 2
 
-    def stood_still(self, now: float) -> float:
-        """Return how long the event loop stood still if it has just gone on, else 0: what is read waited for so long.
+    def stalled_for(self, now: float) -> float:
+        """Return how long the event loop stalled if it has just gone on, else 0: what is read waited for so long.
 
         Every connection asks after a silence, so the answer has to be cheap.
         """
-        if now - self._due > self._longest:  # the measurement runs in this turn, too, but later
+        if now - self._due > self._longest:  # the measurement runs in this loop iteration, too, but later
             return now - self._due + self._interval
         began, ended = self._stalls[-1]
         return ended - began if now - ended < _JUST_NOW else 0.0

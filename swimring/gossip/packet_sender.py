@@ -18,8 +18,8 @@ from swimring.swim import (
     Rumour,
     Status,
     carries_broadcasts,
-    room_for_broadcasts,
-    room_for_rumours,
+    space_for_broadcasts,
+    space_for_rumours,
 )
 
 if TYPE_CHECKING:
@@ -194,16 +194,16 @@ class PacketSender:
         )
         if known is None:
             return envelope
-        room = room_for_rumours(envelope, budget=self._budget)
-        accused = self._accusation_of(known, room)
+        space = space_for_rumours(envelope, budget=self._budget)
+        accused = self._accusation_of(known, space)
         if accused is not None:
             first += (accused,)
-            room -= len(accused.encoded)
+            space -= len(accused.encoded)
         # Dead members receive rumours, so that they can refute. They get broadcasts once they are back.
         can_receive = carries_broadcasts(message) and known.status.active
-        share = self._broadcasting.broadcasts.queue.share(room) if can_receive else 0
+        share = self._broadcasting.broadcasts.queue.share(space) if can_receive else 0
         more = self._membership.rumours.take(
-            budget=room - share,
+            budget=space - share,
             limit=self._membership.retransmit_limit,
             receiver=known.name,
             besides=tuple([rumour.member.name for rumour in first]) if first else (),
@@ -214,20 +214,20 @@ class PacketSender:
 
     def _with_broadcasts(self, envelope: Envelope, *, receiver: str) -> Envelope:
         chosen = self._broadcasting.broadcasts.queue.take(
-            budget=room_for_broadcasts(envelope, budget=self._budget),
+            budget=space_for_broadcasts(envelope, budget=self._budget),
             limit=self._membership.retransmit_limit,
             receiver=receiver,
         )
         self._broadcasting.sent()
         return replace(envelope, broadcasts=tuple(chosen))
 
-    def _accusation_of(self, receiver: Member, room: int) -> Rumour | None:
+    def _accusation_of(self, receiver: Member, space: int) -> Rumour | None:
         # Lifeguard's buddy system: every message to a suspect carries the accusation, so that it can refute at once.
         record = self._membership.get(receiver.name)
         if record is None or record.status is Status.ALIVE:
             return None
-        accused = Rumour(member=record)  # without an accuser: the datagram may lack room for a second name
-        return accused if len(accused.encoded) <= room else None
+        accused = Rumour(member=record)  # without an accuser: the datagram may lack space for a second name
+        return accused if len(accused.encoded) <= space else None
 
     async def _send_or_queue(self, send: Callable[[Member], Awaitable[None]], to: Member) -> None:
         if self._resolver.cached(to.address) is not None:

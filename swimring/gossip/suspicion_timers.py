@@ -84,8 +84,8 @@ class SuspicionTimers:
 
     def _refutation_may_be_unread(self, suspicion: Suspicion, *, now: float) -> bool:
         """Return whether a refutation may still wait in the socket, because this process was paused or is late."""
-        stood_still = self._loop_lag.was_late_since(now - self._profile.probe_interval)
-        return stood_still or now - suspicion.deadline > self._profile.longest_lag
+        has_stalled = self._loop_lag.was_late_since(now - self._profile.probe_interval)
+        return has_stalled or now - suspicion.deadline > self._profile.longest_lag
 
     def _end_due(self, *, now: float) -> None:
         while self._due and self._due[0][0] <= now:

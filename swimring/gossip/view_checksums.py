@@ -46,7 +46,7 @@ class ViewChecksums:
             self._lags[sender.name] = message.lag
         spreading = bool(envelope.rumours or self._membership.rumours)
         if sender.status is not Status.ALIVE or (spreading and self._membership.suspicions):
-            return  # members end suspicions at different times, and the rumours about that are under way
+            return  # members end suspicions at different times, and the rumours about that are in flight
         if self._divergence.needs_exchange(
             mine=self._membership.checksum,
             theirs=message.checksum,

@@ -58,14 +58,14 @@ class OpenCall:
     ``parts`` and ``size`` hold an incomplete message; ``number`` is that of the first frame.
     """
 
-    __slots__ = ("call_id", "cancelled", "cast", "failed", "number", "parts", "size", "state", "stream_count", "usual")
+    __slots__ = ("call_id", "cancelled", "cast", "failed", "fast", "number", "parts", "size", "state", "stream_count")
 
     def __init__(self, streams: int = 0, state: CallState = _RUNNING) -> None:
         """Begin in ``state``, with that number of streams."""
         self.call_id = 0
         self.state = state
         self.stream_count = streams
-        self.usual = False
+        self.fast = False
         """Whether nothing has happened to the call but its request, in one frame."""
         self.cast = False
         self.cancelled = False
@@ -75,7 +75,7 @@ class OpenCall:
         self.size = 0
 
 
-class UsualCall(OpenCall):
+class FastCall(OpenCall):
     """A call made here whose reply arrives as a value: the call itself is the event."""
 
     __slots__ = ("value",)

@@ -85,7 +85,7 @@ class ConnectionState:
         self.data_allowance = SendWindow(min(peer.connection_window, MAX_UNSENT))
         self.message_allowance = SendWindow(min(peer.message_window, MAX_UNSENT))
         self.may_flood = peer.message_window > self.limits.message_window
-        """Whether `is_unread` can ever be true. Each reply asks, so the usual answer has to be cheap."""
+        """Whether `is_unread` can ever be true. Each reply asks, so the common answer has to be cheap."""
 
     def push_control_reply(self, packed: bytes) -> None:
         """Queue a reply that costs the peer no credit, such as PONG or DONE."""
@@ -165,7 +165,7 @@ class ConnectionState:
         """Return the id of a new call. Its streams have the ids that follow.
 
         Raises:
-            LocalProtocolError: the peer accepts no more streams; `Session.has_room` checks that.
+            LocalProtocolError: the peer accepts no more streams; `Session.has_capacity` checks that.
         """
         if self.local_streams + 1 + streams > self.peer.streams:
             raise LocalProtocolError(f"the peer takes at most {self.peer.streams} open streams")

@@ -27,7 +27,7 @@ MAX_CONTENT: Final = 64 * 1024 * 1024
 """The most bytes in a file."""
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
-_NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 _OURS_ALONE: Final = 0o600
 
 
@@ -97,7 +97,7 @@ class DirectoryStore:
         try:
             return await trio.to_thread.run_sync(operation, *args, limiter=self._thread)
         except OSError as error:
-            kind = StoreFull if error.errno in _NO_ROOM else StoreError
+            kind = StoreFull if error.errno in _NO_SPACE else StoreError
             raise kind(name, f"{os.strerror(error.errno or 0)}: {error.filename or self.path}") from error
 
     # --------------------------------------------------------------------------------------------- in a thread

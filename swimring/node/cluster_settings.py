@@ -171,11 +171,11 @@ class SettingsForAll:
         others = (one for one in self._rings.snapshot.members.values() if one.name != me.name and me.status.active)
         shown = {one.id: one.metadata.tags.get(SETTINGS_TAG, "") for one in others}
         # Without the tag, no member can see that this node has something new. So it gives until one shows its table.
-        settled = {mine} if self._lacks_room and mine not in shown.values() else {mine, ""}
+        settled = {mine} if self._lacks_space and mine not in shown.values() else {mine, ""}
         return [each for each in shown.items() if each[1] not in settled and self._compared.isdisjoint((each, each[1]))]
 
     @property
-    def _lacks_room(self) -> bool:
+    def _lacks_space(self) -> bool:
         return bool(self._table.checksum) and SETTINGS_TAG not in self._with_checksum(self._gossiper.me.metadata).tags
 
     async def _exchange(self, name: str) -> bool:
@@ -192,7 +192,7 @@ class SettingsForAll:
         return False
 
     def _with_checksum(self, metadata: Metadata) -> Metadata:
-        """Return ``metadata`` with the tag, unless that takes the room of something else."""
+        """Return ``metadata`` with the tag, unless that takes the space of something else."""
         with suppress(ConfigError):
             tags = {**metadata.tags, SETTINGS_TAG: self._table.checksum}
             if SETTINGS_TAG in metadata.tags:

@@ -81,7 +81,7 @@ class LoopWatch:
             thread.join()
 
     def restart_soon(self) -> None:
-        """Start the thread in the next turn of the event loop."""
+        """Start the thread in the next iteration of the event loop."""
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.start, idempotent=True)
 
@@ -96,7 +96,7 @@ class LoopWatch:
             asked, computed = self._host.boot_time(), _processor_time()
             self._wait(PATIENCE)
             waited = self._host.boot_time() - asked
-            # This thread, too, stands still if the process is stopped or gets no processor. That is no handler's fault.
+            # This thread, too, stalls if the process is stopped or gets no processor. That is no handler's fault.
             ran = waited < 2 * PATIENCE or _processor_time() - computed > waited / 2
             if not (self._answered or self._stopping) and ran:
                 self._report(waited, asked)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
-from swimring.swim import HANDOVER_TAG, UNWELL_TAG, services_in, with_services
+from swimring.swim import HANDOFF_TAG, UNWELL_TAG, services_in, with_services
 
 from .settings import replaced_metadata
 
@@ -35,7 +35,7 @@ class OfferedServices:
         self._gossiper = gossiper
         self._publish_ring = publish_ring
         self.checked = frozenset(checked)
-        """The services with health checks. The metadata always has room to mark them as unwell."""
+        """The services with health checks. The metadata always has space to mark them as unwell."""
 
     @property
     def members(self) -> int:
@@ -54,7 +54,7 @@ class OfferedServices:
             checked: whether it has health checks, if the node was not opened with it.
 
         Raises:
-            ConfigError: the metadata of this node has no room for the name; nothing has changed.
+            ConfigError: the metadata of this node has no space for the name; nothing has changed.
             NodeClosed: this node has left.
         """
         will_be_checked = self.checked | {name} if checked else self.checked
@@ -64,7 +64,7 @@ class OfferedServices:
     async def withdraw(self, name: str, *, unwell: bool = False) -> None:
         """Withdraw the service ``name``; without effect if it is not offered. Its handlers still answer calls.
 
-        The others go on asking this node for states of its keys, until `finish_handover`. With ``unwell``, they learn
+        The others go on asking this node for states of its keys, until `finish_handoff`. With ``unwell``, they learn
         that the service is withdrawn because of its health checks, and will come back.
 
         Raises:
@@ -75,12 +75,12 @@ class OfferedServices:
             return
         checked = self.checked - {name}
         try:
-            await self._change(name, offered=False, tag=HANDOVER_TAG, checked=checked)
-        except ConfigError:  # no room for the tag
+            await self._change(name, offered=False, tag=HANDOFF_TAG, checked=checked)
+        except ConfigError:  # no space for the tag
             await self._change(name, offered=False, tag=None, checked=checked)
         self.checked = checked
 
-    async def finish_handover(self, name: str) -> None:
+    async def finish_handoff(self, name: str) -> None:
         """Announce that this node holds no states of the service ``name`` that others need.
 
         Raises:
@@ -93,7 +93,7 @@ class OfferedServices:
 
         def changed(metadata: Metadata) -> Metadata:
             tags: Mapping[str, str] = metadata.tags
-            for each in (UNWELL_TAG, HANDOVER_TAG):
+            for each in (UNWELL_TAG, HANDOFF_TAG):
                 others = set(services_in(metadata, each)) - {name}
                 tags = with_services(tags, each, {*others, name} if each == tag else others)
             services = tuple(each for each in metadata.services if each != name)

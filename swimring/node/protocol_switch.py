@@ -1,7 +1,7 @@
 """One listener for all protocols: the first byte of a connection selects its protocol, with TLS or without.
 
 A new connection has 5 s and one read to identify itself; afterwards the limits of its protocol apply. Each kind has its
-own bound, so that a flood of one kind leaves room for the others. Beyond the bound one connection is closed at once,
+own bound, so that a flood of one kind leaves space for the others. Beyond the bound one connection is closed at once,
 which is cheaper for both sides than a queue: the oldest one that has sent nothing, or the newest one of a protocol.
 """
 

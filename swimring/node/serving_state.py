@@ -81,7 +81,7 @@ class ServingStateWriter:
     async def announce_scarce_memory(self, ownership: Ownership) -> None:
         """Announce when there is no memory for new keys, and when there is again, until cancelled.
 
-        Nothing is announced if the metadata has no room for it.
+        Nothing is announced if the metadata has no space for it.
         """
         with suppress(NodeClosed, ConfigError):
             while True:

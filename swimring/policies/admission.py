@@ -88,7 +88,7 @@ class OverloadProof:
         self._until = -math.inf
 
     def refuses(self, *, waited: float, time: float, now: float) -> bool:
-        """Take in the wait of the call whose turn has come, and return whether that call is refused."""
+        """Take in the wait of the call that has reached the front, and return whether that call is refused."""
         self._departures.stayed()
         if waited >= LATE * time:
             if now >= self._until:
@@ -134,8 +134,8 @@ class Line(Generic[_T]):
 class AdmissionQueue(Generic[_T]):
     """Lines that share the time of the event loop, by deficit round robin (Shreedhar and Varghese, 1995).
 
-    Within a line the keys take turns, and the calls of one key keep their order. It holds as many calls as peers may
-    have open. Up to 1,024 lines without calls are kept for their proofs.
+    Within a line the keys are served in round robin, and the calls of one key keep their order. It holds as many calls
+    as peers may have open. Up to 1,024 lines without calls are kept for their proofs.
     """
 
     def __init__(self) -> None:

@@ -21,15 +21,15 @@ _LEAST_BOUND: Final = 16
 class HandlerLoad:
     """The calls of one handler that have begun to wait in it."""
 
-    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_time", "_took", "under_way", "until")
+    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_time", "_took", "in_flight", "until")
 
     def __init__(self) -> None:
         """Start without calls."""
-        self.under_way = 0
+        self.in_flight = 0
         """The caller counts each call here when it begins to wait, and when it ends."""
         self.until = -math.inf
         """When the proof of overload ends."""
-        # Means of the calls under way when a call began, and of its duration. The quotient is the rate of the handler.
+        # Means of the calls in flight when a call began, and of its duration. The quotient is the rate of the handler.
         self._ahead = self._took = 0.0
         self._last: deque[float] = deque(maxlen=_RUN)
         self._quickest = math.inf  # since the last proof
@@ -37,7 +37,7 @@ class HandlerLoad:
         self._departures = Departures()
 
     def answered(self, *, ahead: int, took: float) -> None:
-        """Take in an answer to a call that began with ``ahead`` calls under way, itself included."""
+        """Take in an answer to a call that began with ``ahead`` calls in flight, itself included."""
         self._ahead += (ahead - self._ahead) / _RUN
         self._took += (took - self._took) / _RUN
         self._last.append(took)
@@ -67,12 +67,12 @@ class HandlerLoad:
         """
         patience = self._departures.patience(time, now=now)
         if patience == math.inf and time > SIMILAR * self._time:
-            return False  # the rate was measured with few calls under way, and a batch may get a far higher one
+            return False  # the rate was measured with few calls in flight, and a batch may get a far higher one
         time = min(time, patience)
         bound = self._ahead / self._took * time * PATIENCE if self._took else math.inf
-        if self.under_way < max(bound, _LEAST_BOUND):
+        if self.in_flight < max(bound, _LEAST_BOUND):
             return False
-        if self.under_way <= _LEAST_BOUND and bound < _LEAST_BOUND:
+        if self.in_flight <= _LEAST_BOUND and bound < _LEAST_BOUND:
             self.until = now
             return False
         self.until = now + PROOF_LASTS

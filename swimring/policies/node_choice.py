@@ -1,6 +1,6 @@
-"""The choice of a node for a call without a key: in turn, but not those that cost far more than the cheapest.
+"""The choice of a node for a call without a key: in round robin, but not those that cost far more than the cheapest.
 
-The cost is that of Finagle's "peak EWMA": latency times the attempts under way. It is compared with other nodes, never
+The cost is that of Finagle's "peak EWMA": latency times the attempts in flight. It is compared with other nodes, never
 with a limit, so a fault of all nodes excludes none. A skipped node is tried again when its latency has decayed.
 """
 
@@ -28,22 +28,22 @@ _MOST_IDLE: Final = 4096
 class NodeCost:
     """What one caller has measured of one service on one node."""
 
-    __slots__ = ("_at", "_has_failed", "_latency", "under_way")
+    __slots__ = ("_at", "_has_failed", "_latency", "in_flight")
 
     def __init__(self) -> None:
         """Start as cheap as a node can be."""
-        self.under_way = 0
+        self.in_flight = 0
         """The caller counts each attempt here when it begins, and when it ends."""
         self._latency, self._at = 0.0, -math.inf
         self._has_failed = False
 
     def cost(self, now: float) -> float:
         """Return the cost of a further attempt."""
-        return (self._latency * math.exp((self._at - now) / _DECAY) + _FLOOR) * (self.under_way + 1)
+        return (self._latency * math.exp((self._at - now) / _DECAY) + _FLOOR) * (self.in_flight + 1)
 
     def reason(self, now: float) -> str:
         """Return what makes the node costly: ``busy`` with attempts, ``failing`` or ``slow``."""
-        if self.under_way + 1 > self.cost(now) / (self.under_way + 1) / _FLOOR:
+        if self.in_flight + 1 > self.cost(now) / (self.in_flight + 1) / _FLOOR:
             return "busy"
         return "failing" if self._has_failed else "slow"
 
@@ -65,7 +65,7 @@ class NodeChoice:
     """The costs that one caller has measured, by service and generation of a node."""
 
     def __init__(self) -> None:
-        """Start without costs. Beyond 4,096 of them, those without attempts under way are dropped."""
+        """Start without costs. Beyond 4,096 of them, those without attempts in flight are dropped."""
         self._costs: dict[tuple[str, NodeId], NodeCost] = {}
         self._most = _MOST_IDLE
 
@@ -74,18 +74,18 @@ class NodeChoice:
         cost = self._costs.get((service, node))
         if cost is None:
             if len(self._costs) >= self._most:
-                self._costs = {name: kept for name, kept in self._costs.items() if kept.under_way}
+                self._costs = {name: kept for name, kept in self._costs.items() if kept.in_flight}
                 self._most = len(self._costs) + _MOST_IDLE
             cost = self._costs[service, node] = NodeCost()
         return cost
 
     def order(
-        self, service: str, nodes: Sequence[tuple[NodeId, str]], *, turn: int, zone: str, now: float
+        self, service: str, nodes: Sequence[tuple[NodeId, str]], *, rotation: int, zone: str, now: float
     ) -> tuple[list[int], str | None]:
         """Return the indices of ``nodes``, each given with its zone, in the order in which a call tries them.
 
         Cheap nodes in the caller's ``zone`` come first, then the other cheap ones, then the costly ones. The text is
-        the reason why the node whose ``turn`` it is counts as costly; None if it is cheap.
+        the reason why the node that ``rotation`` points at counts as costly; None if it is cheap.
         """
         measured = [self._costs.get((service, node), _UNKNOWN) for node, _zone in nodes]
         costs = [one.cost(now) for one in measured]
@@ -95,7 +95,7 @@ class NodeChoice:
             groups[2 if cost > bound else 1 if zone and nodes[at][1] != zone else 0].append(at)
         ordered = []
         for group in filter(None, groups):
-            first = turn % len(group)
+            first = rotation % len(group)
             ordered += group[first:] + group[:first]
-        due = turn % len(nodes)
+        due = rotation % len(nodes)
         return ordered, measured[due].reason(now) if costs[due] > bound else None

@@ -58,7 +58,7 @@ class DirectPeer:
         return self._connection.outbound.open(call)
 
     async def drain(self) -> None:
-        """Take no more calls from the other side and wait until those under way, of both sides, are over."""
+        """Take no more calls from the other side and wait until those in flight, of both sides, are over."""
         self._connection.go_away(GoAwayCode.DRAINING, "the other end is leaving")
         await self._connection.wait_idle()
 

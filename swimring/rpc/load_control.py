@@ -36,11 +36,11 @@ class LoadControl:
         self._warned: dict[tuple[str, str], float] = {}
 
     def load_of(self, ns: str, cmd: str) -> HandlerLoad:
-        """Return the load of a handler. Without room in the table, its measurements are not kept."""
+        """Return the load of a handler. Without capacity in the table, its measurements are not kept."""
         load = self._loads.get((ns, cmd))
         if load is None:
             if len(self._loads) >= MAX_HANDLERS:
-                self._loads = {name: kept for name, kept in self._loads.items() if kept.under_way}
+                self._loads = {name: kept for name, kept in self._loads.items() if kept.in_flight}
             load = HandlerLoad()
             if len(self._loads) < MAX_HANDLERS:
                 self._loads[ns, cmd] = load

@@ -39,7 +39,7 @@ _MINUTE_LIMIT: Final = 1 << 32
 
 
 class Sealing(enum.Enum):
-    """Use of encryption by a node with a secret. A running cluster is restarted with each member in turn."""
+    """Use of encryption by a node with a secret. A running cluster is restarted one member at a time."""
 
     ACCEPT = "accept"
     """Send plain gossip, accept plain and encrypted gossip."""

@@ -14,7 +14,7 @@ from typing import Final
 from swimring._internal.durations import convert_fields
 from swimring.errors import ConfigError
 
-DATAGRAM_BUDGET: Final = 1400  # fits an Ethernet frame with room for IPv6, UDP and a tunnel
+DATAGRAM_BUDGET: Final = 1400  # fits an Ethernet frame with space for IPv6, UDP and a tunnel
 _SMALLEST_BUDGET: Final = 1300  # the largest record in an ack between members with the longest names, sealed
 LARGEST_BROADCAST: Final = 750
 """The most bytes of name and payload, encoded. Sealed and between members with the longest names, a broadcast of this

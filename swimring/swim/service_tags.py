@@ -1,8 +1,8 @@
 """Reserved tags: the services that a member cannot fully offer, and the checksum of its settings for all nodes.
 
 A service in the tag `UNWELL_TAG` that the member still offers is *unwell*: its health check fails, and the member takes
-its calls. One that the member does not offer is *withdrawn*. A service in the tag `HANDOVER_TAG` was removed from the
-member, which still hands over the states of its keys.
+its calls. One that the member does not offer is *withdrawn*. A service in the tag `HANDOFF_TAG` was removed from the
+member, which still hands off the states of its keys.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ if TYPE_CHECKING:
     from .member import Metadata
 
 UNWELL_TAG: Final = "swimring.unwell"
-HANDOVER_TAG: Final = "swimring.handover"
+HANDOFF_TAG: Final = "swimring.handover"
 SETTINGS_TAG: Final = "swimring.settings"
-_TAGS: Final = (UNWELL_TAG, HANDOVER_TAG)
+_TAGS: Final = (UNWELL_TAG, HANDOFF_TAG)
 
 
 def services_in(metadata: Metadata, tag: str) -> tuple[str, ...]:

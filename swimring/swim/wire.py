@@ -149,7 +149,7 @@ def check_magic(data: bytes) -> None:
         raise BytesRefused("version", f"gossip version {data[0] & 0x0F}; this node supports {VERSION}")
 
 
-def room_for_rumours(envelope: Envelope, *, budget: int) -> int:
+def space_for_rumours(envelope: Envelope, *, budget: int) -> int:
     """Return how many bytes of rumours fit into ``envelope`` in a datagram of ``budget`` bytes."""
     length_of_the_list = 2  # the one byte for up to 23 items is already included
     return budget - 1 - TAG_SIZE - len(_encoded(envelope)) - length_of_the_list
@@ -160,9 +160,9 @@ def carries_broadcasts(message: Message) -> bool:
     return type(message) in _BROADCASTS_AT
 
 
-def room_for_broadcasts(envelope: Envelope, *, budget: int) -> int:
+def space_for_broadcasts(envelope: Envelope, *, budget: int) -> int:
     """Return how many bytes of broadcasts fit into ``envelope``, which has none yet, in ``budget`` bytes."""
-    return room_for_rumours(envelope, budget=budget) - LIST_OVERHEAD
+    return space_for_rumours(envelope, budget=budget) - LIST_OVERHEAD
 
 
 def _sealed(data: bytes, key: bytes) -> bytes:

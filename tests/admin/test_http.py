@@ -324,7 +324,7 @@ async def test_a_connection_beyond_the_bound_replaces_the_oldest_idle_one() -> N
         nursery.cancel_scope.cancel()
 
 
-async def test_refused_clients_and_those_that_do_not_read_make_room(autojump_clock: trio.testing.MockClock) -> None:
+async def test_refused_clients_and_those_that_do_not_read_free_space(autojump_clock: trio.testing.MockClock) -> None:
     server = HttpServer(answer)
     async with trio.open_nursery() as nursery:
         for number in range(MAX_CONNECTIONS):

@@ -766,7 +766,7 @@ async def test_a_websocket_that_closes_behind_a_full_window_cancels_its_call(net
 
 @pytest.mark.parametrize("pause", [0.2, 1000])
 @simulated
-async def test_a_client_far_ahead_waits_for_a_slow_handler_but_not_for_one_that_stands_still(network, pause):
+async def test_a_client_far_ahead_waits_for_a_slow_handler_but_not_for_one_that_stalls(network, pause):
     async with served(network, slow_reader(pause), within=5) as web, web.connect("WS", "/api/slow/read") as socket:
         for _ in range(90):
             await socket.send({"item": "x" * 100_000})

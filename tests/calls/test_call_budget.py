@@ -10,7 +10,7 @@ from swimring.rpc import TRIO
 
 
 def spent():
-    """Return a budget whose ten attempts are under way."""
+    """Return a budget whose ten attempts are in flight."""
     budget = CallBudget(TRIO, "load")
     budget.refused(time=1, now=trio.current_time())
     assert sum(budget.take_nowait(now=trio.current_time()) for _ in range(20)) == 10

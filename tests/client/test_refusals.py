@@ -187,7 +187,7 @@ async def test_no_call_waits_for_a_source_that_is_slow_to_end_when_their_connect
             assert not patience.cancelled_caught
 
 
-async def test_an_idempotent_call_to_a_node_that_stands_still_goes_on_when_the_node_is_declared_dead() -> None:
+async def test_an_idempotent_call_to_a_node_that_stalls_goes_on_when_the_node_is_declared_dead() -> None:
     async with tiny_cluster() as cluster:
         first, second = await cluster.start("a"), await cluster.start("b")
 

@@ -160,7 +160,7 @@ async def test_a_load_counts_the_outcomes_of_its_calls(cluster: Cluster) -> None
     assert {record.value for record in load.records} <= {"n1", "n2"}
 
 
-def test_no_process_outlives_its_cluster_not_even_one_that_stands_still() -> None:
+def test_no_process_outlives_its_cluster_not_even_one_that_stalls() -> None:
     pids: list[int] = []
 
     async def rule(cluster: Cluster) -> None:

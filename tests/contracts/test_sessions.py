@@ -229,7 +229,7 @@ async def test_calls_cancelled_in_the_middle_of_their_frames_leave_the_connectio
         assert reply["blob"] == BLOB[: 900 * 1024]
 
 
-async def test_draining_lets_calls_under_way_finish_and_refuses_others(transport: Transport, tmp_path: Path) -> None:
+async def test_draining_lets_calls_in_flight_finish_and_refuses_others(transport: Transport, tmp_path: Path) -> None:
     server = Server()
     answers: list[object] = []
     async with two_ends(transport, tmp_path, server) as (there, here), trio.open_nursery() as nursery:

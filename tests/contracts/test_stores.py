@@ -105,7 +105,7 @@ def test_writing_beyond_the_limit_of_a_file_changes_nothing(in_a_world: World) -
     in_a_world(rule)
 
 
-def test_operations_take_turns_in_the_order_they_were_asked_in(in_a_world: World) -> None:
+def test_operations_run_in_the_order_they_were_asked_in(in_a_world: World) -> None:
     async def rule(store: Store) -> None:
         async def add(number: int) -> None:
             await trio.lowlevel.checkpoint()

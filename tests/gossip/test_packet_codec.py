@@ -30,7 +30,7 @@ from swimring.swim import (
     Rumour,
     Status,
     encode_frame,
-    room_for_rumours,
+    space_for_rumours,
 )
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ def test_the_largest_record_fits_the_smallest_datagram(letter: str) -> None:
         contents=2**64 - 1,
     )
     budget = dataclasses.replace(Profile.lan(), datagram_budget=1300).datagram_budget - envelopes(OLD).overhead
-    assert len(Rumour(member=largest).encoded) <= room_for_rumours(empty, budget=budget)
+    assert len(Rumour(member=largest).encoded) <= space_for_rumours(empty, budget=budget)
 
 
 def test_a_sealed_connection_accepts_no_gap_and_no_repetition() -> None:

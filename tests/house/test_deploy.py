@@ -126,7 +126,7 @@ async def test_probes_ask_for_paths_that_there_are() -> None:
     assert await answer_at(path) == 503
 
 
-def test_a_node_has_time_to_hand_over_its_keys() -> None:
+def test_a_node_has_time_to_hand_off_its_keys() -> None:
     grace = [COMPOSE["services"][name]["stop_grace_period"].removesuffix("s") for name in ("n1", "n2", "n3")]
     for seconds in (POD["terminationGracePeriodSeconds"], unit()["Service"]["TimeoutStopSec"], *grace):
         assert int(seconds) >= LEAVING + 5

@@ -97,7 +97,7 @@ async def test_the_suggested_commands_work_on_the_ring_of_the_demo() -> None:
 @needs_proc
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_ends_the_demo_and_its_nodes(number: signal.Signals) -> None:
-    """The demo runs in a terminal, because the progress bar shows when it is under way."""
+    """The demo runs in a terminal, because the progress bar shows when it is in flight."""
     master, slave = os.openpty()
     process = None
     try:

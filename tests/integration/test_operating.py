@@ -48,7 +48,7 @@ async def test_a_node_is_cordoned_and_uncordoned_by_its_name(cluster: str) -> No
             assert f"name one that takes part in cluster {cluster}: a, b, c" in err
 
 
-async def test_a_drained_node_hands_over_its_keys_and_ends_with_status_0(cluster: str) -> None:
+async def test_a_drained_node_hands_off_its_keys_and_ends_with_status_0(cluster: str) -> None:
     with trio.fail_after(HANGS):
         async with three(cluster, COUNTER) as nodes:
             via = ("--join", await nodes["a"].wait_address())

@@ -145,7 +145,7 @@ async def deployed(folder, cluster: str):
             assert await deployment.parent.wait_ended() == 0
 
 
-async def test_sigusr2_replaces_the_workers_in_turn_and_no_call_fails(tmp_path, cluster: str) -> None:
+async def test_sigusr2_replaces_the_workers_one_at_a_time_and_no_call_fails(tmp_path, cluster: str) -> None:
     async with deployed(tmp_path, cluster) as deployment:
         before = deployment.counts.total()
         said = await deployment.deploy("the new", until="all workers are replaced")

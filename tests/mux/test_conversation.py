@@ -58,7 +58,7 @@ class Conversation(RuleBasedStateMachine):
     def ask(self, side: int, size: int, streams: int, kind: CallKind) -> None:
         me = self.sides[side]
         header = CallHeader(ns="s", cmd=f"c{len(me.made)}", kind=kind, streams=("x", "y", "z")[:streams])
-        if me.session.has_room(size + 100, streams=streams) and not me.session.peer_going_away:
+        if me.session.has_capacity(size + 100, streams=streams) and not me.session.peer_going_away:
             me.ask(header, NOISE[len(me.made) :][:size])
 
     @rule(side=sides, size=sizes)

@@ -18,6 +18,7 @@ from swimring.mux import (
     DataArrived,
     EndArrived,
     FailureArrived,
+    FastCall,
     GoAwayArrived,
     GoAwayCode,
     Hello,
@@ -31,7 +32,6 @@ from swimring.mux import (
     ReplyArrived,
     ResetArrived,
     Session,
-    UsualCall,
     cluster_digest,
     encode_fields,
     pack_item,
@@ -378,9 +378,9 @@ def test_a_call_was_sent_once_its_first_bytes_were_taken() -> None:
 def test_the_number_of_open_streams_is_limited_by_both_sides() -> None:
     link = Link(TIGHT)
     for _ in range(3):
-        assert link.here.has_room(100, streams=1)
+        assert link.here.has_capacity(100, streams=1)
         link.ask(streams=("x",))
-    assert not link.here.has_room(100)
+    assert not link.here.has_capacity(100)
     with pytest.raises(LocalProtocolError, match="at most 6 open streams"):
         link.ask()
     link.pump()
@@ -392,19 +392,19 @@ def test_a_request_with_more_streams_than_the_peer_ever_accepts_fails_at_once() 
     link = Link(TIGHT)
     link.ask()
     names = tuple("abcdef")
-    assert not link.here.has_room(100, streams=5)
-    assert link.here.has_room(100, streams=6)
+    assert not link.here.has_capacity(100, streams=5)
+    assert link.here.has_capacity(100, streams=6)
     with pytest.raises(LocalProtocolError, match="at most 6 open streams"):
         link.ask(streams=names)
 
 
-def test_the_fast_path_sends_nothing_if_there_is_no_room() -> None:
+def test_the_fast_path_sends_nothing_if_there_is_no_capacity() -> None:
     link = Link(Limits(streams=2, message_window=32 * 1024, message=16 * 1024))
     big = encode_fields({"b": bytes(15_000)})
 
     def ask(body: bytes) -> int:
-        call = UsualCall()
-        return call.call_id if link.here.send_usual(call, "s", "c", "k", 1.0, body, idempotent=False) else 0
+        call = FastCall()
+        return call.call_id if link.here.send_fast(call, "s", "c", "k", 1.0, body, idempotent=False) else 0
 
     assert [ask(big) for _ in range(3)] == [1, 3, 0]
     link.pump()
@@ -419,11 +419,11 @@ def test_messages_need_credit_which_returns_when_they_are_complete() -> None:
     link = Link(TIGHT)
     body = encode_fields({"blob": bytes(15_000)})
     calls = [link.here.request(ASK, body), link.here.request(ASK, body)]
-    assert not link.here.has_room(15_000)
+    assert not link.here.has_capacity(15_000)
     with pytest.raises(LocalProtocolError, match="credit"):
         link.here.request(ASK, body)
     assert CreditArrived(stream_id=0) in link.pump()[0]
-    assert link.here.has_room(15_000)
+    assert link.here.has_capacity(15_000)
     for call_id in calls:
         link.there.reply(call_id, bytes(15_000))
     assert not link.there.has_credit(15_000)
@@ -435,7 +435,7 @@ def test_messages_need_credit_which_returns_when_they_are_complete() -> None:
 def test_unreturned_credit_never_blocks_a_whole_message(sizes: tuple[int, ...]) -> None:
     link = Link(TIGHT)
     for size in sizes * 5:
-        assert link.here.has_room(size + 15)
+        assert link.here.has_capacity(size + 15)
         call_id = link.here.request(ASK, bytes(size))
         link.pump()
         assert link.there.has_credit(size)
@@ -501,7 +501,7 @@ def test_the_connection_has_a_window_of_its_own() -> None:
 def test_credit_returns_in_time_for_a_sender_that_uses_a_part_of_a_very_large_window() -> None:
     link = Link(Limits(message_window=1024 * MIB, message=16 * MIB))
     for _ in range(12):
-        assert link.here.has_room(10 * MIB)
+        assert link.here.has_capacity(10 * MIB)
         call_id = link.here.request(CallHeader(ns="s", cmd="c"), encode_fields({"data": bytes(9 * MIB)}))
         link.pump()
         link.there.reply(call_id, encode(None))
@@ -566,7 +566,7 @@ def test_a_reset_drops_unsent_data_and_returns_its_credit() -> None:
     assert link.here.send(stream, bytes(20_000)) == 16384
 
 
-def test_streams_take_turns() -> None:
+def test_streams_are_served_in_round_robin() -> None:
     link = Link()
     one, two = link.ask(streams=("x",)) + 2, link.ask(streams=("x",)) + 2
     link.pump()

@@ -182,7 +182,7 @@ async def test_the_mark_of_an_unwell_service_survives_other_tags_and_cannot_be_s
 
 
 @simulated
-async def test_a_node_keeps_room_for_the_mark(network: SimulatedNetwork) -> None:
+async def test_a_node_keeps_space_for_the_mark(network: SimulatedNetwork) -> None:
     almost_full = {"t": "x" * 470}
     async with node_at(network, "a", Shop().service, tags=almost_full):
         pass

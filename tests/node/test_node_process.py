@@ -47,7 +47,7 @@ trio.run(main)
 @pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="waits for a process that is no child, as Linux can")
 @pytest.mark.parametrize("wrapper", [[], ["nohup"]], ids=["plain", "nohup"])
 async def test_a_frozen_process_ends_when_its_parent_dies_at_once(wrapper: list[str]) -> None:
-    """The kernel wakes only processes that stand still at that moment."""
+    """The kernel wakes only processes that stall at that moment."""
     with trio.fail_after(HANGS):
         for _ in range(1 if wrapper else 4):
             command = [*wrapper, sys.executable, "-c", PARENT]

@@ -9,7 +9,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.service import Service
-from swimring.swim import HANDOVER_TAG
+from swimring.swim import HANDOFF_TAG
 from tests.support.simulated_nodes import Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
@@ -45,14 +45,14 @@ async def test_services_change_beside_other_changes_of_the_metadata(network: Sim
         nursery.start_soon(a.cordon)
         await trio.testing.wait_all_tasks_blocked()
         assert a.me.metadata.services == ("books",)
-        assert a.me.metadata.tags == {"rack": "7", HANDOVER_TAG: "shop"}, "others ask it for states"
+        assert a.me.metadata.tags == {"rack": "7", HANDOFF_TAG: "shop"}, "others ask it for states"
         assert a.me.metadata.serving_state.phase == 1
-        await a.offered_services.finish_handover("shop")
+        await a.offered_services.finish_handoff("shop")
         assert a.me.metadata.tags == {"rack": "7"}
 
 
 @simulated
-async def test_a_service_without_room_in_the_metadata_is_refused(network: SimulatedNetwork) -> None:
+async def test_a_service_without_space_in_the_metadata_is_refused(network: SimulatedNetwork) -> None:
     async with nodes_at(network, "a", Shop().service, tags={"t": "x" * 440}) as (a,):
         await a.offered_services.offer("fits")
         with pytest.raises(ConfigError, match="512 bytes"):

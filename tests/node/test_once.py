@@ -111,7 +111,7 @@ def test_an_answer_or_a_state_that_is_too_large_fails_the_call_and_changes_nothi
     on_one_node(bank, scenario)
 
 
-def test_changes_that_a_plain_handler_has_not_kept_survive_an_error() -> None:
+def test_changes_that_a_plain_handler_has_not_committed_survive_an_error() -> None:
     bank = Bank()
 
     @bank.service.on("note")

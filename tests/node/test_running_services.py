@@ -61,7 +61,7 @@ class Counter:
 
 
 @simulated
-async def test_an_added_service_answers_and_takes_keys_and_a_removed_one_hands_them_over(
+async def test_an_added_service_answers_and_takes_keys_and_a_removed_one_hands_them_off(
     network: SimulatedNetwork,
 ) -> None:
     counter, shop = Counter(), Shop()

@@ -178,7 +178,7 @@ def test_a_renewed_certificate_is_shown_without_a_restart_and_calls_go_on(author
     simulate(scenario)
 
 
-def test_leaving_over_tls_lets_calls_under_way_finish(authority: Authority) -> None:
+def test_leaving_over_tls_lets_calls_in_flight_finish(authority: Authority) -> None:
     async def scenario(network: SimulatedNetwork) -> None:
         shop, tls = Shop(), authority.issue()
         answers: list[str] = []

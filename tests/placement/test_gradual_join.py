@@ -181,7 +181,7 @@ class Rings:
     def __init__(self, *members: Member) -> None:
         self.rings = Rebalancer(Table(*members), cluster="test")
 
-    def turn(self, *members: Member) -> frozenset[str]:
+    def change(self, *members: Member) -> frozenset[str]:
         self.rings.update(members)
         self.rings.flush()
         return self.rings.snapshot.kept
@@ -193,25 +193,25 @@ A, B = member("a"), serving_state(member("b"), hold=30)
 @pytest.mark.parametrize("status", [Status.DEAD, Status.LEFT])
 async def test_the_place_of_a_restarting_member_is_held(status: Status, autojump_clock: trio.testing.MockClock) -> None:
     rings = Rings(A, B)
-    assert rings.turn(A, replace(B, status=status)) == {"b"}
+    assert rings.change(A, replace(B, status=status)) == {"b"}
     assert list(rings.rings.ring("kv").nodes) == ["a"], "the other node serves its keys"
     await trio.sleep(10)
-    assert rings.rings.kept_for("b") == pytest.approx(20)
-    assert rings.turn(A, replace(B, generation=2)) == frozenset()
-    assert rings.rings.kept_for("b") == pytest.approx(20), "the restarted member asks for its hold"
-    assert rings.rings.kept_for("a") == 0
+    assert rings.rings.held_for("b") == pytest.approx(20)
+    assert rings.change(A, replace(B, generation=2)) == frozenset()
+    assert rings.rings.held_for("b") == pytest.approx(20), "the restarted member asks for its hold"
+    assert rings.rings.held_for("a") == 0
 
 
 async def test_the_end_of_a_hold_publishes_a_snapshot(autojump_clock: trio.testing.MockClock) -> None:
     rings = Rings(A, B)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(rings.rings.run)
-        assert rings.turn(A, replace(B, status=Status.DEAD)) == {"b"}
+        assert rings.change(A, replace(B, status=Status.DEAD)) == {"b"}
         sequence, began = rings.rings.sequence, trio.current_time()
         snapshot = await rings.rings.wait_changed(sequence)
         assert trio.current_time() - began == pytest.approx(30)
         assert snapshot.kept == frozenset()
-        assert rings.rings.kept_for("b") == 0
+        assert rings.rings.held_for("b") == 0
         nursery.cancel_scope.cancel()
 
 
@@ -226,16 +226,16 @@ async def test_the_end_of_a_hold_publishes_a_snapshot(autojump_clock: trio.testi
 )
 async def test_no_place_is_held_for_a_member_that_does_not_come_back(gone: Member) -> None:
     before = B if gone.incarnation == LAST_INCARNATION or gone.status is Status.LEFT else member("b")
-    assert Rings(A, before).turn(A, gone) == frozenset()
+    assert Rings(A, before).change(A, gone) == frozenset()
 
 
 async def test_a_hold_ends_when_the_member_turns_out_to_have_left_for_good() -> None:
     rings = Rings(A, B)
-    assert rings.turn(A, replace(B, status=Status.DEAD)) == {"b"}
-    assert rings.turn(A, replace(serving_state(B, hold=0), status=Status.LEFT, incarnation=1)) == frozenset()
+    assert rings.change(A, replace(B, status=Status.DEAD)) == {"b"}
+    assert rings.change(A, replace(serving_state(B, hold=0), status=Status.LEFT, incarnation=1)) == frozenset()
 
 
 async def test_a_restart_without_an_observed_death_has_a_hold_as_well() -> None:
     rings = Rings(A, B)
-    assert rings.turn(A, replace(B, generation=2)) == frozenset()
-    assert rings.rings.kept_for("b") == pytest.approx(30, abs=1)
+    assert rings.change(A, replace(B, generation=2)) == frozenset()
+    assert rings.rings.held_for("b") == pytest.approx(30, abs=1)

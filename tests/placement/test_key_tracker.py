@@ -41,7 +41,7 @@ class Watching:
         self.rings = Rebalancer(Table(*(members or (A,))), cluster="test")
         self.tracking = Tracking(self.rings, me=lambda: "a")
 
-    def turn(self, *members: Member) -> None:
+    def change(self, *members: Member) -> None:
         """Change the members to these."""
         with self.rings.subscribe(self.tracking.follow):
             self.rings.update(members)
@@ -76,7 +76,7 @@ async def test_a_move_is_reported_with_the_new_owner() -> None:
     """U33."""
     watching = Watching()
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="b"), replicas=0) as tracker:
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == [OwnerChanged(to=B, reason="joined")]
 
 
@@ -84,7 +84,7 @@ async def test_a_key_outside_of_all_moved_ranges_reports_nothing() -> None:
     """U34, U35: keys before and after the ranges that move."""
     watching = Watching()
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="a"), replicas=0) as tracker:
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == []
 
 
@@ -93,7 +93,7 @@ async def test_a_move_is_reported_once_however_often_the_ring_changes_afterwards
     watching = Watching()
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="b"), replicas=1) as tracker:
         for members in ((A, B), (A, B, C), (A,), (A, B)):
-            watching.turn(*members)
+            watching.change(*members)
         assert taken(tracker) == [OwnerChanged(to=B, reason="joined")]
         assert taken(tracker) == []
 
@@ -101,8 +101,8 @@ async def test_a_move_is_reported_once_however_often_the_ring_changes_afterwards
 async def test_a_key_that_moved_and_came_back_between_two_reads_has_moved() -> None:
     watching = Watching()
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="b"), replicas=0) as tracker:
-        watching.turn(A, B)
-        watching.turn(A)
+        watching.change(A, B)
+        watching.change(A)
         assert taken(tracker) == [OwnerChanged(to=B, reason="joined")]
 
 
@@ -114,7 +114,7 @@ async def test_all_trackers_of_a_key_report_its_move() -> None:
         watching.tracking.open("kv", key, replicas=0) as one,
         watching.tracking.open("kv", key, replicas=0) as other,
     ):
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(one) == taken(other) == [OwnerChanged(to=B, reason="joined")]
 
 
@@ -136,7 +136,7 @@ async def test_a_tracker_reports_nothing_after_its_block() -> None:
     watching = Watching()
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="b"), replicas=1) as tracker:
         pass
-    watching.turn(A, B)
+    watching.change(A, B)
     watching.tracking.close()
     assert taken(tracker) == []
 
@@ -145,7 +145,7 @@ async def test_the_reason_of_a_move_is_the_change_of_the_ring() -> None:
     heavier = member("b", weight=20)
     watching = Watching(A, B)
     with watching.tracking.open("kv", watching.key("a", then=[A, heavier], its="b"), replicas=0) as tracker:
-        watching.turn(A, heavier)
+        watching.change(A, heavier)
         assert taken(tracker) == [OwnerChanged(to=heavier, reason="rebalanced")]
     cordoned = member("a", weight=0)
     assert await _fate(cordoned, B) == [OwnerChanged(to=B, reason="cordoned")]
@@ -157,7 +157,7 @@ async def _fate(*members: Member) -> list[object]:
     """Return what a tracker of a key of a reports when the members change from a and b to ``members``."""
     watching = Watching(A, B)
     with watching.tracking.open("kv", watching.key("a"), replicas=0) as tracker:
-        watching.turn(*members)
+        watching.change(*members)
         return taken(tracker)
 
 
@@ -171,11 +171,11 @@ async def test_the_first_other_member_is_a_replica_and_a_new_one_takes_its_place
     key = next(key for key in _keys() if closer.owners(key, 3) == ("a", "c", "b"))
     with watching.tracking.open("kv", key, replicas=1) as tracker:
         assert taken(tracker) == []
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == [ReplicaChanged(new=B, old=None)]
-        watching.turn(A, B, C)
+        watching.change(A, B, C)
         assert taken(tracker) == [ReplicaChanged(new=C, old=B)]
-        watching.turn(A, B, C, member("d", "chat"))
+        watching.change(A, B, C, member("d", "chat"))
         assert taken(tracker) == []
 
 
@@ -189,9 +189,9 @@ async def test_the_loss_of_the_last_replica_and_its_successor_are_reported() -> 
     watching = Watching(A, B)
     with watching.tracking.open("kv", watching.key("a", "b"), replicas=1) as tracker:
         assert taken(tracker) == [ReplicaChanged(new=B, old=None)]
-        watching.turn(A)
+        watching.change(A)
         assert taken(tracker) == [ReplicaChanged(new=None, old=B)]
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == [ReplicaChanged(new=B, old=None)]
 
 
@@ -199,11 +199,11 @@ async def test_changes_between_two_reads_are_merged() -> None:
     watching = Watching(A, B)
     with watching.tracking.open("kv", watching.key("a", "b", then=[A, C], its="a"), replicas=1) as tracker:
         assert taken(tracker) == [ReplicaChanged(new=B, old=None)]
-        watching.turn(A)
-        watching.turn(A, C)
+        watching.change(A)
+        watching.change(A, C)
         assert taken(tracker) == [ReplicaChanged(new=C, old=B)]
-        watching.turn(A)
-        watching.turn(A, C)
+        watching.change(A)
+        watching.change(A, C)
         assert taken(tracker) == []
 
 
@@ -212,9 +212,9 @@ async def test_a_restarted_replica_is_reported_because_it_has_lost_its_copies() 
     again = member("b", generation=2)
     with watching.tracking.open("kv", watching.key("a", "b"), replicas=1) as tracker:
         assert taken(tracker) == [ReplicaChanged(new=B, old=None)]
-        watching.turn(A, again)
+        watching.change(A, again)
         assert taken(tracker) == [ReplicaChanged(new=again, old=B)]
-        watching.turn(A, member("b", generation=2, incarnation=5))
+        watching.change(A, member("b", generation=2, incarnation=5))
         assert taken(tracker) == []
 
 
@@ -222,7 +222,7 @@ async def test_a_tracker_without_replicas_reports_none() -> None:
     """U45, second half."""
     watching = Watching(A)
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="a"), replicas=0) as tracker:
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == []
 
 
@@ -230,7 +230,7 @@ async def test_a_move_replaces_all_unread_changes_of_replicas() -> None:
     """U46: the old owner gets the move and no change of replicas."""
     watching = Watching(A)
     with watching.tracking.open("kv", watching.key("a", then=[A, B], its="b"), replicas=1) as tracker:
-        watching.turn(A, B)
+        watching.change(A, B)
         assert taken(tracker) == [OwnerChanged(to=B, reason="joined")]
 
 
@@ -253,7 +253,7 @@ def test_many_trackers_report_the_same_as_a_single_one(
         with ExitStack() as stack:
             trackers = [stack.enter_context(watching.tracking.open("kv", key, replicas=replicas)) for key in keys]
             for number, names in enumerate(turns):
-                watching.turn(A, *(member(name, generation=1 + number // 2) for name in names))
+                watching.change(A, *(member(name, generation=1 + number // 2) for name in names))
                 if take_between or number == len(turns) - 1:
                     for one, tracker in zip(heard, trackers, strict=True):
                         one += taken(tracker)
@@ -276,7 +276,7 @@ async def test_an_iteration_waits_for_changes_and_ends_after_the_move() -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listen)
             await trio.testing.wait_all_tasks_blocked()
-            watching.turn(A, B)
+            watching.change(A, B)
     assert told == [OwnerChanged(to=B, reason="joined")]
 
 

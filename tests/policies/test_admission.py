@@ -1,4 +1,4 @@
-"""A line refuses only after its calls have been late, and callers and keys take turns."""
+"""A line refuses only after its calls have been late, and callers and keys are served in round robin."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_lines_get_equal_time_whatever_their_calls_cost():
     assert list(spent.values()) == pytest.approx([1, 1, 1], abs=0.02)
 
 
-def test_keys_take_turns_and_the_calls_of_a_key_keep_their_order():
+def test_keys_are_served_in_round_robin_and_the_calls_of_a_key_keep_their_order():
     queue = AdmissionQueue()
     for call in ("a1", "a2", "a3", "b1", "-1", "-2", "b2"):
         queue.put(call, service="s", caller="c", key=None if call[0] == "-" else call[0])
@@ -106,9 +106,9 @@ def handler_with(durations, *, rate=100):
 def test_a_queue_inside_a_handler_is_bounded_by_its_rate_and_half_of_the_time():
     load = handler_with([number / 100 for number in range(1, 100)])
     assert load.unanswered(ahead=300, took=1, time=1, cancelled=False, now=0)
-    load.under_way = 49
+    load.in_flight = 49
     assert not load.refuses(time=1, now=5)
-    load.under_way = 51
+    load.in_flight = 51
     assert load.refuses(time=1, now=5)
     assert not load.refuses(time=10, now=5)
     assert load.until == 15
@@ -126,6 +126,6 @@ def test_a_missed_deadline_without_a_growing_queue_proves_nothing(durations):
 def test_a_bound_that_is_too_low_to_cure_anything_ends_the_proof():
     load = handler_with([0.01] + [0.9] * 50, rate=10)
     assert load.unanswered(ahead=9, took=1, time=1, cancelled=False, now=0)
-    load.under_way = 16
+    load.in_flight = 16
     assert not load.refuses(time=1, now=1)
     assert load.until == 1

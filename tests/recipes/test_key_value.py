@@ -172,7 +172,7 @@ async def test_k1_to_k8_one_node(network: SimulatedNetwork) -> None:
 
 
 @in_virtual_time
-async def test_k9_to_k13_values_survive_nodes_that_leave_and_die_in_turn() -> None:
+async def test_k9_to_k13_values_survive_nodes_that_leave_and_die_one_at_a_time() -> None:
     async with open_sim_cluster(seed=2) as cluster:
         first, second = await cluster.start(2, store)
         await cluster.settled()

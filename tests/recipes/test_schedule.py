@@ -323,7 +323,7 @@ async def test_a_new_program_changes_adds_and_removes_jobs() -> None:
 
 
 @simulated
-async def test_progress_that_cannot_be_kept_is_refused_and_leaves_the_last_one(network: SimulatedNetwork) -> None:
+async def test_progress_that_cannot_be_committed_is_refused_and_leaves_the_last_one(network: SimulatedNetwork) -> None:
     app = Jobs(every=86_400)
     refused: list[str] = []
 

@@ -204,7 +204,7 @@ async def test_members_order_and_scores_survive_a_crash_and_a_move() -> None:
 
 
 @in_virtual_time
-async def test_a_read_does_not_see_a_deletion_before_it_is_kept() -> None:
+async def test_a_read_does_not_see_a_deletion_before_it_is_committed() -> None:
     async with open_sim_cluster(seed=1) as cluster:
         await cluster.start(3, tags)
         await cluster.settled()

@@ -78,7 +78,7 @@ async def test_many_calls_at_once_get_each_their_own_answer(clock: MockClock) ->
         assert a.leftovers == b.leftovers == (0, 0, 0)
 
 
-async def test_more_calls_than_streams_wait_for_their_turn(clock: MockClock) -> None:
+async def test_more_calls_than_streams_wait_in_line(clock: MockClock) -> None:
     async def slow(incoming: IncomingCall) -> object:
         await trio.sleep(1)
         return incoming.message["n"]

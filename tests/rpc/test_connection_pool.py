@@ -279,7 +279,7 @@ async def test_a_busy_process_does_not_take_its_peers_for_silent(clock: MockCloc
         nursery.start_soon(b.pool.serve_stream, theirs, SOMEWHERE, b"")
         nursery.start_soon(ours.send_all, session.bytes_to_send())
         for turn in range(200):
-            clock.jump(7)  # a task computes for so long in each turn of the event loop
+            clock.jump(7)  # a task computes for so long in each iteration of the event loop
             await trio.lowlevel.checkpoint()
             if turn == 20:
                 assert {connection.peer_name for connection in b.pool.connections} == {"a", "c"}
@@ -332,7 +332,7 @@ async def test_more_connections_than_allowed_are_turned_away(clock: MockClock) -
         await hub.to(b)
 
 
-async def test_more_dials_than_allowed_are_not_begun_and_those_under_way_count(clock: MockClock) -> None:
+async def test_more_dials_than_allowed_are_not_begun_and_those_in_flight_count(clock: MockClock) -> None:
     few = Limits(dials=1, idle_interval=1e6)
     async with (
         open_wires() as wires,

@@ -127,7 +127,7 @@ async def test_calls_that_are_cancelled_as_fast_as_they_are_made_never_run_beyon
         session = mallory.session
         for _ in range(40):
             made = []
-            while session.has_room(10_000):
+            while session.has_capacity(10_000):
                 made.append(session.request(CallHeader(cmd="c"), encode_fields({})))
             await mallory.stream.send_all(session.bytes_to_send())
             await wait_all_tasks_blocked()
@@ -214,7 +214,7 @@ def test_ten_thousand_streams_at_the_limit_cost_a_few_mebibytes() -> None:
             peer.request(CallHeader(cmd="c", streams=names), b"\xa0")
         for _ in range(4):
             peer.request(CallHeader(cmd="c"), b"\xa0")
-        assert not peer.has_room(100)
+        assert not peer.has_capacity(100)
         data = peer.bytes_to_send()
         before = tracemalloc.get_traced_memory()[0]
         victim.receive(data)

@@ -364,7 +364,7 @@ def test_a_later_life_ends_the_calls_on_a_duplicate_connection_to_the_last_one()
 
 
 def test_a_dial_to_a_life_that_is_over_ends_and_none_begins_until_it_is_alive_after_all() -> None:
-    """`b` stands still at first: its kernel accepts connections, and no hello comes."""
+    """`b` stalls at first: its kernel accepts connections, and no hello comes."""
 
     async def main() -> None:
         dead: set[tuple[str, int]] = set()
@@ -398,7 +398,7 @@ def test_a_dial_to_a_life_that_is_over_ends_and_none_begins_until_it_is_alive_af
 
 
 def test_a_node_that_is_declared_dead_has_died_only_if_its_process_has_ended() -> None:
-    """After a partition `b` lives, and `a` has not heard of it yet. `c` stands still: only its kernel accepts."""
+    """After a partition `b` lives, and `a` has not heard of it yet. `c` stalls: only its kernel accepts."""
 
     async def main() -> None:
         dead = {("b", 1), ("c", 1)}

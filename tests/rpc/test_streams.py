@@ -333,7 +333,7 @@ async def test_a_closed_stream_says_so(clock: MockClock) -> None:
                 await talk.receive()
 
 
-async def test_calls_with_more_streams_than_allowed_take_turns_and_leave_nothing(clock: MockClock) -> None:
+async def test_calls_with_more_streams_than_allowed_wait_in_line_and_leave_nothing(clock: MockClock) -> None:
     few = Limits(streams=3, idle_interval=1e6)
     async with two_ends(digest, limits=few) as (a, b, _):
         peer = await a.to(b)
@@ -350,7 +350,7 @@ async def test_calls_with_more_streams_than_allowed_take_turns_and_leave_nothing
         assert a.leftovers == b.leftovers == (0, 0, 0)
 
 
-async def test_small_pieces_leave_and_are_read_together_and_others_have_their_turns(clock: MockClock) -> None:
+async def test_small_pieces_leave_and_are_read_together_and_others_run(clock: MockClock) -> None:
     turns = 0
 
     async def count() -> None:

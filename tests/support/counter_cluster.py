@@ -115,7 +115,7 @@ class Counters:
     ) -> AsyncIterator[None]:
         """Count at random moments while the block runs, or read in ``reads`` of the calls; all end before it does.
 
-        ``merged`` times a second, four merged writes of one key begin together.
+        ``merged`` times a second, four group commit of one key begin together.
         """
         async with trio.open_nursery() as calls, trio.open_nursery() as making:
             making.start_soon(self._make_calls, cluster, calls, keys, rate, reads)

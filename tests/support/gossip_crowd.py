@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 PORT = 7979
 RESOLUTION = 0.001
-"""Seconds to whose multiples arrivals are rounded, so that many share one turn of the scheduler."""
+"""Seconds to whose multiples arrivals are rounded, so that many share one iteration of the scheduler."""
 
 SEEDS = ("10.0.0.0", "10.0.0.1", "10.0.0.2")
 CHECK_INTERVAL = 0.1

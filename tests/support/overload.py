@@ -1,6 +1,6 @@
 """A service whose handlers take virtual time, and callers that do not wait for answers.
 
-All simulated nodes share one clock, so callers stand still while a handler computes. Each call therefore counts from
+All simulated nodes share one clock, so callers stall while a handler computes. Each call therefore counts from
 the moment at which it was due, and all calls that are due begin together.
 """
 

@@ -21,6 +21,7 @@ from swimring.mux import (
     DataArrived,
     EndArrived,
     FailureArrived,
+    FastCall,
     GoAwayArrived,
     Limits,
     OpenCall,
@@ -29,7 +30,6 @@ from swimring.mux import (
     ResetArrived,
     StreamsOffered,
     StreamState,
-    UsualCall,
     encode_fields,
     pack_reply,
 )
@@ -75,7 +75,7 @@ class Direction:
 
 
 class ArrivedCall(OpenCall):
-    """The record of a usual call that arrived, with the event that any other call would be."""
+    """The record of a fast-path call that arrived, with the event that any other call would be."""
 
     __slots__ = ("event",)
 
@@ -99,7 +99,7 @@ class Side:
         self.made: dict[int, MadeCall] = {}
         self.serving: dict[int, CallArrived] = {}
         self.records: dict[int, ArrivedCall] = {}
-        """Those of usual calls that arrived."""
+        """Those of fast-path calls that arrived."""
         self.served: set[int] = set()
         self.cancelled_there: set[int] = set()
         self.offered: set[int] = set()
@@ -120,7 +120,7 @@ class Side:
                 self._on_caller_event(event.event)
             case CallArrived() | CancelArrived():
                 self._on_caller_event(event)
-            case UsualCall() | ReplyArrived() | FailureArrived() | CallEnded():
+            case FastCall() | ReplyArrived() | FailureArrived() | CallEnded():
                 self._on_answer(event)
             case StreamsOffered(call_id=call_id, streams=streams):
                 call = self.made[call_id]
@@ -136,14 +136,14 @@ class Side:
             case _:
                 assert isinstance(event, CreditArrived)
 
-    def _on_answer(self, event: UsualCall | ReplyArrived | FailureArrived | CallEnded) -> None:
+    def _on_answer(self, event: FastCall | ReplyArrived | FailureArrived | CallEnded) -> None:
         call = self.made[event.call_id]
         if isinstance(event, CallEnded):
             assert call.cancelled or (call.header.kind and call.arrived)
             call.ends.append("ended")
             return
         assert not call.cancelled
-        if isinstance(event, UsualCall):
+        if isinstance(event, FastCall):
             assert call.answer == ("ReplyArrived", encode(event.value))
         else:
             assert call.answer == (type(event).__name__, event.body)
@@ -204,9 +204,9 @@ class Side:
         return call_id
 
     def ask_usual(self, fields: Mapping[str, object]) -> None:
-        """Send a usual call, if there is room for it."""
-        call, header, body = UsualCall(), CallHeader("s", f"c{len(self.made)}", "k"), encode_fields(fields)
-        if self.session.send_usual(call, header.ns, header.cmd, header.key, math.inf, body, idempotent=False):
+        """Send a fast-path call, if there is room for it."""
+        call, header, body = FastCall(), CallHeader("s", f"c{len(self.made)}", "k"), encode_fields(fields)
+        if self.session.send_fast(call, header.ns, header.cmd, header.key, math.inf, body, idempotent=False):
             self.made[call.call_id] = MadeCall(header, body, [])
 
     def answer_usual(self, call_id: int, value: object) -> None:
@@ -284,7 +284,7 @@ class Side:
             self.session.open_streams,
         )
 
-    def under_way(self) -> Traffic:
+    def in_flight(self) -> Traffic:
         """Return the bytes that this side sent and the peer has not parsed: on the wire and in the send queue."""
         send_queue = self.session._state.send_queue
         bulk = [frame for queue in send_queue._bulk.values() for frame in queue]
@@ -293,7 +293,7 @@ class Side:
     def check_credit(self) -> None:
         """Check that no byte of credit from this side to the other is lost or invented."""
         here, there = self.session._state, self.other.session._state
-        going, coming = self.under_way(), self.other.under_way()
+        going, coming = self.in_flight(), self.other.in_flight()
         assert there.data_window._available - here.data_allowance.available == going.data + coming.credit[0, 0]
         room = there.message_window._available - here.message_allowance.available
         assert room == going.messages + coming.credit[0, MESSAGES]

@@ -28,8 +28,8 @@ from swimring.swim import (
     decode_frame,
     encode_datagram,
     encode_frame,
-    room_for_broadcasts,
-    room_for_rumours,
+    space_for_broadcasts,
+    space_for_rumours,
 )
 from tests.support.members import member
 
@@ -145,7 +145,7 @@ def test_the_largest_broadcast_fits_the_smallest_sealed_datagram() -> None:
             contents=(1 << 64) - 1,
         )
         assert len(encode_datagram(dataclasses.replace(envelope, broadcasts=(one,)), key=bytes(16))) <= 1300 - 49
-        assert size(one) <= room_for_broadcasts(envelope, budget=1300 - 49)
+        assert size(one) <= space_for_broadcasts(envelope, budget=1300 - 49)
 
 
 # ----------------------------------------------------------------------------------------------------- comparing
@@ -277,7 +277,7 @@ def test_the_least_sent_go_first_then_the_older() -> None:
     assert queue.take(budget=1000, limit=9) == [second, third, first]
 
 
-def test_what_does_not_fit_leaves_its_room_to_smaller_ones() -> None:
+def test_what_does_not_fit_leaves_its_space_to_smaller_ones() -> None:
     large, small = said(1, padding=200), said(2)
     assert queue_of(large, small).take(budget=size(small) + 5, limit=9) == [small]
 
@@ -305,7 +305,7 @@ def test_a_full_queue_drops_the_broadcast_sent_most_often() -> None:
     assert sent not in [each for packet in packets for each in packet]
 
 
-def test_a_quarter_of_the_room_is_reserved_or_what_the_first_broadcast_needs() -> None:
+def test_a_quarter_of_the_space_is_reserved_or_what_the_first_broadcast_needs() -> None:
     assert BroadcastQueue().share(1000) == 0
     assert queue_of(said()).share(1000) == 250
     large = said(padding=400)
@@ -326,12 +326,12 @@ def test_packets_keep_their_budget_and_starve_neither_rumours_nor_broadcasts(
         told.put(said(number + 1, padding=rng.randrange(480)), members=3)
     while spread or told:
         envelope = Envelope(source=ALICE, incarnation=1, destination=NodeId("bob", 1), message=Ping(checksum=1))
-        room = room_for_rumours(envelope, budget=budget)
+        room = space_for_rumours(envelope, budget=budget)
         first = told.take(budget=0, limit=9)
         both = bool(spread) and bool(told)
         packet = spread.take(budget=room - told.share(room), limit=4)
         envelope = dataclasses.replace(envelope, rumours=tuple(packet))
-        chosen = told.take(budget=room_for_broadcasts(envelope, budget=budget), limit=4)
+        chosen = told.take(budget=space_for_broadcasts(envelope, budget=budget), limit=4)
         assert first == []
         assert len(encode_datagram(dataclasses.replace(envelope, broadcasts=tuple(chosen)), key=bytes(16))) <= budget
         assert len({each.member.name for each in packet}) == len(packet)

@@ -34,7 +34,7 @@ def test_the_least_sent_go_first_then_the_larger_then_the_newer() -> None:
     assert names(queue.take(budget=10_000, limit=9)) == ["fresh", "large", "new", "old"]
 
 
-def test_what_does_not_fit_leaves_its_room_to_smaller_ones() -> None:
+def test_what_does_not_fit_leaves_its_space_to_smaller_ones() -> None:
     queue = Dissemination()
     small, large = about("small"), about("large", padding=200)
     queue.put(small)

@@ -45,8 +45,8 @@ from swimring.swim import (
     encode_datagram,
     encode_frame,
     frame_length,
-    room_for_broadcasts,
-    room_for_rumours,
+    space_for_broadcasts,
+    space_for_rumours,
     tag_key,
 )
 
@@ -224,13 +224,13 @@ def test_the_id_of_a_broadcast_is_its_time_and_six_bytes_of_its_hash() -> None:
     assert SAID.id.hex() == GOLDEN["id of the broadcast"]
 
 
-def test_the_room_for_broadcasts_is_what_a_datagram_has_left() -> None:
+def test_the_space_for_broadcasts_is_what_a_datagram_has_left() -> None:
     messages: list[Message] = [Ping(), Ack(), Ack(checksum=1 << 60, lag=59.0), Gossip()]
     for message, count in itertools.product(messages, (1, 5, 30)):
         empty = envelope(message, SUSPECT)
         full = dataclasses.replace(empty, broadcasts=(SAID,) * count)
         told = count * len(encode(SAID.to_wire()))
-        assert len(encode_datagram(full, key=KEY)) <= 1400 - room_for_broadcasts(empty, budget=1400) + told
+        assert len(encode_datagram(full, key=KEY)) <= 1400 - space_for_broadcasts(empty, budget=1400) + told
 
 
 def refusal(data: bytes, *, key: bytes = KEY) -> str:
@@ -349,12 +349,12 @@ def test_a_frame_that_is_not_as_long_as_it_says_is_refused() -> None:
             decode_frame(wrong, key=KEY)
 
 
-def test_the_room_for_rumours_is_what_a_datagram_has_left() -> None:
+def test_the_space_for_rumours_is_what_a_datagram_has_left() -> None:
     for count in (1, 5, 30):
         empty = envelope(Gossip())
         full = envelope(Gossip(), *[SUSPECT] * count)
         rumours = count * len(encode(SUSPECT.to_wire()))
-        assert len(encode_datagram(full, key=KEY)) <= 1400 - room_for_rumours(empty, budget=1400) + rumours
+        assert len(encode_datagram(full, key=KEY)) <= 1400 - space_for_rumours(empty, budget=1400) + rumours
 
 
 def test_clusters_have_different_keys() -> None:

@@ -309,7 +309,7 @@ def test_the_network_of_an_ended_process_is_down(simulate: Simulate) -> None:
     simulate(rule)
 
 
-def test_a_dial_under_way_when_its_host_crashes_leaves_nothing_open(simulate: Simulate) -> None:
+def test_a_dial_in_flight_when_its_host_crashes_leaves_nothing_open(simulate: Simulate) -> None:
     async def rule(network: SimulatedNetwork) -> None:
         (b,) = await bind(network, B)
 
@@ -393,7 +393,7 @@ def test_only_a_running_host_can_end(simulate: Simulate) -> None:
 # --------------------------------------------------------------------------------------------- bounds and counters
 
 
-def test_datagrams_beyond_the_room_of_a_socket_are_lost(simulate: Simulate) -> None:
+def test_datagrams_beyond_the_space_of_a_socket_are_lost(simulate: Simulate) -> None:
     async def rule(network: SimulatedNetwork) -> None:
         a, b = await bind(network, A, B)
         for _ in range(2000):

@@ -161,9 +161,9 @@ def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source
     assert "fails in the same way" not in again
 
 
-def test_a_race_is_reduced_to_its_one_turn_and_the_pasted_mark_repeats_it_under_any_seed(run):
+def test_a_race_is_reduced_to_its_one_iteration_and_the_pasted_mark_repeats_it_under_any_seed(run):
     report = Report.read(run(RACE, f"--swimring-shrink-for={HANGS}", "--swimring-processes=2", "--capture=no"))
-    assert report.left == "1 of 3 nodes and 1 of the turns at which tasks are shuffled"
+    assert report.left == "1 of 3 nodes and 1 of the iterations at which tasks are shuffled"
     assert re.search(r"at 1\d\.\d+ s: .*enter, .*then unlock", report.text)
     assert report.is_repeated_by(run(report.paste(RACE), "--swimring-seed=99"))
     assert "1 passed" in run(RACE.replace("async def test_", "@pytest.mark.swimring_order({})\nasync def test_"))

@@ -8,7 +8,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.testing import run_simulation
-from swimring.testing.runtime.task_order import Turn, check_decisions, decisions_of, ordering
+from swimring.testing.runtime.task_order import Iteration, check_decisions, decisions_of, ordering
 
 
 def take_steps(block, *, seed, steps=1):
@@ -21,28 +21,28 @@ def take_steps(block, *, seed, steps=1):
             taken.append(name)
 
     async def main():
-        with block as turns:
+        with block as iterations:
             async with trio.open_nursery() as nursery:
                 for name in "abc":
                     nursery.start_soon(work, name, name=name)
-        return turns
+        return iterations
 
-    turns = run_simulation(main, seed=seed)
-    return "".join(taken), turns
+    iterations = run_simulation(main, seed=seed)
+    return "".join(taken), iterations
 
 
 def test_each_order_has_a_number_and_zero_is_the_order_of_creation(seed):
     for decision, order in enumerate(itertools.permutations("abc")):
-        taken, turns = take_steps(ordering({("a", "b", "c"): {2: decision}}), seed=seed, steps=3)
+        taken, iterations = take_steps(ordering({("a", "b", "c"): {2: decision}}), seed=seed, steps=3)
         assert taken == f"abc{''.join(order)}abc"
-        assert [str(turn) for turn in turns] == [f"at 2.000 s: {', then '.join(order)}"][:decision]
+        assert [str(iteration) for iteration in iterations] == [f"at 2.000 s: {', then '.join(order)}"][:decision]
 
 
 def test_recording_changes_no_run_and_the_record_repeats_it_under_another_seed(seed):
     shuffled, _ = take_steps(contextlib.nullcontext(), seed=seed, steps=20)
-    recorded, turns = take_steps(ordering(None), seed=seed, steps=20)
+    recorded, iterations = take_steps(ordering(None), seed=seed, steps=20)
     assert recorded == shuffled != "abc" * 20
-    assert take_steps(ordering(decisions_of(turns)), seed=seed + 1, steps=20) == (shuffled, turns)
+    assert take_steps(ordering(decisions_of(iterations)), seed=seed + 1, steps=20) == (shuffled, iterations)
 
 
 def test_the_name_of_a_task_has_no_module_and_no_address():
@@ -51,13 +51,13 @@ def test_the_name_of_a_task_has_no_module_and_no_address():
             pass
 
     async def main():
-        with ordering(None) as turns:
+        with ordering(None) as iterations:
             for _ in range(10):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(Job())
                     nursery.start_soon(trio.lowlevel.checkpoint)
                     await trio.lowlevel.checkpoint()
-        return turns
+        return iterations
 
     groups = decisions_of(run_simulation(main, seed=0))
     assert ("the test", f"<{__name__}.{Job.__qualname__} object>", "checkpoint") in groups
@@ -67,4 +67,4 @@ def test_the_name_of_a_task_has_no_module_and_no_address():
 def test_a_mark_in_another_form_is_refused(arguments):
     with pytest.raises(ConfigError, match="swimring_order"):
         check_decisions(arguments)
-    assert check_decisions([decisions_of([Turn(("a", "b"), 0, 1)])]) == {("a", "b"): {0: 1}}
+    assert check_decisions([decisions_of([Iteration(("a", "b"), 0, 1)])]) == {("a", "b"): {0: 1}}

@@ -7,7 +7,7 @@ from swimring import Request, Service
 
 
 @pytest.mark.parametrize("form", ["planted", "mended"])
-async def test_an_acknowledged_entry_is_kept(cluster, form):
+async def test_an_acknowledged_entry_is_committed(cluster, form):
     journal = Service("journal")
 
     @journal.on("write")

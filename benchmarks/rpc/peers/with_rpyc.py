@@ -1,4 +1,4 @@
-"""rpyc: a threaded server, and a client that keeps as many asynchronous requests under way as asked for."""
+"""rpyc: a threaded server, and a client that keeps as many asynchronous requests in flight as asked for."""
 
 # ruff: noqa: TID251 - a program that measures time
 from __future__ import annotations
@@ -40,14 +40,14 @@ def calls(connection: Any, *, concurrency: int, seconds: float) -> dict[str, flo
             taken.append(perf_counter() - started)
         return rate_of(taken, perf_counter() - began)
     ask = rpyc.async_(connection.root.greet)
-    under_way = deque((perf_counter(), ask(**FIELDS)) for _ in range(concurrency))
-    while under_way:
-        started, result = under_way.popleft()
+    in_flight = deque((perf_counter(), ask(**FIELDS)) for _ in range(concurrency))
+    while in_flight:
+        started, result = in_flight.popleft()
         _ = result.value
         now = perf_counter()
         taken.append(now - started)
         if now < until:
-            under_way.append((now, ask(**FIELDS)))
+            in_flight.append((now, ask(**FIELDS)))
     return rate_of(taken, perf_counter() - began)
 
 

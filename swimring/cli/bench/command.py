@@ -168,7 +168,7 @@ def _parse_observers(observe: str | None, *, spawn: int) -> list[str]:
 
 
 class _Benchmark:
-    """Connects to the cluster, or starts one for each set of observers, and measures them in turns."""
+    """Connects to the cluster, or starts one for each set of observers, and measures them alternately."""
 
     def __init__(self, plan: Plan, client: ClientOptions, *, spawn: int, app: str) -> None:
         self.plan = plan

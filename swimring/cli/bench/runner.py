@@ -1,7 +1,7 @@
 """Make the calls of a plan over one client, as a closed loop or at a fixed rate.
 
 At a fixed rate, each call has a due time, whether earlier calls are answered or not, and its latency counts from then.
-So if a cluster stalls for a second, all calls of that second are late, and not only those that were under way.
+So if a cluster stalls for a second, all calls of that second are late, and not only those that were in flight.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Load:
         return min(1.0, max(0.0, timed, self.stats.calls / plan.calls if plan.calls else 0.0))
 
     def stop(self) -> None:
-        """Make no further calls. Calls under way are completed."""
+        """Make no further calls. Calls in flight are completed."""
         self._stopped = True
 
     async def run(self) -> LoadResult:

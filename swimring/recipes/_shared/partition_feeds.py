@@ -108,7 +108,7 @@ class Feed(Generic[L]):
         """The filters of the stream, when it has brought everything that was published before it began."""
 
     @property
-    def has_room(self) -> bool:
+    def has_capacity(self) -> bool:
         """Whether the feed takes another log. A change of the filters costs as much as the feed has of them."""
         return len(self.filters) < _FEW
 
@@ -188,16 +188,16 @@ class FeedHub(Generic[L]):
         for filter_ in sorted(filters):
             self._tree.add(filter_, log)
             for partition in partitions_of([filter_], levels=self._levels):
-                feed = log.feeds[partition] = log.feeds.get(partition) or self._feed_with_room(partition)
+                feed = log.feeds[partition] = log.feeds.get(partition) or self._feed_with_capacity(partition)
                 feed.filters[filter_] += 1
                 feed.waiting[log] = None
         for feed in log.feeds.values():
             feed.update()
         return log
 
-    def _feed_with_room(self, partition: int) -> Feed[L]:
+    def _feed_with_capacity(self, partition: int) -> Feed[L]:
         feeds = self._feeds.setdefault(partition, [])
-        feed = next((one for one in feeds if one.has_room), None)
+        feed = next((one for one in feeds if one.has_capacity), None)
         if feed is None:
             feeds.append(feed := self._make_feed(partition))
             self._nursery.start_soon(self._run, feed)

@@ -18,7 +18,7 @@ T = TypeVar("T")
 MOST: Final = 10_000
 """Copies that a node keeps. Beyond them the one that was fetched first goes."""
 AT_ONCE: Final = 40
-"""Keys in one broadcast, which has room for them and the longest name. If more become invalid, it ends all copies."""
+"""Keys in one broadcast, which has space for them and the longest name. If more become invalid, it ends all copies."""
 PAUSE: Final = 0.1
 """Seconds for which keys are collected for one broadcast."""
 _HASH: Final = 8

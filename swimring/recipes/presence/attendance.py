@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 LEVELS: Final = 1_000
 """More than a place has, so that places with the same first levels are spread over all partitions."""
-MAX_HANDED_OVER: Final = 256 * 1024
+MAX_HANDED_OFF: Final = 256 * 1024
 """Bytes of the entries that move with a partition. If there are more, its next owner asks the nodes."""
 _ENTRY_COST: Final = 100
 """Bytes that an entry counts as besides its texts and payload."""

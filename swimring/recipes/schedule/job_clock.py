@@ -165,7 +165,7 @@ class RunStatus:
         attempt: as `Run.attempt`.
         node: where it runs, or ran last.
         began: when this attempt began.
-        saved: what `Run.save` has kept; None after the end.
+        saved: what `Run.save` has committed; None after the end.
         ended: when it ended; None before.
         error: the error that ended it; empty if it succeeded.
     """

@@ -212,7 +212,7 @@ class Faults(ABC):
     # ----------------------------------------------------------------------------------------------------- storage
 
     def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
-        """Cut ``nodes`` from the database of durable keys. Requests that are under way lose their answers."""
+        """Cut ``nodes`` from the database of durable keys. Requests that are in flight lose their answers."""
         return self._storage(StorageTrouble(away=True), "storage away", nodes)
 
     def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterable, Sequence
 
-    from swimring.testing.runtime.task_order import Turn
+    from swimring.testing.runtime.task_order import Iteration
 
 FAULT_KINDS: Final = ("crash", "freeze", "drain", "pause", "partition", "loss", "clock", "disk", "storage")
 """The faults that a plan draws from by default."""
@@ -139,5 +139,5 @@ class Scenario:
     """For each load, the numbers of its calls."""
     nodes: tuple[int, ...] = ()
     """For each call of `SimCluster.start`, the number of its nodes."""
-    order: tuple[Turn, ...] | None = None
-    """The turns at which tasks do not run in the order of their creation; None if the seed decides all turns."""
+    order: tuple[Iteration, ...] | None = None
+    """The iterations at which tasks do not run in the order of their creation; None if the seed decides all."""

@@ -54,7 +54,7 @@ Action: TypeAlias = "Callable[[Node, int], Awaitable[T]]"
 Check: TypeAlias = "Callable[[Node, int, T], Awaitable[bool]]"
 """An async function that returns whether the acknowledged value of the call with a number is still there."""
 
-_MOST_UNDER_WAY: Final = 10_000
+_MOST_IN_FLIGHT: Final = 10_000
 
 
 class Outcome(enum.Enum):
@@ -242,7 +242,7 @@ async def _make_calls(
     while True:
         await trio.sleep(rng.expovariate(rate))  # a Poisson process: arrivals are independent
         askers = cluster.askers
-        if askers and len(nursery.child_tasks) < _MOST_UNDER_WAY:
+        if askers and len(nursery.child_tasks) < _MOST_IN_FLIGHT:
             asker = rng.choice(askers)  # also for a call that is left out, so that the others keep their moments
             if only is None or number in only:
                 load.numbers.append(number)

@@ -37,10 +37,10 @@ def connections_of(node: Node) -> tuple[Pool, Loopback]:
 
 
 def leftovers(node: Node) -> Iterator[str]:
-    """Describe everything that is under way or left over on ``node``, a sentence each."""
+    """Describe everything that is in flight or left over on ``node``, a sentence each."""
     pool, loopback = connections_of(node)
     for connection in _all_connections(pool, loopback):
-        if not connection.open or _under_way(connection):
+        if not connection.open or _in_flight(connection):
             yield f"{connection!r} {connection.session!r}"
     if pool._dials:
         yield f"dials {pool._dials}"
@@ -65,11 +65,11 @@ def _all_connections(pool: Pool, loopback: Loopback) -> list[Connection]:
     return [*pool.connections, *([loopback._calling] if loopback._calling else [])]
 
 
-def _under_way(connection: Connection) -> bool:
+def _in_flight(connection: Connection) -> bool:
     return bool(
         len(connection.outbound)
         or len(connection.inbound)
-        or connection.outbound.room.queue
+        or connection.outbound.capacity.queue
         or connection.outbound.places.queue
         or connection.inbound.credit.queue
         or connection._streams
@@ -80,7 +80,7 @@ def _under_way(connection: Connection) -> bool:
     )
 
 
-# ----------------------------------------------------------------------------------------- while calls are under way
+# ----------------------------------------------------------------------------------------- while calls are in flight
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,13 +91,13 @@ class SuspectedLeak:
         place: the connection.
         number: the number of the call or stream; 0 for the connection itself.
         text: a description of the difference.
-        usual: seconds for which it may last in ordinary operation.
+        normal_for: seconds for which it may last in ordinary operation.
     """
 
     place: Connection
     number: int
     text: str
-    usual: float = 0.0
+    normal_for: float = 0.0
 
 
 def suspected_leaks(nodes: Sequence[Node]) -> Iterator[SuspectedLeak]:
@@ -125,7 +125,7 @@ def suspected_leaks(nodes: Sequence[Node]) -> Iterator[SuspectedLeak]:
                 place=connection,
                 number=0,
                 text=f"{name} keeps a connection to {connection.peer_name}, whose end is gone",
-                usual=limits.idle_interval + limits.idle_patience,
+                normal_for=limits.idle_interval + limits.idle_patience,
             )
 
 

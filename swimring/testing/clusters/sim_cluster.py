@@ -959,7 +959,7 @@ class _LeakCheck:
         for leak in suspected_leaks([node.node for node in cluster.awake]):
             identity = leak.place, leak.number, leak.text
             since = self._since[identity] = before.get(identity, now)
-            if min(now - since, cluster.quiet_for) >= self._grace + leak.usual:
+            if min(now - since, cluster.quiet_for) >= self._grace + leak.normal_for:
                 yield f"{leak.text} since {since:.3f} s: {leak.place!r}"
 
     def _too_many_tasks(self, cluster: SimCluster) -> Iterator[str]:

@@ -18,14 +18,14 @@ from swimring.testing.clusters.fault_plans import Scenario
 from swimring.testing.clusters.sim_cluster import InvariantBroken
 
 from .picture import draw
-from .reduction import MOST_TURNS, Reduction, describe
+from .reduction import MOST_ITERATIONS, Reduction, describe
 from .reduction_workers import Answer, Request, WorkerEnded, Workers, open_workers
 
 if TYPE_CHECKING:
     import pytest
 
     from swimring.testing.clusters.sim_cluster import SimCluster
-    from swimring.testing.runtime.task_order import Turn
+    from swimring.testing.runtime.task_order import Iteration
 
 _BUDGET: Final = 60.0
 """Seconds for one reduction, unless ``--swimring-shrink-for`` is given."""
@@ -48,7 +48,7 @@ class Run:
     ended: float
     """The virtual second at which the test ended."""
     error: BaseException | None
-    order: tuple[Turn, ...] | None = None
+    order: tuple[Iteration, ...] | None = None
     """See `Scenario.order`."""
 
     @property
@@ -163,10 +163,10 @@ class _Reducer:
         recorded = self._failures([replace(self._plain, scenario=best, records_order=True)])[0]
         if recorded is not None and recorded.scenario is not None:
             for best in itertools.chain([recorded.scenario], reduction.of_order(recorded.scenario)):
-                if len(best.order or ()) <= MOST_TURNS:
+                if len(best.order or ()) <= MOST_ITERATIONS:
                     self.best = best
         if self.best.order is None:
-            return f"it needs the order of tasks of this seed at more than {MOST_TURNS} turns"
+            return f"it needs the order of tasks of this seed at more than {MOST_ITERATIONS} iterations"
         return "it does not fail in this way if all tasks run in the order of their creation"
 
     def draw(self) -> Answer | None:

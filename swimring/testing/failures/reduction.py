@@ -19,10 +19,10 @@ T = TypeVar("T")
 _SHORTEST: Final = 0.1
 """Seconds below which a step is not halved."""
 _MOST_PARTS: Final = 32
-"""A failure that needs every one of that many parts of its calls or turns does not become readable by finer parts."""
+"""A failure that needs every one of that many parts of its calls or iterations gains nothing from finer parts."""
 _MOST_MOVES: Final = 4
 """How many places the faults try among fewer nodes."""
-MOST_TURNS: Final = 10
+MOST_ITERATIONS: Final = 10
 """Turns that a report lists. If a failure needs more, its order stays that of the seed."""
 
 
@@ -44,8 +44,8 @@ class Reduction:
         return self._descend(scenario, stages, self._for_the_same_reason)
 
     def of_order(self, scenario: Scenario) -> Iterator[Scenario]:
-        """Yield scenarios with ever fewer of the turns in ``scenario.order`` that fail."""
-        return self._descend(scenario, (_fewer_groups, _fewer_turns), self.attempt)
+        """Yield scenarios with ever fewer of the iterations in ``scenario.order`` that fail."""
+        return self._descend(scenario, (_fewer_groups, _fewer_iterations), self.attempt)
 
     def attempt(self, scenario: Scenario) -> Scenario | None:
         """Return what a run of ``scenario`` has done, if it fails."""
@@ -168,27 +168,27 @@ def _fewer_calls(scenario: Scenario) -> Iterator[Scenario]:
 
 
 def _fewer_groups(scenario: Scenario) -> Iterator[Scenario]:
-    """Give the plain order to all turns of some groups of tasks: most groups have no part in a failure."""
-    turns = scenario.order or ()
-    for groups in map(set, _without_parts(tuple(decisions_of(turns)), _MOST_PARTS)):
-        yield replace(scenario, order=tuple(turn for turn in turns if turn.tasks in groups))
+    """Give the plain order to all iterations of some groups of tasks: most groups have no part in a failure."""
+    iterations = scenario.order or ()
+    for groups in map(set, _without_parts(tuple(decisions_of(iterations)), _MOST_PARTS)):
+        yield replace(scenario, order=tuple(iteration for iteration in iterations if iteration.tasks in groups))
 
 
-def _fewer_turns(scenario: Scenario) -> Iterator[Scenario]:
-    for turns in _without_parts(scenario.order or (), _MOST_PARTS):
-        yield replace(scenario, order=turns)
+def _fewer_iterations(scenario: Scenario) -> Iterator[Scenario]:
+    for iterations in _without_parts(scenario.order or (), _MOST_PARTS):
+        yield replace(scenario, order=iterations)
 
 
 def describe(scenario: Scenario, original: Scenario) -> list[str]:
     """Say what is left of ``original``, in words and as lines of a test."""
     sizes = zip(_sizes(scenario), _sizes(original), ("faults", "nodes", "calls"), strict=True)
     counts = [f"{left} of {before} {what}" for left, before, what in sizes if before]
-    counts += [f"{len(scenario.order)} of the turns at which tasks are shuffled"] if scenario.order else []
+    counts += [f"{len(scenario.order)} of the iterations at which tasks are shuffled"] if scenario.order else []
     listed = " and ".join(filter(None, [", ".join(counts[:-1]), *counts[-1:]]))
     lines = [f"it fails in the same way with {listed}:" if counts else "it has no faults, nodes or calls to leave out"]
     for step in (step for plan in scenario.plans for step in plan.steps):
         lines += [f"    after {step.at:g} s: {step.fault} of {' '.join(step.nodes)} for {step.seconds:g} s"]
-    lines += [f"    {turn}" for turn in scenario.order or ()]
+    lines += [f"    {iteration}" for iteration in scenario.order or ()]
     lines += [""]
     for index, (count, before) in enumerate(zip(scenario.nodes, original.nodes, strict=False)):
         if count != before:
@@ -203,7 +203,7 @@ def describe(scenario: Scenario, original: Scenario) -> list[str]:
         lines += [f"as an argument of {_nth('cluster.load(...)', index, len(scenario.calls))}:"]
         lines += [f"    only={range(calls[0], calls[-1] + 1) if is_range else list(calls)}"]
     if scenario.order:
-        lines += ["above the test, so that tasks run in the order of their creation at all other turns:"]
+        lines += ["above the test, so that tasks run in the order of their creation at all other iterations:"]
         lines += ["    @pytest.mark.swimring_order({"]
         lines += [*(f"        {tasks!r}: {some!r}," for tasks, some in decisions_of(scenario.order).items()), "    })"]
     return lines

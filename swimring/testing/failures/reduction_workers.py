@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
-from swimring.testing.runtime.task_order import Turn
+from swimring.testing.runtime.task_order import Iteration
 
 from .seed_sweep import free_processors, start_worker
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _ANSWER: Final = "swimring answers: "
 """Precedes an answer. The rest of the output is that of pytest and of the test."""
 _GRACE: Final = 10.0
-"""Seconds that the workers get after the budget, for the run that is under way and for the picture."""
+"""Seconds that the workers get after the budget, for the run that is in flight and for the picture."""
 _LAST_LINES: Final = 40
 
 
@@ -42,7 +42,7 @@ class Request:
     until: float
     """The virtual second at which the worker stops the run. A test may wait for a fault or call that was removed."""
     records_order: bool = False
-    """Whether the answer has the turns also if they come from the seed."""
+    """Whether the answer has the iterations also if they come from the seed."""
     watched: bool = False
     """See `SimCluster.watched`."""
     drawn: bool = False
@@ -66,10 +66,11 @@ def _read(line: str) -> dict[str, Any]:
             Plan(tuple(FaultStep(**step | {"nodes": tuple(step["nodes"])}) for step in plan["steps"]), plan["lasting"])
             for plan in data["plans"]
         )
-        turns = (
-            Turn(tuple(tasks), number, int(decision, 16), at) for tasks, number, decision, at in data["order"] or ()
+        iterations = (
+            Iteration(tuple(tasks), number, int(decision, 16), at)
+            for tasks, number, decision, at in data["order"] or ()
         )
-        order = None if data["order"] is None else tuple(turns)
+        order = None if data["order"] is None else tuple(iterations)
         fields["scenario"] = Scenario(tuple(plans), tuple(map(tuple, data["calls"])), tuple(data["nodes"]), order)
     return fields
 

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 
 STEPS: Final = 5_000_000
 """Steps of a model after which a search gives up: about half a minute. A count gives equal results on all machines."""
-_TURN: Final = 1_000
-"""Steps for one key before the next one has its turn, so that a hard key hides no violation in an easy one."""
+_BATCH: Final = 1_000
+"""Steps for one key before the next one is searched, so that a hard key hides no violation in an easy one."""
 _SHOWN: Final = 3
 """Calls that a violation shows before the one that does not fit."""
 _DRAWN: Final = 5_000
@@ -176,7 +176,7 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
         key, search = searches.popleft()
         if next(search, False):
             searches.append((key, search))
-            steps -= _TURN
+            steps -= _BATCH
 
 
 def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, None]:
@@ -203,7 +203,7 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
         following: list[tuple[int, Any, Any]] = []
         for index in (one for one in running[first] if not placed >> one & 1 and not needs[one] & ~placed):
             after = _step(model, state, call := calls[index])
-            if (steps := steps + 1) % _TURN == 0:
+            if (steps := steps + 1) % _BATCH == 0:
                 yield True
             if after is not None and (index < known or after != state):
                 following.append((placed | 1 << index, after, (call, path)))

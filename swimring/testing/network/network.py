@@ -68,7 +68,7 @@ _LOOPBACK: Final = frozenset({"127.0.0.1", "::1", "localhost"})
 _WILDCARD: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these are compared, not bound
 
 LAN: Final = Latency(low=0.0002, high=0.001)
-"""The usual latency of a simulated network: 0.2 to 1 ms."""
+"""The default latency of a simulated network: 0.2 to 1 ms."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -78,7 +78,7 @@ class Verdict:
         refused: a handshake is answered with a refusal; datagrams and segments are not affected.
         loss: the probability that a datagram is lost, or that a handshake or segment is sent again.
         duplicate: the probability that a datagram arrives twice.
-        latency: replaces the usual latency.
+        latency: replaces the default latency.
         detour: the probability that a datagram takes up to 50 ms more, so that later ones overtake it.
         corruption: the probability that a bit of a datagram flips; a segment is sent again, because of its checksum.
         bandwidth: bytes per second in each direction; datagrams that would wait for over 1 s are lost.

@@ -163,12 +163,12 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         return self._send_some(data)
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until the buffers have room."""
+        """Wait until the buffers have space."""
         self._start_sending()
         try:
             await trio.lowlevel.checkpoint()
             self._check_sendable()
-            while self._room() <= 0:
+            while self._free_space() <= 0:
                 await self._writable.park()
                 self._check_sendable()
         finally:
@@ -198,7 +198,7 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         if self._broken:
             raise trio.BrokenResourceError("connection reset")
 
-    def _room(self) -> int:
+    def _free_space(self) -> int:
         return self._capacity - self._outgoing.bytes_in_flight - self._peer.unread_bytes
 
     @property
@@ -207,13 +207,13 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         return len(self._unread)
 
     def wake_sender(self) -> None:
-        """Wake tasks that wait for room, because the peer has read."""
+        """Wake tasks that wait for space, because the peer has read."""
         if self._writable:
             self._writable.unpark_all()
 
     def _send_some(self, content: bytes) -> int:
         """Send what fits, in one segment or at random in two; return its size."""
-        content = content[: max(0, self._room())]
+        content = content[: max(0, self._free_space())]
         if not content:
             return 0
         rng = self.core.rng

@@ -47,7 +47,7 @@ class DeliveryQueue:
     async def run(self) -> None:
         """Make deliveries until cancelled. Raises what a delivery raises."""
         clock = trio.lowlevel.current_clock()
-        if isinstance(clock, VirtualClock):  # this clock calls a function between turns of the event loop: cheaper
+        if isinstance(clock, VirtualClock):  # this clock calls a function between iterations of the event loop: cheaper
             alarm = self._next = clock.alarm(functools.partial(self._context.run, self._deliver_due))
             self._set_timer()
             try:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 _COLLECTION_THRESHOLD: Final = 20_000
 """How many more objects than before trigger the garbage collector's look at young objects."""
 
-_TURNS_PER_SYSTEM_CALL: Final = 64
+_ITERATIONS_PER_SYSTEM_CALL: Final = 64
 
 _running: list[int] = []
 """The seed of the running simulation, if there is one. There cannot be two: the replaced names are global."""
@@ -187,7 +187,7 @@ def _cheap_sleep(clock: VirtualClock) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _cheap_scheduler(clock: VirtualClock) -> Iterator[None]:
-    """Replace small parts of Trio's scheduler that run in every turn by parts that do the same with fewer calls."""
+    """Replace small parts of Trio's scheduler that run in every iteration by equivalents with fewer calls."""
     register = scheduler.CancelScope._might_change_registered_deadline  # noqa: SLF001
     with contextlib.ExitStack() as undo:
         _replace(undo, trio, "current_time", new=clock.current_time)
@@ -262,15 +262,15 @@ class _DeadlineChange:
 
 @contextlib.contextmanager
 def _few_system_calls() -> Iterator[None]:
-    """Ask the operating system for events only in some turns while tasks can run: only `allow` lets events occur."""
+    """Ask the operating system for events only now and then while tasks can run: only `allow` lets events occur."""
     manager: Any = vars(scheduler)["TheIOManager"]
     if sys.platform == "win32":
         yield
         return
-    original, turns = manager.get_events, itertools.count()
+    original, iterations = manager.get_events, itertools.count()
 
     def get_events(self: Any, timeout: float) -> Any:
-        if not timeout and next(turns) % _TURNS_PER_SYSTEM_CALL and scheduler.GLOBAL_RUN_CONTEXT.runner.runq:
+        if not timeout and next(iterations) % _ITERATIONS_PER_SYSTEM_CALL and scheduler.GLOBAL_RUN_CONTEXT.runner.runq:
             return []
         return original(self, timeout)
 

@@ -1,8 +1,9 @@
 """The order of tasks as a value, which a reduction can record, make plainer and print.
 
-A turn is a step of the scheduler at which several tasks are ready. Its decision is a number: 0 runs them in the order
-of their creation, and the others are the remaining orders in lexicographic sequence. Each group of tasks has a list of
-decisions of its own. In one list for all, any other order of two tasks of a node would shift all later positions.
+An iteration of the scheduler counts if several tasks are ready in it. Its decision is a number: 0 runs them in
+the order of their creation, and the others are the remaining orders in lexicographic sequence. Each group of tasks has
+a list of decisions of its own. In one list for all, any other order of two tasks of a node would shift all later
+positions.
 """
 
 from __future__ import annotations
@@ -28,14 +29,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Decisions: TypeAlias = dict[tuple[str, ...], dict[int, int]]
-"""For the names of tasks that are ready together, the decisions that are not 0, by the number of their turn."""
+"""For the names of tasks that are ready together, the decisions that are not 0, by the number of their iteration."""
 
 _FORM: Final = "the lines of a report, such as {('work on n1', 'serve on n1'): {0: 1}}"
 
 
 @dataclass(frozen=True, slots=True)
-class Turn:
-    """A turn at which tasks do not run in the order of their creation."""
+class Iteration:
+    """An iteration at which tasks do not run in the order of their creation."""
 
     tasks: tuple[str, ...]
     """The names of the tasks that are ready, the oldest first."""
@@ -49,11 +50,11 @@ class Turn:
         return f"at {self.at:.3f} s: {', then '.join(_arranged(self.tasks, self.decision))}"
 
 
-def decisions_of(turns: Iterable[Turn]) -> Decisions:
-    """Return ``turns`` as the argument of the mark ``swimring_order``."""
+def decisions_of(iterations: Iterable[Iteration]) -> Decisions:
+    """Return ``iterations`` as the argument of the mark ``swimring_order``."""
     decisions: Decisions = {}
-    for turn in turns:
-        decisions.setdefault(turn.tasks, {})[turn.number] = turn.decision
+    for iteration in iterations:
+        decisions.setdefault(iteration.tasks, {})[iteration.number] = iteration.decision
     return decisions
 
 
@@ -80,14 +81,14 @@ def _fits(tasks: object, numbers: object) -> bool:
 
 
 @contextlib.contextmanager
-def ordering(decisions: Decisions | None) -> Iterator[list[Turn]]:
-    """Order tasks by ``decisions`` within the block, or by the seed if it is None; yield the list of the turns so far.
+def ordering(decisions: Decisions | None) -> Iterator[list[Iteration]]:
+    """Order tasks by ``decisions`` within the block, or by the seed if it is None; yield the iterations so far.
 
     The block adds no task, scope or checkpoint, so a run that it only records is the same as one without it.
     """
     order = scheduler._r = _Order(decisions)  # noqa: SLF001
     try:
-        yield order.turns
+        yield order.iterations
     finally:
         scheduler._r = order.seeded  # noqa: SLF001
 
@@ -97,7 +98,7 @@ class _Order:
 
     def __init__(self, decisions: Decisions | None) -> None:
         self.seeded = scheduler._r  # noqa: SLF001
-        self.turns: list[Turn] = []
+        self.iterations: list[Iteration] = []
         self._decisions = decisions
         self._counts = Counter[tuple[str, ...]]()
         self._test = trio.lowlevel.current_task()
@@ -117,7 +118,7 @@ class _Order:
             decision = self._decisions.get(names, {}).get(number, 0)
             batch[:] = reversed(_arranged(by_age, decision))
         if decision:
-            self.turns.append(Turn(names, number, decision, trio.current_time()))
+            self.iterations.append(Iteration(names, number, decision, trio.current_time()))
 
 
 @functools.lru_cache(maxsize=4096)

@@ -1,4 +1,4 @@
-"""A virtual clock that stands still while any task can run, and jumps to the next deadline or alarm when none can.
+"""A virtual clock that does not advance while any task can run, and jumps to the next deadline or alarm when none can.
 
 It replaces `trio.testing.MockClock` with an autojump threshold of zero, at about half the cost. The event loop asks its
 clock how long to sleep when no task can run, and the jump happens there. Packet deliveries need no task: they use an
@@ -31,7 +31,7 @@ class Alarm:
     __slots__ = ("due", "ring")
 
     def __init__(self, ring: Callable[[], None]) -> None:
-        """Create an unset alarm. The clock calls ``ring`` between turns of the event loop. It must not raise."""
+        """Create an unset alarm. The clock calls ``ring`` between iterations of the event loop. It must not raise."""
         self.due = math.inf
         """The time of the next call. The call resets it to infinity."""
         self.ring = ring

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Item = TypeVar("Item")
 
-_USUAL: Final = Latency(low=0.0002, high=0.001)
+_DEFAULT_LATENCY: Final = Latency(low=0.0002, high=0.001)
 _LONGEST_SILENCE: Final = 8.0
 """Seconds after which a node notices a lost message at the latest, and after which a late request has arrived."""
 
@@ -58,7 +58,7 @@ class SimulatedDatabase:
         self.id = self._rng.randbytes(8).hex()
         self.requests = self.refused_saves = 0
         self._rows: dict[StateKey, tuple[float, Row]] = {}  # with the time to which age and due_in refer
-        self._under_way: list[tuple[float, int, Callable[[], object]]] = []
+        self._in_flight: list[tuple[float, int, Callable[[], object]]] = []
         self._troubles: dict[int, tuple[StorageTrouble, Collection[str] | None]] = {}
         self._numbers = itertools.count()
         self._now = 0.0
@@ -107,13 +107,13 @@ class SimulatedDatabase:
 
     def _send(self, delay: float, work: Callable[[], object]) -> float:
         arrival = trio.current_time() + delay
-        heapq.heappush(self._under_way, (arrival, next(self._numbers), work))
+        heapq.heappush(self._in_flight, (arrival, next(self._numbers), work))
         return arrival
 
     def _catch_up(self) -> None:
         now = trio.current_time()
-        while self._under_way and self._under_way[0][0] <= now:
-            self._now, _, work = heapq.heappop(self._under_way)
+        while self._in_flight and self._in_flight[0][0] <= now:
+            self._now, _, work = heapq.heappop(self._in_flight)
             work()
         self._now = now
 
@@ -127,7 +127,7 @@ class SimulatedDatabase:
         return any(self._rng.random() < trouble.loss for trouble in self._troubles_of(host))
 
     def _draw_delay(self, host: str) -> float:
-        latencies = [trouble.latency for trouble in self._troubles_of(host) if trouble.latency] or [_USUAL]
+        latencies = [trouble.latency for trouble in self._troubles_of(host) if trouble.latency] or [_DEFAULT_LATENCY]
         return sum(self._rng.uniform(latency.low, latency.high) for latency in latencies)
 
     def _draw_silence(self) -> float:

@@ -8,7 +8,7 @@ the machine is lost, it loses some last part of the unsynced data, or all of it.
 |---|---|
 | full | writing and appending raise `StoreFull` |
 | failing | any operation raises `StoreError` with that probability |
-| latency | replaces the usual 0.5 to 3 ms of an operation |
+| latency | replaces the default 0.5 to 3 ms of an operation |
 | torn | in a crash, an unfinished append and unsynced data survive up to any byte, with blocks of zeros |
 | forgets | a killed process loses its unsynced data, as a lost machine does |
 """
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-USUAL: Final = Latency(low=0.0005, high=0.003)
+DEFAULT_LATENCY: Final = Latency(low=0.0005, high=0.003)
 """The duration of an operation on a disk without faults."""
 
 _BLOCK: Final = 512
@@ -268,7 +268,7 @@ class SimulatedStore:
                 self._appending = (name, content) if changes == "append" else None
                 self._grows = changes in ("write", "append")
             with trio.CancelScope(shield=True) as self._scope:
-                await trio.sleep((verdict.latency or USUAL).draw(self._disk.rng))
+                await trio.sleep((verdict.latency or DEFAULT_LATENCY).draw(self._disk.rng))
             if not self._life.alive:
                 await trio.lowlevel.checkpoint()  # the process is being cancelled
             self._check_life()

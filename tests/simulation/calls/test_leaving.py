@@ -143,7 +143,7 @@ def test_a_call_that_outlives_its_node_ends_with_it(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
-def test_a_node_that_cannot_hand_over_leaves_after_the_time_limit(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_that_cannot_hand_off_leaves_after_the_time_limit(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_transfer, "HEAD_START", 300.0)
 
     async def scenario() -> None:

@@ -143,7 +143,7 @@ def found(*, first: int = 0, crashes: bool = True) -> bool:
     return is_found(lambda cluster: Scenario(crashes=crashes).run(cluster), by=InvariantBroken, first=first)
 
 
-def test_resources_that_close_before_the_hand_over_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resources_that_close_before_the_hand_off_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     close = Drainer.close
 
     async def close_resources_first(self: Drainer) -> None:

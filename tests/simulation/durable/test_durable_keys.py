@@ -74,7 +74,7 @@ def test_a_read_of_a_missing_key_writes_nothing_and_each_call_costs_one_statemen
     simulate(scenario, nodes=1, reminders=False)
 
 
-def test_calls_of_many_keys_and_merged_writes_of_one_share_statements():
+def test_calls_of_many_keys_and_group_commit_of_one_share_statements():
     async def scenario(cluster, counters):
         node, before = cluster.nodes[0].node, cluster.database.requests
         with cluster.slow_storage(0.01, 0.01):
@@ -324,7 +324,7 @@ def test_a_call_that_is_cancelled_is_a_use_of_its_key():
     run_simulation(main, seed=0)
 
 
-def test_idle_keys_are_closed_to_make_room():
+def test_idle_keys_are_closed_to_free_space():
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node
         for number in range(200):

@@ -14,7 +14,7 @@ from swimring.testing import current_seed, dice, open_sim_cluster, run_simulatio
 from tests.support.quick_profile import QUICK
 
 
-async def test_values_sets_and_kept_messages_outlast_a_power_cut(cluster):
+async def test_values_sets_and_retained_messages_outlast_a_power_cut(cluster):
     store, tags = KeyValue("kv", int, durable=True), Sets("tags", str, durable=True)
     best, news = SortedSets("best", str, durable=True), Topics("news", str, keep=1, durable=True)
     first, _ = await cluster.start(2, store, tags, best, news)

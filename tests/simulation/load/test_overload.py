@@ -34,11 +34,11 @@ async def serving(work, *more, callers=1, load_control=True, **settings):
             yield seen, server.node, *(each.node for each in others)
         await trio.sleep(2)
         load = server.node._transports[0].workers.load
-        assert [each.under_way for each in load._loads.values() if each.under_way] == []
+        assert [each.in_flight for each in load._loads.values() if each.in_flight] == []
         assert server.node.statistics().calls.handling == work.running == work.begun_late == 0
         for caller in others:
             budgets = caller.node._router._control._budgets.values()
-            assert [each for each in budgets if each._under_way or each._waiting or each._granted] == []
+            assert [each for each in budgets if each._in_flight or each._waiting or each._granted] == []
 
 
 @pytest.mark.parametrize(
@@ -294,7 +294,7 @@ def test_tasks_that_call_in_a_loop_recover_from_a_stall(seed):
     run_simulation(scenario, seed=seed)
 
 
-def test_other_tasks_that_make_long_turns_do_not_keep_handlers_from_beginning(seed):
+def test_other_tasks_that_make_long_loop_iterations_do_not_keep_handlers_from_beginning(seed):
     async def scenario():
         async with serving(Work()) as (seen, _, caller), trio.open_nursery() as nursery:
 

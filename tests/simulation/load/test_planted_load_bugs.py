@@ -62,7 +62,7 @@ def in_nursery(test, **clock):
 BUGS = {
     "a slice for each worker": (
         plant(worker_pool.Workers, "_attend", "worker.called_in == self._slice", "True"),
-        in_nursery(workers.test_handlers_get_one_slice_in_each_turn_however_many_workers_begin_them),
+        in_nursery(workers.test_handlers_get_one_slice_in_each_loop_iteration_however_many_workers_begin_them),
     ),
     "a reader in the admission queue": (
         put_readers_in_line,
@@ -81,7 +81,7 @@ BUGS = {
         partial(overload.test_a_hot_key_takes_only_what_other_keys_and_callers_leave, 0, overload.WAITS),
     ),
     "a budget without its free attempt": (
-        plant(call_budget.CallBudget, "_grant", " or not self._under_way", ""),
+        plant(call_budget.CallBudget, "_grant", " or not self._in_flight", ""),
         in_nursery(budgets.test_one_attempt_needs_no_token_50_ms_after_the_last_refusal, autojump_threshold=0),
     ),
     "a token lost by cancellation": (

@@ -67,7 +67,7 @@ def test_with_one_of_three_nodes_sick_under_one_percent_of_the_calls_fail(seed, 
     run_simulation(scenario, seed=seed)
 
 
-def test_healthy_nodes_take_turns_and_one_that_has_recovered_does_so_again(seed):
+def test_healthy_nodes_are_served_in_round_robin_and_one_that_has_recovered_does_so_again(seed):
     async def scenario():
         async with ward_of(3) as (ward, caller, _):
 
@@ -88,7 +88,7 @@ def test_healthy_nodes_take_turns_and_one_that_has_recovered_does_so_again(seed)
     run_simulation(scenario, seed=seed)
 
 
-def test_without_load_control_a_sick_node_keeps_its_turn():
+def test_without_load_control_a_sick_node_keeps_its_share():
     async def scenario():
         async with ward_of(3, load_control=False) as (ward, caller, _):
             ward.faults["n1"] = "fails"

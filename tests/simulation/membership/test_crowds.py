@@ -56,7 +56,7 @@ def test_the_same_seed_is_the_same_day_whatever_the_hashes_of_texts() -> None:
 
 
 class Mischief:
-    """Faults by the dice, each for a while; members end, stand still and come back."""
+    """Faults by the dice, each for a while; members end, stall and come back."""
 
     def __init__(self, crowd: Crowd, rng: random.Random, nursery: trio.Nursery) -> None:
         self.crowd = crowd

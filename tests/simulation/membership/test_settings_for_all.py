@@ -108,7 +108,7 @@ def test_a_setting_for_all_wins_over_what_a_node_has_itself(caplog: pytest.LogCa
     assert lines.count("rate/api: unset for all nodes (from n2)") == 2
 
 
-def test_a_node_without_room_for_the_checksum_takes_and_gives_settings(seed: int) -> None:
+def test_a_node_without_space_for_the_checksum_takes_and_gives_settings(seed: int) -> None:
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:
             full = await cluster.start(4, app, tags={"t": "x" * 470})

@@ -293,7 +293,7 @@ def test_after_a_partition_the_wall_clock_says_who_was_later_and_nothing_is_merg
 
 
 @pytest.mark.parametrize(("replicas", "lost"), [(0, True), (1, False)])
-def test_state_that_a_drain_could_not_hand_over_survives_on_replicas(seed: int, replicas: int, lost: bool) -> None:
+def test_state_that_a_drain_could_not_hand_off_survives_on_replicas(seed: int, replicas: int, lost: bool) -> None:
     app = Service("blobs")
     blobs = app.own_keys(bytes, replicas=replicas)
 

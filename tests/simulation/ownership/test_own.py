@@ -68,7 +68,7 @@ class Cron:
         while True:
             await trio.sleep(0.1)
             state.count += 1
-            # Before the checkpoint: one that the end of the body interrupts is handed over as well.
+            # Before the checkpoint: one that the end of the body interrupts is handed off as well.
             self.ran.append((own.fence.owner, state.count, own.fence.number))
             await own.checkpoint(state)
 

@@ -361,7 +361,7 @@ def test_what_waits_for_a_stopped_process_does_not_run_after_its_deadline(seed: 
     run_simulation(scenario, seed=seed)
 
 
-def test_no_call_of_many_runs_after_its_deadline_on_a_process_that_stood_still(seed: int) -> None:
+def test_no_call_of_many_runs_after_its_deadline_on_a_process_that_stalled(seed: int) -> None:
     async def scenario() -> None:
         app, ran = Service("app"), list[str]()
 

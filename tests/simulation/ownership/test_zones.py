@@ -145,7 +145,7 @@ def test_a_node_that_changes_its_zone_moves_copies_and_no_key() -> None:
     run_simulation(scenario, seed=1)
 
 
-def test_only_a_node_with_a_zone_and_room_announces_that_it_follows_zones(caplog: pytest.LogCaptureFixture) -> None:
+def test_only_a_node_with_a_zone_and_space_announces_that_it_follows_zones(caplog: pytest.LogCaptureFixture) -> None:
     def announced(zone: str) -> ServingState:
         return check_settings((), cluster="c", zone=zone).metadata.serving_state
 

@@ -64,6 +64,6 @@ async def test_a_history_is_linearisable(cluster, seed):
     await check_history(cluster)
 
 
-def test_a_read_that_ignores_whether_a_value_is_kept_is_found(monkeypatch):
+def test_a_read_that_ignores_whether_a_value_is_committed_is_found(monkeypatch):
     monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
     assert is_found(check_history, by=NotLinearizable)

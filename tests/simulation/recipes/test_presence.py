@@ -39,7 +39,7 @@ class People:
         self.wrong: list[str] = []
         self.looks = 0
         self.is_cut = False
-        """Whether some cannot see others, because of a partition or a node that stands still."""
+        """Whether some cannot see others, because of a partition or a node that stalls."""
         self.failed: list[Exception] = []
 
     async def come_and_go(self, node: SimNode, number: int) -> None:
@@ -137,7 +137,7 @@ async def kill_in_turn(cluster: SimCluster, nodes: list[SimNode], people: People
 
 
 async def cut_off(cluster: SimCluster, nodes: list[SimNode], people: People, _nursery: trio.Nursery) -> None:
-    """Let nodes stand still, and then separate two from the others, until each side has its own owners."""
+    """Let nodes stall, and then separate two from the others, until each side has its own owners."""
     people.is_cut = True
     nodes[0].pause()
     await trio.sleep(dice("pause", current_seed()).uniform(1, 15))

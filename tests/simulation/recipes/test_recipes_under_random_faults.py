@@ -17,7 +17,7 @@ from swimring.testing import FAULT_KINDS, Latency, Outcome, open_sim_cluster, ru
 from tests.support import recipe_workloads as recipes
 
 SLOW = Latency(low=0.002, high=0.03)
-"""Packets and queries take so long that many faults meet calls that are under way."""
+"""Packets and queries take so long that many faults meet calls that are in flight."""
 SECONDS = 14
 NO_CUTS = [
     *(kind for kind in FAULT_KINDS if kind != "partition"),

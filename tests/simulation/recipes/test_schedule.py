@@ -40,7 +40,7 @@ class Journal:
         self.running: set[str] = set()
         self.runs: dict[str, list[Run]] = defaultdict(list)
         self.kept: dict[tuple[str, datetime], int] = {}
-        """By job and due time, what `Run.save` has kept for certain."""
+        """By job and due time, what `Run.save` has committed for certain."""
         for number in range(JOBS):
             self.jobs.run(f"j{number}", every=EVERY)(self.work)
 

@@ -68,7 +68,7 @@ async def test_members_come_and_go_once(cluster, seed):
     await check_history(cluster)
 
 
-def test_a_read_that_ignores_whether_the_set_is_kept_is_found(monkeypatch):
+def test_a_read_that_ignores_whether_the_set_is_committed_is_found(monkeypatch):
     monkeypatch.setattr(activations, "open_reader", lambda key: key.own)  # a shared read sees the current state
     assert is_found(check_history, by=NotLinearizable)
 
@@ -80,5 +80,5 @@ class HastySets(Sets[int]):
         return super().on(*args, idempotent=once or idempotent, **options | {"pure": False})
 
 
-def test_writes_that_are_answered_before_they_are_kept_are_found():
+def test_writes_that_are_answered_before_they_are_committed_are_found():
     assert is_found(partial(check_history, kind=HastySets), by=NotLinearizable)

@@ -246,7 +246,7 @@ class ChangesInMemory:
         return self.last
 
 
-def test_a_message_that_is_sent_before_it_is_kept_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_that_is_sent_before_it_is_committed_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def changes(own: KeyState[TopicLog]) -> ChangesInMemory:
         return ChangesInMemory(own)
 

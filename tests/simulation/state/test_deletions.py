@@ -45,7 +45,7 @@ class Links:
         self.service = Service("links")
         owned = self.service.own_keys(int, replicas=replicas, idle=idle)
 
-        # An attempt can reach a node that stands still, and run long after the next one. So each call counts once.
+        # An attempt can reach a node that stalls, and run long after the next one. So each call counts once.
         @self.service.on("write", once=True)
         async def write(request: Request, value: int) -> None:
             owned.of(request).state = value

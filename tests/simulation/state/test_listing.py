@@ -42,7 +42,7 @@ class Links:
         self.save = save
 
 
-def test_a_listing_has_each_kept_key_once(seed: int) -> None:
+def test_a_listing_has_each_committed_key_once(seed: int) -> None:
     async def scenario() -> None:
         app = Links(replicas=1)
         async with open_sim_cluster() as cluster:

@@ -1,4 +1,4 @@
-"""A handler with ``shared=True`` takes no turn, sees the last kept state, and cannot write."""
+"""A handler with ``shared=True`` takes no turn, sees the last committed state, and cannot write."""
 
 from __future__ import annotations
 

@@ -57,7 +57,7 @@ class Texts:
         self.keep, self.change, self.size, self.copy = keep, change, size, copy
 
 
-def test_a_new_key_without_room_is_refused_at_once_and_before_its_handler_runs(seed: int) -> None:
+def test_a_new_key_without_capacity_is_refused_at_once_and_before_its_handler_runs(seed: int) -> None:
     async def scenario() -> None:
         texts = Texts()
         async with open_sim_cluster() as cluster:
@@ -122,7 +122,7 @@ def test_reminders_of_existing_keys_run_when_the_memory_of_their_owner_is_full(s
     run_simulation(scenario, seed=seed)
 
 
-def test_a_new_key_is_refused_while_too_few_replicas_have_room(seed: int) -> None:
+def test_a_new_key_is_refused_while_too_few_replicas_have_capacity(seed: int) -> None:
     async def scenario() -> None:
         texts, other = Texts(replicas=1), Texts("other")
         async with open_sim_cluster() as cluster:
@@ -173,7 +173,7 @@ def test_a_state_that_was_made_for_a_cache_outlives_the_closing_of_its_key(seed:
     run_simulation(scenario, seed=seed)
 
 
-def test_only_states_that_may_be_evicted_make_room_for_others(seed: int) -> None:
+def test_only_states_that_may_be_evicted_free_space_for_others(seed: int) -> None:
     async def scenario() -> None:
         pages, links = Texts("pages", evict=True, forget_after=3600.0), Texts("links")
         async with open_sim_cluster() as cluster:

@@ -114,7 +114,7 @@ def test_writes_that_wait_hold_no_copy_of_the_state_each(expect: int | None) -> 
     run_simulation(scenario, seed=1)
 
 
-def test_only_pure_handlers_see_writes_that_are_not_kept(seed: int) -> None:
+def test_only_pure_handlers_see_writes_that_are_not_committed(seed: int) -> None:
     async def scenario() -> None:
         log = Log()
         async with settled_cluster(2, log.app) as (cluster, _):
@@ -130,7 +130,7 @@ def test_only_pure_handlers_see_writes_that_are_not_kept(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
-def test_reminders_and_turns_wait_for_merged_writes_and_shared_reads_do_not(seed: int) -> None:
+def test_reminders_and_turns_wait_for_group_commit_and_shared_reads_do_not(seed: int) -> None:
     app, kept = Service("counter"), []
     counters = app.own_keys(int, replicas=1)
 
@@ -216,7 +216,7 @@ def test_writes_go_on_when_the_call_that_makes_their_checkpoint_is_cancelled(see
 
 @pytest.mark.parametrize("work", [0.0, JOURNEY * 0.7])
 @pytest.mark.parametrize("fitting", [0, 1])
-def test_writes_for_which_the_replica_has_no_room_are_all_undone(seed: int, fitting: int, work: float) -> None:
+def test_writes_for_which_the_replica_has_no_capacity_are_all_undone(seed: int, fitting: int, work: float) -> None:
     async def scenario() -> None:
         log = Log()
         async with open_sim_cluster() as cluster:

@@ -125,7 +125,7 @@ async def test_the_owner_gets_the_reason_of_a_cancellation(network: SimulatedNet
 
 
 @simulated
-async def test_observers_get_the_same_events_and_times_for_usual_and_other_calls(network: SimulatedNetwork) -> None:
+async def test_observers_get_the_same_events_and_times_for_fast_path_and_other_calls(network: SimulatedNetwork) -> None:
     naps, caller, owner = Naps(), Untraced(), Untraced()
     async with (
         node_at(network, "a", instruments=[caller]) as a,

@@ -8,8 +8,8 @@ if TYPE_CHECKING:
     from swimring import KeyState
 
 
-async def keep(own: KeyState[Any], *, exists: bool) -> None:
-    """Keep the current state, or that there is none, if a write that was given up half way has left it unkept.
+async def commit_read(own: KeyState[Any], *, exists: bool) -> None:
+    """Commit the current state, or its absence, if a write that was given up half way has left it uncommitted.
 
     A handler calls it before it returns what it has read.
     """
