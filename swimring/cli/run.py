@@ -26,6 +26,7 @@ from swimring.node import BindFailures, ServingInfo, open_node, open_parent_chan
 from swimring.observe import HumanFormatter, set_up_logging
 
 from .entrypoint import FAILED
+from .garbage_collector import collect_less_often
 from .output import print_json
 from .public_ports import PublicPorts, bind_public_ports
 from .reload import open_reload_on_sighup
@@ -144,6 +145,7 @@ async def _serve_until_signal(
             routes.attach(node)
             nursery.start_soon(routes.record_events, node, name="swimring time-line")
             nursery.start_soon(reload.run, node, name="swimring reload")
+            nursery.start_soon(collect_less_often, name="swimring garbage collector")
             if not supervised:  # the parent process prints it for all its nodes
                 _print_serving(node, url, as_json=as_json)
             await parent.send_serving(ServingInfo(name=node.name, address=str(node.me.address), url=url))
