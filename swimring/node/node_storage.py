@@ -35,6 +35,7 @@ class NodeStorage:
         return self.opened
 
     async def _hold(self, *, task_status: trio.TaskStatus[Storage]) -> None:
-        async with open_storage(self._settings.storage, cluster=self._settings.cluster) as storage:
+        settings = self._settings
+        async with open_storage(settings.storage, cluster=settings.cluster, file=settings.storage_file) as storage:
             task_status.started(storage)
             await trio.sleep_forever()

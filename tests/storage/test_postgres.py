@@ -10,7 +10,7 @@ import trio
 
 from swimring import ConfigError, StorageError
 from swimring.identity import Fence
-from swimring.storage import Save, Take, location, open_storage
+from swimring.storage import Save, Take, location, open_storage, postgres_primary
 from swimring.storage.postgres import SCHEMA
 from tests.support.postgres_server import PASSWORD
 from tests.support.schema_samples import SAMPLES, check_version_1
@@ -137,7 +137,9 @@ async def test_a_deadline_holds_while_the_server_hangs(postgres, database):
         assert await storage.save([SAVE]) == [True]
 
 
-async def test_statements_that_were_given_up_do_not_pile_up_behind_a_lock(postgres, database):
+async def test_statements_that_were_given_up_do_not_pile_up_behind_a_lock(postgres, database, monkeypatch):
+    monkeypatch.setattr(postgres_primary, "SILENT_AFTER", 0)
+
     def wait_for_a_new_waiter(known):
         query = "SELECT pid FROM pg_locks WHERE NOT granted"
         while not (found := set(postgres.execute(query))) - known:
@@ -157,7 +159,8 @@ async def test_statements_that_were_given_up_do_not_pile_up_behind_a_lock(postgr
         assert await storage.save([SAVE]) == [True]
 
 
-async def test_a_save_that_waits_for_a_purge_does_not_bring_the_row_back(postgres, database):
+async def test_a_save_that_waits_for_a_purge_does_not_bring_the_row_back(postgres, database, monkeypatch):
+    monkeypatch.setattr(postgres_primary, "LOCK_WAIT", 0)  # no limit
     async with open_storage(postgres.url(database), cluster="c") as storage, AsyncExitStack() as stack:
         await storage.save([SAVE])
         purging = stack.enter_context(psycopg.connect(postgres.url(database)))

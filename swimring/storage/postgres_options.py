@@ -1,0 +1,127 @@
+"""The options of libpq with which a node connects: their defaults, their hosts, and their rotating credentials."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import psycopg
+from psycopg import pq
+from psycopg.conninfo import conninfo_attempts, conninfo_to_dict, make_conninfo
+
+from swimring._internal.passwords import hide_password
+from swimring.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+Options: TypeAlias = dict[str, Any]
+
+_DEFAULTS: Final = {
+    "connect_timeout": "5",
+    "fallback_application_name": "swimring",
+    # Firewalls forget a quiet connection after minutes, and the system's first probe comes after two hours.
+    "keepalives_idle": "30",
+    "keepalives_interval": "10",
+    "keepalives_count": "3",
+}
+_VARIABLES: Final = {"connect_timeout": "PGCONNECT_TIMEOUT"}
+_HOSTS: Final = ("host", "hostaddr", "port")
+_PLACE: Final = (*_HOSTS, "dbname", "service")
+"""The options that say which database is meant."""
+_REFUSAL: Final = re.compile(r"password|authentication|does not exist|pg_hba|permission denied|not permitted|invalid")
+
+_log = logging.getLogger("swimring.storage")
+
+
+class ConnectionOptions:
+    """The options in a connection string. ``read_again`` returns that string anew, if it came from a file."""
+
+    def __init__(self, url: str, read_again: Callable[[], object] | None = None) -> None:
+        self.working = _read_options(url)
+        """The options that the server has accepted last."""
+        self.name: Final = _name_of(self.working)
+        self._read_again = read_again
+        self._warned = ""
+
+    def candidates(self) -> list[Options]:
+        """Return the options to connect with. The second ones are for a server that refuses the first. This blocks.
+
+        A file and its server never change a password at the same moment, so either one may be right.
+        """
+        if self._read_again is None:
+            return [self.working]
+        try:
+            location = self._read_again()
+            fresh = _read_options(location) if isinstance(location, str) else None
+        except ConfigError as error:
+            self._warn(f"{error}; the node keeps the credentials that it has")
+            return [self.working]
+        place = _place_of(self.working)
+        if fresh is not None and _place_of(fresh) == place:
+            self._warned = ""
+            return [fresh] if fresh == self.working else [fresh, self.working]
+        other = location if fresh is None else _name_of(fresh)
+        self._warn(f"storage_file names {other}, but the node keeps using {self.name} until it is restarted")
+        rest = {name: value for name, value in (fresh or self.working).items() if name not in _PLACE}
+        return [self.working] if rest | place == self.working else [self.working, rest | place]
+
+    def _warn(self, text: str) -> None:
+        if text != self._warned:
+            _log.warning("%s", text, extra={"event": "storage.file_changed"})
+        self._warned = text
+
+
+def split_by_address(options: Options) -> list[Options]:
+    """Return the options once for each address of each host, in libpq's order. This blocks while it looks up names.
+
+    Raises:
+        psycopg.Error: no name can be resolved.
+    """
+    if "service" in options or "PGSERVICE" in os.environ:
+        # psycopg does not read the file of services, and would give all hosts in it one time limit together.
+        started = pq.PGconn.connect_start(make_conninfo(**options).encode())
+        found = {one.keyword.decode(): one.val.decode() for one in started.info if one.val}
+        started.finish()
+        options = options | {name: found[name] for name in _HOSTS if name in found}
+    try:
+        return [dict(attempt) for attempt in conninfo_attempts(options)]
+    except UnicodeError:
+        raise psycopg.OperationalError("invalid host name") from None
+
+
+def address_of(options: Options) -> str:
+    """Return the server of options that `split_by_address` has returned."""
+    return f"{options.get('hostaddr') or options.get('host') or 'localhost'}:{options.get('port') or 5432}"
+
+
+def is_refusal(reason: str) -> bool:
+    """Return whether waiting does not mend this failure to connect. libpq has only a text for it, and no code."""
+    # The names of hosts, users and databases are quoted, and may contain any word.
+    return _REFUSAL.search(re.sub(r"""(?<!\w)(["']).*?\1""", "", reason)) is not None
+
+
+def _place_of(options: Options) -> Options:
+    return {name: options[name] for name in _PLACE if name in options}
+
+
+def _read_options(url: str) -> Options:
+    options = None
+    with suppress(psycopg.Error, ValueError):  # its text quotes parts of the URL
+        options = conninfo_to_dict(url)
+    if options is None or not re.fullmatch(r"[\d,]*", str(options.get("port", ""))):
+        allowed = "postgresql://USER:PASSWORD@HOST:PORT/DATABASE with options of libpq; write % in a password as %25"
+        raise ConfigError("storage", hide_password(url), allowed)
+    defaults = {name: value for name, value in _DEFAULTS.items() if _VARIABLES.get(name, "") not in os.environ}
+    return {**defaults, **options, "client_encoding": "UTF8"}
+
+
+def _name_of(options: Options) -> str:
+    user, host, port, database = (
+        options.get(name) or os.environ.get(variable, "")
+        for name, variable in (("user", "PGUSER"), ("host", "PGHOST"), ("port", "PGPORT"), ("dbname", "PGDATABASE"))
+    )
+    return f"postgresql://{user and f'{user}@'}{host}{port and f':{port}'}/{database}"

@@ -1,0 +1,299 @@
+"""The two connections of a node to the primary server of PostgreSQL, and their fail-over.
+
+A node has only two, because managed databases allow few: one writes and one reads. A fence means something only at the
+primary. After a switch-over the old primary may stay up, read-only, and answer with what it had::
+
+    writer:  save(7) at A: "read-only"     connects to B     save(7) at B: committed
+    reader:  meets no error, and stays at A                                            read at A: no row
+
+So two rules hold. Both connections are made together, to one address, and are given up together. And each statement
+proves in its own transaction that its server can be written, since a node that only reads meets no error.
+
+Connecting is the work of a task of its own. It takes up to ``connect_timeout`` for each silent host, which is more than
+a statement waits, so a statement that did it would never reach the last host.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+from contextlib import AsyncExitStack
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final
+
+import psycopg
+import trio
+
+from swimring.errors import ConfigError, StorageError
+
+from .postgres_connection import LOCK_NOT_AVAILABLE, Connection, StatementFailed
+from .postgres_options import address_of, is_refusal, split_by_address
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from .postgres_connection import Rows
+    from .postgres_options import ConnectionOptions, Options
+    from .sql import Values
+
+ANSWER_WITHIN: Final = 20.0
+"""Seconds after which a statement fails, if its caller has no earlier deadline."""
+SILENT_AFTER: Final = 4.0
+"""Seconds after which a statement without an answer and without a caller shows that its server is lost."""
+LOCK_WAIT: Final = 0.5
+"""Seconds for which a write waits for a lock. All other writes of the node wait behind it."""
+_CHECK_WITHIN: Final = 5.0
+_HARMLESS: Final = ("22", "23", "40", "53", "54", "55", "57014")
+"""SQLSTATEs that leave no doubt about the server: bad data, conflicts, a full disk, limits, locks, a cancellation."""
+_READ_ONLY: Final = "25006"
+_WRITER, _READER = range(2)
+
+_log = logging.getLogger("swimring.storage")
+
+
+class Refused(StorageError):
+    """The database refuses this node until its settings or rights change."""
+
+
+class LockTimeout(StorageError):
+    """A statement has waited too long for a lock, and has had no effect."""
+
+
+@dataclass(eq=False, slots=True)
+class _Server:
+    """The connections to one server."""
+
+    address: str
+    connections: list[Connection] = field(default_factory=list)
+    loss: str | None = None
+    """Why they were given up."""
+
+
+@dataclass(eq=False, slots=True)
+class _Search:
+    """One round through all hosts."""
+
+    ended: trio.Event = field(default_factory=trio.Event)
+    failure: StorageError | None = None
+
+
+class Primary:
+    """Runs statements at whichever host is the primary. Each method raises `StorageError` if that fails.
+
+    Parameters have the form ``:name``. ``prepare`` is for frequent statements that find all rows through indexes.
+    """
+
+    _nursery: trio.Nursery
+
+    def __init__(self, options: ConnectionOptions, check: Callable[[Connection], Awaitable[None]]) -> None:
+        """``check`` examines the database of each new pair of connections, and raises if it must not be used."""
+        self._options = options
+        self._name = options.name
+        self._check = check
+        self._locks = trio.StrictFIFOLock(), trio.StrictFIFOLock()
+        self._opened: AsyncExitStack | None = None
+        self._server: _Server | None = None
+        self._search: _Search | None = None
+        self._lost: list[str] = []
+        """The last addresses that were lost, the latest one last."""
+        self._rng = random.Random()  # noqa: S311 - jitter
+        self._failures = 0
+        self._search_at = 0.0
+
+    async def open(self) -> None:
+        """Allow statements. The same task has to `close`, as if it left a nursery."""
+        self._opened = AsyncExitStack()
+        self._nursery = await self._opened.enter_async_context(trio.open_nursery())
+
+    async def close(self) -> None:
+        """Close the connections, and fail the statements that wait."""
+        opened, self._opened = self._opened, None
+        if self._server is not None:
+            self._give_up(self._server, "it is closed")
+        if opened is not None:
+            self._nursery.cancel_scope.cancel()
+            await opened.aclose()
+
+    # ------------------------------------------------------------------------------------------------------ statements
+
+    async def read(self, statement: str, values: Values, *, prepare: bool = False) -> Rows:
+        """Return the rows of a statement that only reads. They contain all that any node has committed before."""
+        return await self._run(_READER, lambda reader: reader.run(statement, values, prepare=prepare))
+
+    async def write(
+        self, statement: str, values: Values, *, prepare: bool = False, lock_wait: float | None = None
+    ) -> Rows:
+        """Commit a statement, and return its rows. ``lock_wait`` replaces `LOCK_WAIT`; 0 means no limit.
+
+        Raises:
+            LockTimeout: another transaction holds a lock that the statement needs.
+            Refused: a right or a table is missing.
+        """
+        wait = LOCK_WAIT if lock_wait is None else lock_wait
+        return await self._run(
+            _WRITER, lambda writer: writer.run(statement, values, writes=True, prepare=prepare, lock_wait=wait)
+        )
+
+    async def _run(self, role: int, send: Callable[[Connection], Awaitable[Rows]]) -> Rows:
+        async with self._locks[role]:
+            server = await self._find_server(role)
+            connection = server.connections[role]
+            try:
+                with trio.fail_after(ANSWER_WITHIN):
+                    rows = await send(connection)
+                if not connection.is_writable:
+                    raise StatementFailed(_READ_ONLY, f"the server at {server.address} has become read-only")
+            except (psycopg.Error, StatementFailed, trio.TooSlowError) as error:
+                failure = self._explain(error, reason=server.loss)
+                if not (isinstance(error, StatementFailed) and error.code.startswith(_HARMLESS)):
+                    self._give_up(server, failure.reason)
+                raise failure from None
+            except trio.Cancelled:
+                # A caller that leaves early, as a browser does, says nothing about the server, and must not cost the
+                # other callers their connections.
+                if connection.sent_at is not None and trio.current_time() >= connection.sent_at + SILENT_AFTER:
+                    self._give_up(server, f"no answer from {server.address}")
+                raise
+            return rows
+
+    async def _find_server(self, role: int) -> _Server:
+        """Return the server, once its connection for ``role`` is ready for a statement."""
+        while True:
+            if (server := self._server) is None:
+                await self._wait_for_search()
+                continue
+            connection = server.connections[role]
+            if connection.sent_at is not None:  # the last caller has left
+                try:
+                    with trio.fail_at(max(connection.sent_at + SILENT_AFTER, trio.current_time() + 0.1)):
+                        await connection.finish()
+                except (psycopg.Error, StatementFailed, trio.TooSlowError):
+                    self._give_up(server, f"no answer from {server.address}")
+            elif connection.is_alive():
+                return server
+            else:
+                self._give_up(server, f"the server at {server.address} has closed a connection")
+
+    def _give_up(self, server: _Server, reason: str) -> None:
+        if server.loss is not None:
+            return
+        server.loss = reason
+        if server is self._server:
+            self._server = None
+            self._lost = [*(address for address in self._lost[-16:] if address != server.address), server.address]
+        for connection in server.connections:
+            if connection.sent_at is None or self._opened is None:
+                connection.close()
+            else:
+                connection.interrupt()
+                self._nursery.start_soon(_cancel_and_close, connection)
+
+    def _explain(self, error: Exception, *, reason: str | None = None) -> StorageError:
+        code = error.code if isinstance(error, StatementFailed) else ""
+        reason = reason or " ".join(str(error).split()) or "no answer in time"
+        if code == LOCK_NOT_AVAILABLE:
+            return LockTimeout(self._name, "another transaction has locked a table or row", maybe_executed=False)
+        if code.startswith(("42", "3F")):  # missing rights and tables, and a missing schema
+            return Refused(self._name, reason, maybe_executed=False)
+        return StorageError(self._name, reason, maybe_executed=code != _READ_ONLY)
+
+    # ------------------------------------------------------------------------------------------------------ connecting
+
+    async def _wait_for_search(self) -> None:
+        if self._opened is None:
+            raise StorageError(self._name, "it is closed", maybe_executed=False)
+        if (search := self._search) is None:
+            search = self._search = _Search()
+            self._nursery.start_soon(self._run_search, search, name="swimring storage connects")
+        await search.ended.wait()
+        if (failure := search.failure) is not None:
+            raise type(failure)(self._name, failure.reason, maybe_executed=False)
+
+    async def _run_search(self, search: _Search) -> None:
+        try:
+            await trio.sleep_until(self._search_at)
+            # All nodes lose a server at the same moment. Their attempts spread out, up to about one a second.
+            self._search_at = trio.current_time() + min(0.04 * 2**self._failures, 1.0) * self._rng.uniform(0.5, 1.5)
+            self._failures = min(self._failures + 1, 5)
+            self._server = server = await self._connect()
+            self._failures = 0
+            if self._lost and self._lost[-1] != server.address:
+                text = "storage %s: the primary is at %s, in the place of %s"
+                _log.warning(text, self._name, server.address, self._lost[-1], extra={"event": "storage.switched"})
+        except StorageError as error:
+            search.failure = error
+        except trio.Cancelled:
+            search.failure = StorageError(self._name, "it is closed")
+            raise
+        finally:
+            self._search = None
+            search.ended.set()
+
+    async def _connect(self) -> _Server:
+        """Connect to the first host that can be written. Hosts that were lost come last, since they may be silent."""
+        failures: dict[str, StorageError] = {}
+        for options in await trio.to_thread.run_sync(self._options.candidates, abandon_on_cancel=True):
+            try:
+                attempts = await trio.to_thread.run_sync(split_by_address, options, abandon_on_cancel=True)
+            except psycopg.Error as error:
+                raise self._explain_connecting(error) from None
+            rank = {address: number for number, address in enumerate(self._lost)}
+            for attempt in sorted(attempts, key=lambda one: rank.get(address_of(one), -1)):
+                try:
+                    server = await self._connect_to(attempt)
+                except StorageError as error:
+                    failures.setdefault(address_of(attempt), error)
+                else:
+                    self._options.working = options
+                    return server
+            if not any(isinstance(failure, Refused) for failure in failures.values()):
+                break
+        kind = Refused if all(isinstance(failure, Refused) for failure in failures.values()) else StorageError
+        raise kind(self._name, "; ".join(dict.fromkeys(failure.reason for failure in failures.values())))
+
+    async def _connect_to(self, options: Options) -> _Server:
+        server = _Server(address_of(options))
+        try:
+            server.connections.append(first := await self._dial(options))
+            with trio.fail_after(_CHECK_WITHIN):
+                await first.run("SELECT true", {})
+                if not first.is_writable:
+                    raise StatementFailed(_READ_ONLY, f"the server at {server.address} is read-only")
+                await self._check(first)
+            server.connections.append(await self._dial(options))
+        except BaseException as error:
+            self._give_up(server, "it cannot be used")
+            if isinstance(error, psycopg.Error | StatementFailed | trio.TooSlowError):
+                raise self._explain(error) from None
+            if isinstance(error, ConfigError):
+                raise Refused(self._name, error.allowed) from None
+            raise
+        return server
+
+    async def _dial(self, options: Options) -> Connection:
+        def dial() -> psycopg.Connection[Any]:
+            connection = psycopg.connect(autocommit=True, **options)
+            try:
+                trio.from_thread.check_cancelled()
+            except BaseException:
+                connection.close()
+                raise
+            return connection
+
+        try:
+            return Connection(await trio.to_thread.run_sync(dial, abandon_on_cancel=True))
+        except psycopg.errors.ConnectionTimeout:
+            raise StorageError(self._name, f"no answer from {address_of(options)}") from None
+        except psycopg.Error as error:
+            raise self._explain_connecting(error) from None
+
+    def _explain_connecting(self, error: psycopg.Error) -> StorageError:
+        reason = " ".join(str(error).split())
+        return (Refused if is_refusal(reason) else StorageError)(self._name, reason)
+
+
+async def _cancel_and_close(connection: Connection) -> None:
+    # A server that waits for a lock does not notice that its client has gone. Without the cancellation, each attempt
+    # would leave one more process there, until the server accepts no connection.
+    with trio.move_on_after(2.0, shield=True):  # before libpq 17, the request has no time limit of its own
+        await trio.to_thread.run_sync(connection.cancel_and_close, abandon_on_cancel=True)
