@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import Final
 
 current: Final[ContextVar[tuple[object, str]]] = ContextVar("swimring_handling", default=(None, ""))
-"""Where that is, and the name of the service. `enter_service` sets it, and `Node.enter_handler` for each call."""
+"""Where that is, and the name of the service. `enter_service` sets it, and `Wiring.enter_handler` for each call."""
 
 
 def enter_service(place: object, service: str) -> None:

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 
 def connections_of(node: Node) -> tuple[Pool, Loopback]:
     """Return the pool of connections to peers, and the connection of ``node`` to itself."""
-    router = node._router
+    router = node._wiring.router
     assert router is not None
     assert isinstance(router._peers, Pool)
     assert isinstance(router._here, Loopback)

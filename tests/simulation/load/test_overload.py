@@ -33,11 +33,11 @@ async def serving(work, *more, callers=1, load_control=True, **settings):
         with server.node.observed_by(seen), others[0].node.observed_by(seen):
             yield seen, server.node, *(each.node for each in others)
         await trio.sleep(2)
-        load = server.node._transports[0].workers.load
+        load = server.node._wiring.transports[0].workers.load
         assert [each.in_flight for each in load._loads.values() if each.in_flight] == []
         assert server.node.statistics().calls.handling == work.running == work.begun_late == 0
         for caller in others:
-            budgets = caller.node._router._control._budgets.values()
+            budgets = caller.node._wiring.router._control._budgets.values()
             assert [each for each in budgets if each._in_flight or each._waiting or each._granted] == []
 
 

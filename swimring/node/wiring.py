@@ -1,0 +1,260 @@
+"""The parts of one node and the links between them, which programs do not use.
+
+`Node` is the public interface, and does not change after it is made. What a node gets only when it has joined (its
+router, its keys, its services) is stored here, by `lifecycle.py`, which also runs the duties of this class as tasks.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import NodeClosed
+from swimring.placement import Tracking
+
+from .cluster_settings import SettingsForAll
+from .drain import Drainer
+from .handled_service import current, service_at
+from .health_checks import HealthChecker
+from .metadata_details import MetadataCache
+from .offered_services import OfferedServices
+from .operations import Operations
+from .serving_state import ServingStateWriter
+from .settings import checked_services
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping
+    from contextlib import AbstractAsyncContextManager
+
+    from swimring.gossip import Gossiper, Subscription
+    from swimring.net import Host
+    from swimring.ownership import Ownership
+    from swimring.placement import GradualJoin, Rebalancer
+    from swimring.rpc import Loopback, NodeRouter, Pool
+    from swimring.service import Service
+    from swimring.swim import MemberEvent
+
+    from .lasting_contexts import LastingContexts
+    from .node import Node
+    from .open_resources import OpenResources
+    from .running_services import RunningServices
+    from .settings import Settings
+
+_log = logging.getLogger("swimring.node")
+
+
+class Wiring:
+    """The parts behind one `Node`."""
+
+    def __init__(
+        self,
+        node: Node,
+        *,
+        settings: Settings,
+        gossiper: Gossiper,
+        rebalancer: Rebalancer,
+        host: Host,
+        resources: OpenResources | None,
+        contexts: LastingContexts,
+    ) -> None:
+        """Make the parts that work before ``node`` has joined."""
+        self._node = node
+        self._settings = settings
+        self._gossiper = gossiper
+        self._rebalancer = rebalancer
+        self._resources = resources
+        self._contexts = contexts
+        self._farewell = trio.CancelScope(shield=True)
+        self.place: Final[object] = node if resources is None else resources
+        """Identifies this node in the context of a handler or a resource; one process may run several nodes."""
+        self.details: Final = MetadataCache(settings.details)
+        self.tracking: Final = Tracking(rebalancer, me=lambda: gossiper.me.name)
+        self.offered_services: Final = OfferedServices(
+            gossiper, checked=checked_services(settings.services), publish_ring=self.publish_ring
+        )
+        self.health_checker: Final = HealthChecker(
+            node, rebalancer=rebalancer, offered=self.offered_services, profile=settings.profile
+        )
+        self.serving_state: Final = ServingStateWriter(gossiper)
+        self.drainer: Final = Drainer(
+            gossiper,
+            serving_state=self.serving_state,
+            publish_ring=self.publish_ring,
+            within=settings.hand_over_within,
+        )
+        self.operations: Final = Operations(
+            gossiper,
+            rebalancer=rebalancer,
+            serving_state=self.serving_state,
+            publish_ring=self.publish_ring,
+            gradual=settings.gradual,
+            ask_member=self._ask_member,
+        )
+        self.settings_exchange: Final = SettingsForAll(
+            gossiper,
+            rebalancer,
+            host,
+            offered=self.offered_services,
+            ask_member=self._ask_member,
+            override_limits=self._override_limits_for_all,
+        )
+        self.has_left = False
+        # Set by `start_serving`. They cannot exist earlier: joining may change the generation that they announce.
+        self.router: NodeRouter | None = None
+        self.transports: tuple[Pool | Loopback, ...] = ()
+        self.nursery: trio.Nursery | None = None
+        self.services: RunningServices | None = None
+
+    def start_serving(
+        self,
+        router: NodeRouter,
+        *transports: Pool | Loopback,
+        nursery: trio.Nursery,
+        ownership: Ownership,
+        services: RunningServices,
+    ) -> None:
+        """Enable calls, keys with state and changes of services. ``nursery`` owns the tasks that handle calls."""
+        self.router, self.transports, self.nursery = router, transports, nursery
+        self.drainer.ownership = ownership
+        self.use_services(services)
+
+    def use_services(self, services: RunningServices) -> None:
+        """Enable `Node.add_service` and `Node.remove_service`."""
+        self.services = services
+        self._node.add_report("schema", services.report_schema)
+
+    def get_router(self) -> NodeRouter:
+        """Return the router. After the node has left, only its running handlers get it, so that they can finish.
+
+        Raises:
+            NodeClosed: the node has not joined yet, or has left.
+        """
+        if self.router is None or (self.has_left and service_at(self.place) is None):
+            raise NodeClosed(f"{self._node.name} has left cluster {self._settings.cluster}")
+        return self.router
+
+    def running_services(self) -> RunningServices:
+        """Return the services.
+
+        Raises:
+            NodeClosed: the node has not joined yet, or has left.
+        """
+        if self.services is None or self.has_left:
+            state = "has left" if self.has_left else "has not joined"
+            raise NodeClosed(f"{self._node.name} {state} cluster {self._settings.cluster}")
+        return self.services
+
+    def publish_ring(self) -> None:
+        """Route calls by the current members at once, without waiting for the membership to settle."""
+        self._rebalancer.update(self._gossiper.members)
+        self._rebalancer.flush()
+
+    def enter_handler(self, service: str) -> None:
+        """Mark the current context as that of a handler of ``service``.
+
+        The handler can make calls even while this node is leaving, and ``service`` is the default of its queries.
+        """
+        current.set((self.place, service))
+
+    # ----------------------------------------------------------------------------------- for the built-in service
+
+    def member_events(self) -> AbstractAsyncContextManager[Subscription[MemberEvent]]:
+        """Listen to changes of the membership alone, without those of the rings."""
+        return self._gossiper.events()
+
+    def own_details(self) -> bytes:
+        """Return this node's larger metadata as CBOR."""
+        return self.details.mine.encoded
+
+    def suspect_connection(self, name: str) -> None:
+        """Probe the member ``name`` at once, because a connection to it was lost. Unknown names are ignored."""
+        self._gossiper.suspect_connection(name)
+
+    def place_held_for(self, name: str) -> float:
+        """Return for how many seconds this node still holds the place of a member that restarts."""
+        return self._rebalancer.held_for(name)
+
+    # ----------------------------------------------------------------------------------------------------- duties
+
+    @property
+    def settling(self) -> GradualJoin:
+        """The steps in which this node takes its keys."""
+        return self.operations.settling
+
+    @contextmanager
+    def following(self) -> Iterator[None]:
+        """Update the trackers of `Node.track` with each change of the rings while the block runs."""
+        try:
+            with self._rebalancer.subscribe(self.tracking.follow):
+                yield
+        finally:
+            self.tracking.close()
+
+    async def announce_state(self) -> None:
+        """Wait until this node has state, and announce it, so that members that join take their keys in steps."""
+        await self.serving_state.announce_state(self._node.ownership)
+
+    async def announce_overdue_transfers(self) -> None:
+        """Announce when copies for other members are overdue, and when they have been sent, until cancelled."""
+        await self.serving_state.announce_overdue_transfers(self._node.ownership)
+
+    async def announce_scarce_memory(self) -> None:
+        """Announce when there is no memory for new keys, and when there is again, until cancelled."""
+        await self.serving_state.announce_scarce_memory(self._node.ownership)
+
+    async def check_health(self, service: Service) -> None:
+        """Run the health checks of ``service``, and withdraw it while they fail, until cancelled."""
+        self.enter_handler(service.name)  # the default of the queries that the checks make
+        await self.health_checker.run(service)
+
+    # ---------------------------------------------------------------------------------------------------- leaving
+
+    async def leave(self) -> None:
+        """Hand off the keys, and then leave the cluster."""
+        await self.drainer.close()
+        self.has_left = True
+        _log.info("%s leaves cluster %s", self._node.name, self._settings.cluster, extra={"event": "node.leaving"})
+        await self._gossiper.leave()
+
+    def hurry(self) -> None:
+        """End every wait of `shut_down` and of the resources."""
+        self._farewell.cancel()
+        self._contexts.hurry()
+        if self._resources is not None:
+            self._resources.hurry()
+
+    async def shut_down(self, *transports: Pool | Loopback) -> None:
+        """Leave the cluster, also after the block was cancelled or failed. Shielded, and bounded by ``drain_within``.
+
+        Calls in flight have ``drain_within`` seconds, counted from the end of the hand-off. If that is infinite this
+        takes as long as they do. Only `hurry` ends it earlier.
+        """
+        is_cancelled = trio.current_effective_deadline() == -math.inf
+        try:
+            with self._farewell:
+                await self.drainer.close()
+                drained_by = trio.current_time() + (0.0 if is_cancelled else self._settings.drain_within)
+                self.drainer.progress.finish()
+                await self._node.leave()
+                with trio.CancelScope(deadline=drained_by) as draining:
+                    for transport in transports:
+                        await transport.drain()
+                if draining.cancelled_caught and not is_cancelled and self.services and self.services.cut_calls():
+                    with trio.move_on_after(self._settings.limits.cancel_grace):  # so that their errors are sent
+                        for transport in transports:
+                            await transport.drain()
+        finally:
+            self.has_left = True
+            if self.router is not None:
+                self.router.close()
+
+    async def _ask_member(self, name: str, message: dict[str, Any]) -> Any:
+        return await self._node.peer(name).request(message, idempotent=True)
+
+    def _override_limits_for_all(self, settings: Mapping[str, object]) -> None:
+        if self.services is not None:
+            self.services.override_limits(for_all=settings)

@@ -1,0 +1,106 @@
+"""Members of `Node` that earlier releases showed, and that belong to `Wiring`. Programs may still use them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
+
+    import trio
+
+    from swimring.gossip import Subscription
+    from swimring.ownership import Ownership
+    from swimring.placement import GradualJoin
+    from swimring.rpc import Loopback, NodeRouter, Pool
+    from swimring.service import Service
+    from swimring.swim import MemberEvent, ServingState
+
+    from .cluster_settings import SettingsForAll
+    from .health_checks import HealthChecker
+    from .offered_services import OfferedServices
+    from .running_services import RunningServices
+    from .wiring import Wiring
+
+
+# ruff: noqa: D102 - the reference shows each member that has a docstring
+class WiringAliases:
+    """A base of `Node`."""
+
+    _wiring: Wiring
+
+    @property
+    def offered_services(self) -> OfferedServices:
+        return self._wiring.offered_services
+
+    @property
+    def health_checker(self) -> HealthChecker:
+        return self._wiring.health_checker
+
+    @property
+    def settings_exchange(self) -> SettingsForAll:
+        return self._wiring.settings_exchange
+
+    @property
+    def settling(self) -> GradualJoin:
+        return self._wiring.settling
+
+    @property
+    def standing(self) -> ServingState:
+        return self._wiring.serving_state.current
+
+    def member_events(self) -> AbstractAsyncContextManager[Subscription[MemberEvent]]:
+        return self._wiring.member_events()
+
+    def own_details(self) -> bytes:
+        return self._wiring.own_details()
+
+    def suspect_connection(self, name: str) -> None:
+        self._wiring.suspect_connection(name)
+
+    def places_kept(self, name: str) -> float:
+        return self._wiring.place_held_for(name)
+
+    def use(self, routing: NodeRouter, *transports: Pool | Loopback, nursery: trio.Nursery) -> None:
+        self._wiring.router, self._wiring.transports, self._wiring.nursery = routing, transports, nursery
+
+    def use_services(self, services: RunningServices) -> None:
+        self._wiring.use_services(services)
+
+    def use_ownership(self, ownership: Ownership) -> None:
+        self._wiring.drainer.ownership = ownership
+
+    def following(self) -> AbstractContextManager[None]:
+        return self._wiring.following()
+
+    async def settle(self) -> None:
+        await self._wiring.operations.settle()
+
+    async def announce_state(self) -> None:
+        await self._wiring.announce_state()
+
+    async def hold_state(self) -> None:
+        await self._wiring.serving_state.change(stateful=True)
+
+    async def announce_overdue_transfers(self) -> None:
+        await self._wiring.announce_overdue_transfers()
+
+    async def announce_scarce_memory(self) -> None:
+        await self._wiring.announce_scarce_memory()
+
+    async def check_health(self, service: Service) -> None:
+        await self._wiring.check_health(service)
+
+    def enter_handler(self, service: str) -> None:
+        self._wiring.enter_handler(service)
+
+    def allow_calls_while_leaving(self) -> None:
+        self._wiring.enter_handler("")
+
+    async def shut_down(self, *transports: Pool | Loopback) -> None:
+        await self._wiring.shut_down(*transports)
+
+    tell_state = announce_state
+    tell_bringing = announce_overdue_transfers
+    let_handler_call = allow_calls_while_leaving
+    say_farewell = shut_down
