@@ -6,19 +6,12 @@ The function of a command is imported when the command is used. So `swimring loo
 
 from __future__ import annotations
 
-from importlib import metadata
 from typing import Final, NamedTuple
 
 from cyclopts import App, Group, Parameter
 
+from swimring._internal.version import __version__
 from swimring.admin.options.config_sources import sources
-
-
-def _version() -> str:
-    try:
-        return metadata.version("swimring")
-    except metadata.PackageNotFoundError:
-        return "not installed"  # run from a checkout
 
 
 def _show_default(value: object) -> str | None:
@@ -37,7 +30,7 @@ app = App(
     name="swimring",
     help="Turn a few Python processes into one autonomous, sharded service.",
     help_epilogue=_SETTINGS,
-    version=_version,
+    version=__version__,
     config=(sources,),
     default_parameter=Parameter(show_default=_show_default),
     group_commands=Group("Other", sort_key=9),

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
+import anyio
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import NAMESPACE, describe
+from swimring.builtin import NAMESPACE, describe, version_in
+from swimring.errors import CallError, ConfigError, NotJoined
 from swimring.swim import Status
 
-from .client import run_with_client
+from .client import open_client, run_with_client
 from .completers import ServiceOption
 from .output import TableView, format_duration, open_live_tables, print_json, print_table, print_text
 
@@ -18,11 +21,15 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
     from swimring.client import Mesh
+    from swimring.swim import Member
 
-_COLUMNS: Final = ("name", "address", "status", "services", "weight", "takes", "zone")
+_COLUMNS: Final = ("name", "address", "status", "services", "weight", "takes", "zone", "version")
 _ACTIVE: Final = {status.word for status in Status if status.active}
 _KEPT: Final = 3
 """Columns that a narrow terminal shows, too."""
+_PATIENCE: Final = 2.0
+"""Seconds in which the members have to report their versions."""
+_ASKED_AT_ONCE: Final = 16
 
 
 def members(
@@ -38,6 +45,9 @@ def members(
 
     async def show(mesh: Mesh) -> None:
         found = await mesh.request({"ns": NAMESPACE, "cmd": "members"}, idempotent=True)
+        versions = _Versions(client)
+        await versions.ask(mesh)
+        found = versions.add_to(found)
         if as_json:
             print_json(found)
         else:
@@ -49,14 +59,44 @@ def members(
 
 def _watch_members(client: ClientOptions, *, as_json: bool) -> None:
     async def show(mesh: Mesh) -> None:
-        seen = mesh.members
+        seen, versions = mesh.members, _Versions(client)
         with open_live_tables(as_json=as_json) as update:
             while True:
-                found = [describe(member) for member in seen]
+                await versions.ask(mesh)
+                found = versions.add_to([describe(member) for member in seen])
                 update([TableView(_COLUMNS, member_rows(found), f"cluster {mesh.cluster}", _KEPT)], found)
                 seen = await mesh.wait_changed(seen)
 
     run_with_client(show, client, endless=True)
+
+
+class _Versions:
+    """The version of swimring that each member runs. Gossip does not carry it, so each process is asked for it."""
+
+    def __init__(self, client: ClientOptions) -> None:
+        self._client = client
+        self._known: dict[tuple[str, int], str | None] = {}
+        """By name and generation: a member that starts again may run another version."""
+
+    async def ask(self, mesh: Mesh) -> None:
+        """Ask the members that are alive and have not answered yet. A silent one does not fail the command."""
+        slots = anyio.Semaphore(_ASKED_AT_ONCE)
+
+        async def ask_one(member: Member) -> None:
+            with suppress(CallError, ConfigError, NotJoined):
+                async with slots, open_client(self._client, member, cluster=mesh.cluster) as direct:
+                    report = await direct.request({"ns": NAMESPACE, "cmd": "statistics"}, idempotent=True)
+                    self._known[member.name, member.generation] = version_in(report)
+
+        with anyio.move_on_after(min(_PATIENCE, self._client.within / 2)):
+            async with anyio.create_task_group() as tasks:
+                for member in mesh.members:
+                    if member.status is Status.ALIVE and (member.name, member.generation) not in self._known:
+                        tasks.start_soon(ask_one, member)
+
+    def add_to(self, members: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+        """Return the results of `describe`, each with its ``version``, which is None if it is unknown."""
+        return [{**one, "version": self._known.get((one["name"], one["generation"]))} for one in members]
 
 
 def member_rows(members: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
@@ -64,7 +104,7 @@ def member_rows(members: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
     return [
         (
             one["name"], one["address"], one["status"], _services(one), str(one["weight"]),
-            one["takes"] if one["status"] in _ACTIVE else "-", one["zone"],
+            one["takes"] if one["status"] in _ACTIVE else "-", one["zone"], one.get("version") or "unknown",
         )
         for one in members
     ]  # fmt: skip

@@ -1,0 +1,5 @@
+"""The version of swimring. The build reads it here too."""
+
+from typing import Final
+
+__version__: Final = "0.4.0"
