@@ -1,4 +1,4 @@
-"""The newest kept state of one key, for the handlers that follow it.
+"""The newest committed state of one key, for the handlers that follow it.
 
 There is no queue: a handler that is slower than the checkpoints gets the newest state the next time.
 """
@@ -34,12 +34,12 @@ _IMMUTABLE: Final = frozenset(
 
 
 class ChangeFeed(Generic[S]):
-    """The newest kept state of an open key. It exists from the first handler on that follows the key."""
+    """The newest committed state of an open key. It exists from the first handler on that follows the key."""
 
     def __init__(
         self, newest: StateCopy | None, *, load: Callable[[bytes], S], moved: Callable[[], OwnershipLost]
     ) -> None:
-        """Begin with the newest kept copy, if there is one.
+        """Begin with the newest committed copy, if there is one.
 
         Args:
             newest: the copy.
@@ -84,14 +84,14 @@ class ChangeFeed(Generic[S]):
 
     @property
     def version(self) -> ItemVersion:
-        """The version of the newest kept state."""
+        """The version of the newest committed state."""
         if self._newest is None:
             return NOTHING_KEPT
         fence, sequence = self._newest.last_write
         return fence.number, fence.owner, sequence
 
     def read(self) -> S | None:
-        """Return the newest kept state, or None if there is none or the key was deleted.
+        """Return the newest committed state, or None if there is none or the key was deleted.
 
         An immutable state is decoded once for all handlers. Any other is decoded for each of them, so that none can
         change the state of another.
@@ -111,7 +111,7 @@ class Changes(Generic[S]):
     """The states that one handler reads from a `ChangeFeed`."""
 
     def __init__(self, feed: ChangeFeed[S]) -> None:
-        """Begin with the newest kept state."""
+        """Begin with the newest committed state."""
         self._feed = feed
         self._seen = -1
 

@@ -140,7 +140,7 @@ class StateCommands:
             existed = found is not None and not found.is_deleted
             if replace if existed else state != NO_STATE:
                 # The answers stay, so that a call that is repeated still takes effect once.
-                await lease.backend.keep(lease, lambda: (state, b"" if found is None else found.answers, reminders))
+                await lease.backend.commit(lease, lambda: (state, b"" if found is None else found.answers, reminders))
             return existed
 
     async def _wait_claimed(self, state_key: StateKey) -> Lease | None:

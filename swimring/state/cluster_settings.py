@@ -72,7 +72,7 @@ class ClusterSettings:
         that is ahead would end all settings at once.
 
         Raises:
-            ConfigError: the table has no room for it; nothing has changed.
+            ConfigError: the table has no space for it; nothing has changed.
         """
         time = max(now_ms, 1 + max((entry.time for entry in self.entries.values()), default=0))
         end = None if value is None or now_ms + lasts * 1000 >= _MAX_TIME else now_ms + math.ceil(lasts * 1000)

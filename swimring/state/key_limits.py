@@ -11,7 +11,7 @@ LEAST_GRACE: Final = 10.0
 class KeyLimits:
     """Limits of the states of some keys. Each declaration has its own object, which also identifies its states.
 
-    Each copy has an age: the time since the last use of its key, as far as its node knows. The owner reports uses to
+    Each copy has an age: the time since the last use of its key, as far as its node has seen. The owner reports uses to
     the other nodes with a delay, so their copies seem older than they are. With F for `forget_after` and s for `grace`:
 
     - The owner closes a key at the age F.
@@ -29,7 +29,7 @@ class KeyLimits:
         Args:
             name: names the declaration in statistics.
             memory: bytes of all copies on one node; None if only the node has a bound.
-            evict: whether unused keys make room for others.
+            evict: whether unused keys are dropped to free capacity for others.
             forget_after: seconds after its last use for which a key exists.
         """
         self.name: Final = name

@@ -1,12 +1,13 @@
 """Durable keys: the state of a key is a row of a database, which also decides whether its owner may still answer.
 
 - **Open.** `DurableBackend` puts a new fence into the row, and reads it.
-- **Keep.** A checkpoint is a save on the condition that the row still has that fence.
+- **Commit.** A checkpoint is a save on the condition that the row still has that fence.
 - **Confirm.** An answer leaves after a statement that was sent during its call has found that fence.
 - **Close.** A lease ends when its last save has a result. A closed key takes no memory.
 
-`StorageClient` sends the statements of all keys in batches. `DueKeys` opens closed keys for their reminders. `Rollout`
-compares the declarations of the members while ``durable`` is turned on. `DurableKeys` has the other background work.
+`StorageClient` sends the statements of all keys in batches. `DueKeys` opens closed keys for their reminders. While
+``durable`` is turned on, `Rollout` compares the declarations of the members, and `RolloutBackend` also uses the copies
+in memory. `DurableKeys` has the other background work.
 docs/spec/durable.md has the rules.
 """
 

@@ -2,7 +2,7 @@
 
 - **Open.** `LeaseAcquirer` claims a key from all nodes that may hold it, which yields a fence and the latest copy.
   `Reclaimer` repairs keys after abandoned claims.
-- **Keep.** `Replication` sends each checkpoint to the nodes that `Context.keepers` names.
+- **Commit.** `Replication` sends each checkpoint to the nodes that `Context.keepers` names.
 - **Confirm.** After a pause of this process, `find_taken` asks whether other nodes have opened its keys. After a
   partition, `PartitionRecovery` asks the other side before any checkpoint is acknowledged.
 - **Close.** `StateTransfer` moves copies to where the ring wants them. `KeyExpiry` drops those of unused keys, and

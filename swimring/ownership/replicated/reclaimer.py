@@ -118,7 +118,7 @@ class Reclaimer:
             return
         known = self._context.store.get(state_key)
         options = StateOptions(replicas=DEFAULT_REPLICAS if known is None else known.replicas)
-        # `holder` is asked for its copy whatever the rings say.
+        # `holder` is asked for its copy even if no ring names it.
         lease = Lease(state_key, options, self._backend, extra_holders=(holder,), is_reclaim=True)
         try:
             if await self._leases.acquire(lease):

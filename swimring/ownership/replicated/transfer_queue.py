@@ -108,7 +108,7 @@ class TransferQueue:
         return next(iter(self._unsettled.values()), math.inf)
 
     def is_settled(self, state_key: StateKey) -> bool:
-        """Return whether the copy of that key is where it belongs, as far as this node knows."""
+        """Return whether the copy of that key is where it belongs, by the last answers of the other nodes."""
         return state_key not in self._unsettled
 
     def settle(self, state_key: StateKey) -> None:

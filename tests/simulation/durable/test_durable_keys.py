@@ -176,8 +176,8 @@ def test_a_failed_save_that_counts_as_a_refusal_is_found(monkeypatch):
         except OwnershipLost as error:
             raise Overloaded(error.reason) from None
 
-    keep = DurableBackend.keep
-    monkeypatch.setattr(DurableBackend, "keep", keep_or_refuse)
+    keep = DurableBackend.commit
+    monkeypatch.setattr(DurableBackend, "commit", keep_or_refuse)
     monkeypatch.setattr(DurableBackend, "_on_result", lambda *_: None)  # as after a refusal, the key stays open
     (error,) = simulate(lose_the_answers_of_a_save)
     assert isinstance(error, Overloaded)

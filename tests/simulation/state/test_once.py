@@ -102,7 +102,7 @@ def undo_after_errors(change: Change) -> None:
         undo(change)
 
 
-keep, undo = Activation.wait_kept, Change.undo
+keep, undo = Activation.wait_committed, Change.undo
 
 
 @pytest.mark.slow
@@ -110,7 +110,7 @@ keep, undo = Activation.wait_kept, Change.undo
     ("rule", "mistake", "error", "first"),
     [
         ((CallAnswers, "find"), find_no_answer, NotLinearizable, 3),
-        ((Activation, "wait_kept"), keep_later, NotLinearizable, 0),
+        ((Activation, "wait_committed"), keep_later, NotLinearizable, 0),
         ((Change, "undo"), undo_nothing, NotLinearizable, 0),
         ((Change, "undo"), undo_after_errors, (), 1),
     ],

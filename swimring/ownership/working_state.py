@@ -1,0 +1,86 @@
+"""The state of one open key as the object that its handlers change, and the way between that object and bytes."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from swimring._internal.value_class import value_class
+from swimring.errors import LocalProtocolError
+from swimring.state import MAX_STATE_BYTES, size_of_reminders
+
+if TYPE_CHECKING:
+    from swimring.codec import UnknownFields
+    from swimring.identity import Key
+    from swimring.service import OwnedKeys
+    from swimring.state import Reminders
+
+
+@value_class
+class _Unreadable:
+    """Stands for a stored state that its type refuses. The key stays usable for handlers that replace or delete it."""
+
+    raw: bytes
+    reason: str
+
+
+class WorkingState:
+    """The decoded state of one open key. It may have changes that no checkpoint has committed."""
+
+    __slots__ = ("_state", "_unknown", "key", "may_be_invalid", "owned")
+
+    def __init__(self, owned: OwnedKeys[Any], key: Key) -> None:
+        self.owned, self.key = owned, key
+        self._state: Any = None
+        self._unknown: UnknownFields = ()
+        """Fields that a newer version of the program has stored; see `StateForm`."""
+        self.may_be_invalid = False
+        """Whether the state could not be stored, and may not have been repaired since: see `KeptState.good_state`."""
+
+    def get_state(self) -> Any:
+        """Return the working state: see `KeyState.state`."""
+        state = self._state
+        if type(state) is _Unreadable:
+            raise LocalProtocolError(state.reason)
+        return state
+
+    view_state = get_state
+
+    def set_state(self, state: Any) -> None:
+        """Replace the working state: see `KeyState.state`."""
+        self._state = state
+
+    def encoded(self) -> bytes:
+        """Return the working state as bytes.
+
+        Raises:
+            LocalProtocolError: it does not fit its type.
+        """
+        state = self._state
+        if type(state) is _Unreadable:
+            return state.raw
+        try:
+            return self.owned.form.dump(state, self._unknown)
+        except Exception:
+            self.may_be_invalid = True
+            raise
+
+    def checked(self, reminders: Reminders) -> bytes:
+        """Return the working state as bytes, for a write with ``reminders``.
+
+        Raises:
+            LocalProtocolError: it does not fit its type, or is too large.
+        """
+        raw = self.encoded()
+        beside = size_of_reminders(reminders) if reminders else 0
+        if len(raw) + beside > MAX_STATE_BYTES:
+            self.may_be_invalid = True
+            found = f"a state of {len(raw)} bytes" + (f", and reminders of {beside}" if beside else "")
+            raise LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
+        return raw
+
+    def restore(self, raw: bytes) -> None:
+        """Replace the working state by one that was encoded."""
+        try:
+            self._state, self._unknown = self.owned.load(raw)
+        except Exception as error:  # noqa: BLE001 - code of the application checks the state
+            self._state, self._unknown = _Unreadable(raw=raw, reason=str(error)), ()
