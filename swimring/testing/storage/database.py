@@ -15,19 +15,23 @@ from typing import TYPE_CHECKING, Final, Self, TypeVar
 import trio
 
 from swimring.errors import StorageError
-from swimring.storage import PAGE_BYTES, PAGE_ROWS, Due, Ended, Existing, Page, Row
+from swimring.identity import MAX_KEY_BYTES
+from swimring.state import HEAD, RecordEdit, Span, end_of
+from swimring.storage import PAGE_BYTES, PAGE_ROWS, Due, Ended, Existing, Item, Page, Row
 from swimring.testing.network.packet_faults import Latency
 from swimring.testing.runtime.simulation import dice
 
+from .record_tables import RecordTables, portion_of
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
     from swimring.identity import Fence
     from swimring.state import StateKey
-    from swimring.storage import Save, Selection, Take
+    from swimring.storage import Portion, Reindex, Save, Selection, Take
 
 T = TypeVar("T")
-Item = TypeVar("Item")
+One = TypeVar("One")
 
 _DEFAULT_LATENCY: Final = Latency(low=0.0002, high=0.001)
 _LONGEST_SILENCE: Final = 8.0
@@ -62,16 +66,23 @@ class SimulatedDatabase:
         self._troubles: dict[int, tuple[StorageTrouble, Collection[str] | None]] = {}
         self._numbers = itertools.count()
         self._now = 0.0
+        self._tables = RecordTables(lambda: self._now, self._stamp)
 
     def connect(self, host: str) -> SimulatedStorage:
         """Return the storage for a node on ``host``."""
-        return SimulatedStorage(self, host)
+        return SimulatedStorage(self, self._tables, host)
 
     @property
     def rows(self) -> dict[StateKey, Row]:
         """All rows as of now, by service and key."""
         self._catch_up()
         return {key: row for key in self._rows if (row := self.read(key))}
+
+    @property
+    def tables(self) -> RecordTables:
+        """The records and the entries of indexes as of now."""
+        self._catch_up()
+        return self._tables
 
     @contextlib.contextmanager
     def inject(self, trouble: StorageTrouble, hosts: Collection[str] | None = None) -> Iterator[None]:
@@ -143,6 +154,10 @@ class SimulatedDatabase:
         passed = self._now - saved_at
         return replace(row, age=row.age + passed, due_in=None if row.due_in is None else row.due_in - passed)
 
+    def _stamp(self, key: StateKey) -> object:
+        saved_at, row = self._rows.get(key, (0.0, None))
+        return row and (saved_at, row.sequence)
+
     def take(self, take: Take) -> Row | None:
         """Apply one item of `Storage.take`."""
         row = self.read(take.key)
@@ -165,6 +180,8 @@ class SimulatedDatabase:
             key=save.key, fence=save.fence, sequence=save.sequence, exists=save.exists,
             age=save.age, due_in=save.due_in, content=save.content,
         )  # fmt: skip
+        self._tables.write_records(save.key, save.records)
+        self._tables.write_entries(save.key, save.entries or {})
         return True
 
     def select(self, service: str, selection: Selection, after: bytes | None, prefix: bytes) -> Iterator[Row]:
@@ -179,6 +196,10 @@ class SimulatedDatabase:
         return row is not None and _selects(ended, row) and bool(self._rows.pop(key))
 
 
+def _behind(after: bytes | None) -> Span:
+    return Span(first=b"" if after is None else after + b"\0", end=b"\xff" * (MAX_KEY_BYTES + 1), limit=PAGE_ROWS)
+
+
 def _selects(selection: Selection, row: Row) -> bool:
     match selection:
         case Existing(expire_after=seconds):
@@ -190,14 +211,15 @@ def _selects(selection: Selection, row: Row) -> bool:
 
 
 class SimulatedStorage:
-    """The link of one node to a `SimulatedDatabase`. Opening always succeeds. See `swimring.storage.Storage`."""
+    """The link of one node to a `SimulatedDatabase`. Opening always succeeds. See `RecordStorage`."""
 
     kind = "simulated"
     name = "simulated"
 
-    def __init__(self, database: SimulatedDatabase, host: str) -> None:
+    def __init__(self, database: SimulatedDatabase, tables: RecordTables, host: str) -> None:
         self.id = database.id
         self._database = database
+        self._tables = tables
         self._host = host
 
     async def __aenter__(self) -> Self:
@@ -247,6 +269,101 @@ class SimulatedStorage:
 
         return await self._database.request(self._host, read_page)
 
-    async def _each(self, apply: Callable[[Item], T], items: Sequence[Item]) -> list[T]:
+    # ------------------------------------------------------------------------------------------- records and indexes
+
+    async def prepare_records(self) -> None:
+        """See `RecordStorage.prepare_records`."""
+        await trio.lowlevel.checkpoint()
+
+    async def read_records(self, service: str, life: bytes, span: Span, /) -> Portion:
+        """See `RecordStorage.read_records`."""
+        return await self._portion(lambda: self._tables.items(service, life), span)
+
+    async def count_records(self, service: str, life: bytes, after: bytes, /) -> tuple[int, bytes | None]:
+        """See `RecordStorage.count_records`."""
+        items = await self._database.request(self._host, lambda: self._tables.items(service, life))
+        return sum(item.place > after for item in items), None
+
+    async def read_lives(self, service: str, after: bytes | None, /) -> Portion:
+        """See `RecordStorage.read_lives`."""
+
+        def lives() -> Iterator[Item]:
+            for life in [life for of, life in self._tables.records if of == service]:
+                first = min(self._tables.items(service, life), key=lambda item: item.place)
+                row = self._database.read((service, first.key)) if first.ends_in is None else None
+                yield Item(life, first.key, None if row is None else row.content, first.ends_in)
+
+        return await self._portion(lives, _behind(after))
+
+    async def write_heads(self, service: str, lives: Mapping[bytes, bytes], ends_in: float, /) -> None:
+        """See `RecordStorage.write_heads`."""
+        heads = [((service, key), [RecordEdit(life, HEAD, b"", ends_in)]) for life, key in lives.items()]
+        await self._each(lambda head: self._tables.write_records(*head), heads)
+
+    async def stage_records(self, key: StateKey, life: bytes, edits: Sequence[RecordEdit], ends_in: float, /) -> bool:
+        """See `RecordStorage.stage_records`."""
+
+        def stage() -> bool:
+            if is_claimed := self._tables.is_claimed(key[0], life):
+                self._tables.write_records(key, [RecordEdit(life, HEAD, b"", ends_in), *edits])
+            return is_claimed
+
+        return await self._database.request(self._host, stage)
+
+    async def sweep_records(self, service: str, /) -> int:
+        """See `RecordStorage.sweep_records`."""
+        return await self._database.request(self._host, lambda: self._tables.sweep(service))
+
+    async def purge_lives(self, lives: Mapping[StateKey, bytes], ended: Ended, /) -> int:
+        """See `RecordStorage.purge_lives`."""
+
+        def purge(key: StateKey) -> bool:
+            if is_purged := self._database.purge(key, ended):
+                self._tables.write_records(key, [end_of(lives[key])] if lives[key] else [])
+                self._tables.drop_entries(*key)
+            return is_purged
+
+        return sum(await self._each(purge, lives))
+
+    async def read_entries(self, service: str, index: str, span: Span, existing: Existing, /) -> Portion:
+        """See `RecordStorage.read_entries`."""
+
+        def entries() -> Iterator[Item]:
+            for key, (_, entry) in self._tables.entries.get((service, index), {}).items():
+                if entry is not None and span.first <= entry < span.end:
+                    row = self._database.read((service, key))
+                    counts = row and _selects(existing, row) and self._tables.is_current(index, row.key)
+                    yield Item(entry, key, row.content if row and counts else None)
+
+        return await self._portion(entries, span)
+
+    async def read_unindexed(self, service: str, indexes: Collection[str], after: bytes | None, /) -> Portion:
+        """See `RecordStorage.read_unindexed`."""
+
+        def rows() -> Iterator[Item]:
+            for row in self._database.select(service, Existing(), after, b""):
+                if not all(self._tables.is_current(index, row.key) for index in indexes):
+                    yield Item(row.key[1], row.key[1], row.content, sequence=row.sequence)
+
+        return await self._portion(rows, _behind(after))
+
+    async def write_entries(self, writes: Sequence[Reindex], /) -> None:
+        """See `RecordStorage.write_entries`."""
+
+        def write(one: Reindex) -> None:
+            if (row := self._database.read(one.key)) is not None and row.sequence == one.sequence:
+                self._tables.write_entries(one.key, one.entries)
+
+        await self._each(write, writes)
+
+    async def drop_entries(self, service: str, after: bytes | None, /) -> bytes | None:  # noqa: ARG002 - all at once
+        """See `RecordStorage.drop_entries`."""
+        await self._database.request(self._host, lambda: self._tables.drop_entries(service))
+        return None
+
+    async def _portion(self, items: Callable[[], Iterable[Item]], span: Span) -> Portion:
+        return await self._database.request(self._host, lambda: portion_of(items(), span))
+
+    async def _each(self, apply: Callable[[One], T], items: Iterable[One]) -> list[T]:
         sent = list(items)
         return await self._database.request(self._host, lambda: [apply(item) for item in sent])

@@ -1,0 +1,87 @@
+"""The mark: how the row of a durable key names its records and its receipts.
+
+Nodes of release 0.3 know neither, and may save the key during a roll. But every release keeps the reminders of a key in
+a save, drops them when the key is deleted or expires, and never runs a parked one. Records need the same, so the mark
+is stored as a parked reminder. Only this module knows that: everywhere else, reminders are those of the program.
+"""
+
+from __future__ import annotations
+
+from dataclasses import field
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring._internal.value_class import value_class
+from swimring.codec import decode, encode
+from swimring.errors import ConfigError, RemoteProtocolError
+
+from .reminders import MAX_REMINDERS, StoredReminder
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from .reminders import Reminders
+
+_NAME: Final = "swimring.records"
+
+
+@value_class
+class Mark:
+    """The records and the receipts that belong to one checkpoint of a key."""
+
+    life: bytes = b""
+    """The life of the records; empty if the key has had none since it began."""
+    last_ids: Mapping[str, int] = field(default_factory=dict)
+    """By the name of each kind of records in this life, the highest number that was an id, or 0."""
+    rewrites: int = 0
+    """The edits in this life that were no appends. While it stays the same, no record up to `last_ids` changes."""
+    receipts: bytes = b""
+    """The life of the receipts, which outlasts the key; empty if it has none."""
+    receipt_count: int = 0
+    """The receipts that were written in that life."""
+
+    def to_wire(self) -> list[Any]:
+        """Return the form that `read_mark` reads: a list that may grow at its end."""
+        return [self.life, dict(self.last_ids), self.rewrites, self.receipts, self.receipt_count]
+
+
+def read_mark(wire: object) -> Mark:
+    """Return the mark in the result of `Mark.to_wire`.
+
+    Raises:
+        RemoteProtocolError: it is malformed.
+    """
+    match wire:
+        case [bytes(life), dict(last_ids), int(rewrites), bytes(receipts), int(count), *_] if all(
+            type(name) is str and type(number) is int for name, number in last_ids.items()
+        ):
+            return Mark(life=life, last_ids=last_ids, rewrites=rewrites, receipts=receipts, receipt_count=count)
+    raise RemoteProtocolError("malformed mark of records")
+
+
+def with_mark(reminders: Reminders, mark: Mark | None, *, now: float) -> Reminders:
+    """Return the reminders to store.
+
+    No release reads more than `MAX_REMINDERS`. A key with records is held below that. A key with only receipts is not,
+    because released programs may set that many: it loses the name of its receipts, which then count as unknown.
+    """
+    if mark is None or len(reminders) >= MAX_REMINDERS:
+        return reminders
+    return *reminders, StoredReminder(name=_NAME, data=encode(mark.to_wire()), due=now, is_parked=True)
+
+
+def split_mark(stored: Reminders) -> tuple[Reminders, Mark | None]:
+    """Return the reminders of the program among the ``stored`` ones, and the mark; raises as `read_mark`."""
+    for one in stored:
+        if one.is_parked and one.name == _NAME:
+            return tuple(other for other in stored if other is not one), read_mark(decode(one.data))
+    return stored, None
+
+
+def check_not_reserved(name: str) -> None:
+    """Check that a program may give a reminder this name.
+
+    Raises:
+        ConfigError: it is that of the mark.
+    """
+    if name == _NAME:
+        raise ConfigError("reminder", name, "this name is reserved; choose another one")

@@ -1,0 +1,248 @@
+"""The records of one open key: the edits that the storage may lack, and how a read combines them with stored ones.
+
+A record must never be stored without the state that it belongs to, nor the state without it. So edits form a log, and
+each state is paired with a *point* of that log::
+
+    kept ------------> written ------------> last
+    acknowledged       in the newest write   made by handlers; an error undoes them
+
+A save carries all edits from ``kept`` to its point, because any earlier save may have been lost. Each edit names its
+place and its whole value, so repeating one is harmless.
+
+Records belong to a *life* of their key, which ends when the key is deleted or expires. The row names the present life,
+so one small write ends any number of records. `swimring.state.marks` has the form of that name.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
+
+from swimring._internal.value_class import value_class
+from swimring.errors import ConfigError, LocalProtocolError, Overloaded
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator, Mapping, Sequence
+
+MAX_UNSAVED: Final = 4 * 1024 * 1024
+"""Bytes of the edits in one write. Twice as many may wait for the storage."""
+MAX_ID_BYTES: Final = 1_024
+LIFE_SIZE: Final = 16
+HEAD: Final = b""
+"""The place before all records of a life. A record there ends the whole life at its own end."""
+_EDIT_BYTES: Final = 256
+"""The memory of an edit besides its place and its value."""
+_RECENT_BYTES: Final = 128 * 1024
+"""Acknowledged edits that stay in memory while a handler follows the records."""
+_ZERO: Final = 2**63
+
+RecordId: TypeAlias = int | str
+
+
+class RecordEdit(NamedTuple):
+    """A record to write, or with the value None to delete."""
+
+    life: bytes
+    place: bytes
+    value: bytes | None
+    ends_in: float | None = None
+    """Seconds after which the record may be deleted; None for one that lasts as long as its life."""
+
+
+@value_class
+class Span:
+    """At most ``limit`` items from the place ``first`` up to, and without, ``end``; with ``reverse`` the last ones."""
+
+    first: bytes
+    end: bytes
+    limit: int
+    reverse: bool = False
+
+    def behind(self, last: bytes, *, limit: int) -> Span:
+        """Return the part that follows ``last`` in the direction of reading."""
+        first, end = (self.first, min(self.end, last)) if self.reverse else (max(self.first, last + b"\0"), self.end)
+        return Span(first=first, end=end, limit=limit, reverse=self.reverse)
+
+
+def place_of(name: str, id: RecordId) -> bytes:  # noqa: A002 - as `Record` names it
+    """Return the bytes under which a record is stored. They sort as the ids do, with numbers before texts.
+
+    Raises:
+        ConfigError: ``id`` is neither of the two, or is too large.
+    """
+    if isinstance(id, int) and not isinstance(id, bool) and -_ZERO <= id < _ZERO:
+        return name.encode() + b"\0\1" + (id + _ZERO).to_bytes(8)
+    if isinstance(id, str) and len(raw := id.encode(errors="replace")) <= MAX_ID_BYTES and raw.decode() == id:
+        return name.encode() + b"\0\2" + raw
+    found = f"a text of {len(id)} characters" if isinstance(id, str) else id
+    raise ConfigError(f"id of a record of {name}", found, f"an int of 64 bits, or up to {MAX_ID_BYTES} bytes of UTF-8")
+
+
+def read_place(place: bytes) -> tuple[str, RecordId]:
+    """Return the name and the id in the result of `place_of`."""
+    name, _, raw = place.partition(b"\0")
+    return name.decode(), int.from_bytes(raw[1:]) - _ZERO if raw[0] == 1 else raw[1:].decode()
+
+
+def span_of(
+    name: str, *, after: RecordId | None = None, before: RecordId | None = None, limit: int, reverse: bool = False
+) -> Span:
+    """Return the span of the records ``name`` between two ids; raises as `place_of`."""
+    first = name.encode() + b"\0" if after is None else place_of(name, after) + b"\0"
+    end = name.encode() + b"\1" if before is None else place_of(name, before)
+    return Span(first=first, end=end, limit=limit, reverse=reverse)
+
+
+class Point:
+    """The records of a key after some edit. A point refers only to later ones, so a read holds just what it needs."""
+
+    __slots__ = ("edit", "last_ids", "life", "next", "position", "rewrites")
+
+    def __init__(self, life: bytes, last_ids: Mapping[str, int], rewrites: int, position: int = 0) -> None:
+        """Take the fields of `Mark`. ``position`` is the size of all edits since the key was opened."""
+        self.life, self.last_ids, self.rewrites, self.position = life, last_ids, rewrites, position
+        self.edit: tuple[bytes, bytes | None] | None = None
+        """The place and the value that lead to `next`; None if the life ends there."""
+        self.next: Point | None = None
+
+    def until(self, stop: Point) -> Iterator[Point]:
+        """Yield the points from this one up to, and without, ``stop``."""
+        point: Point | None = self
+        while point is not stop and point is not None:
+            yield point
+            point = point.next
+
+    def edits_until(self, stop: Point) -> dict[bytes, bytes | None]:
+        """Return by place the last edits from here to ``stop``, without those of earlier lives."""
+        return dict(one.edit for one in self.until(stop) if one.edit and one.next and one.next.life == stop.life)
+
+    def lacks(self, name: str, span: Span) -> bool:
+        """Return whether no record of ``span`` exists at this point, because all its ids are numbers not yet given."""
+        if name not in self.last_ids:
+            return True
+        return place_of(name, self.last_ids[name]) < span.first and span.end <= place_of(name, "")
+
+
+class RecordLog:
+    """The edits of one open key.
+
+    Attributes:
+        kept: the point of the last checkpoint that was acknowledged.
+        written: the point of the last write that has begun.
+        last: the point of the last edit.
+    """
+
+    def __init__(self, start: Point, *, new_life: Callable[[], bytes]) -> None:
+        """Begin with the stored records. ``new_life`` returns bytes that no other life has."""
+        self.kept = self.written = self.last = start
+        self._new_life = new_life
+        self._recent: deque[Point] | None = None
+
+    @property
+    def has_changes(self) -> bool:
+        """Whether edits were made since the last write."""
+        return self.last is not self.written
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether so many edits wait for the storage that the next write might be refused."""
+        return self.last.position - self.kept.position >= MAX_UNSAVED
+
+    def edit(self, name: str, id: RecordId, value: bytes | None) -> None:  # noqa: A002 - as `Record` names it
+        """Put a record, or delete it with the value None.
+
+        Raises:
+            ConfigError: the id is wrong.
+            LocalProtocolError: the next write would be too large.
+            Overloaded: too many edits wait for the storage.
+        """
+        place, last = place_of(name, id), self.last
+        if value is None and name not in last.last_ids:
+            return
+        position = last.position + _EDIT_BYTES + len(place) + len(value or b"")
+        if position - self.written.position > MAX_UNSAVED:
+            text = f"one checkpoint takes at most {MAX_UNSAVED} bytes of records, and {_EDIT_BYTES} count for each edit"
+            raise LocalProtocolError(f"{text}: make a checkpoint in between")
+        if position - self.kept.position > 2 * MAX_UNSAVED:
+            raise Overloaded("too many records of this key wait for the storage")
+        last_id = last.last_ids.get(name, 0)
+        number = int(id) if value is not None and isinstance(id, int) and id > last_id else last_id
+        last_ids = last.last_ids if last.last_ids.get(name) == number else {**last.last_ids, name: number}
+        rewrites = last.rewrites + (number == last_id)
+        last.edit, last.next = (place, value), Point(last.life or self._new_life(), last_ids, rewrites, position)
+        self.last = last.next
+
+    def end(self) -> None:
+        """End the life, because the key is deleted."""
+        if self.last.life:
+            self.last.next = Point(b"", {}, 0, self.last.position + 1)
+            self.last = self.last.next
+
+    def undo(self, position: int = 0) -> None:
+        """Take back the edits behind ``position`` that are in no write."""
+        point = self.written
+        while point.position < position and point.next is not None:
+            point = point.next
+        self.last, point.edit, point.next = point, None, None
+
+    def write(self, *, deletes: bool) -> None:
+        """Let all edits belong to the write of the current state that begins."""
+        if deletes:
+            self.end()
+        self.written = self.last
+
+    def edits_for(self, point: Point) -> list[RecordEdit]:
+        """Return what a save has to write, so that the storage has the records of ``point`` whatever it has lost."""
+        if point.position <= self.kept.position:
+            return []
+        ended = dict.fromkeys(one.life for one in self.kept.until(point) if one.life not in {b"", point.life})
+        edits = [RecordEdit(point.life, *edit) for edit in self.kept.edits_until(point).items()]
+        return [*map(end_of, ended), *edits]
+
+    def acknowledge(self, point: Point) -> bool:
+        """Note that the save of ``point`` is committed; return whether that changes `kept`."""
+        if point.position <= self.kept.position:
+            return False
+        self.kept = point
+        if (recent := self._recent) is not None:
+            recent.append(point)
+            while point.position - recent[0].position > _RECENT_BYTES:
+                recent.popleft()
+        return True
+
+    # ----------------------------------------------------------------------------------------------------------- reads
+
+    def keep_recent(self) -> None:
+        """Keep the last acknowledged edits in memory from here on, so that followers need no statement for them."""
+        self._recent = self._recent or deque([self.kept])
+
+    def start_for(self, name: str, span: Span) -> Point:
+        """Return the point at which a read of ``span`` begins: if possible, one that `Point.lacks` the span."""
+        return next((point for point in reversed(self._recent or ()) if point.lacks(name, span)), self.kept)
+
+
+def end_of(life: bytes) -> RecordEdit:
+    """Return the edit that queues a life for the sweep."""
+    return RecordEdit(life, HEAD, b"", 0.0)
+
+
+def combine(
+    name: str, span: Span, stored: Sequence[tuple[bytes, bytes]], edge: bytes | None, start: Point, stop: Point
+) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+    """Return the records of ``span`` at the point ``stop``, and the place behind which more may follow.
+
+    ``stored`` were read at some moment after ``start`` was acknowledged, and are complete up to ``edge``. The storage
+    may have had any later write by then. So all edits since ``start`` are applied again, and numbers that ``stop`` has
+    not given yet are left out: a crash of the owner can still hide their state.
+    """
+    found: dict[bytes, bytes | None] = dict(stored) if stop.life == start.life else {}
+    found.update(edit for edit in start.edits_until(stop).items() if span.first <= edit[0] < span.end)
+    last_number, first_text = place_of(name, stop.last_ids.get(name, 0)), place_of(name, "")
+    items = [
+        (place, value)
+        for place, value in sorted(found.items(), reverse=span.reverse)
+        if value is not None
+        and not last_number < place < first_text
+        and (edge is None or (place >= edge if span.reverse else place <= edge))
+    ]
+    return items[: span.limit], items[span.limit - 1][0] if len(items) > span.limit else edge

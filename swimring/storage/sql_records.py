@@ -1,0 +1,128 @@
+"""The reads of records and indexes, in the SQL that both databases understand. See `RecordStorage`.
+
+Each lookup of a row is a subquery, which no planner turns into a join that reads a whole table. So the plans hold on
+new tables without statistics, and a statement costs what it returns.
+"""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from typing import TYPE_CHECKING, ClassVar, Final
+
+from .interface import PAGE_BYTES, PAGE_ROWS
+from .record_interface import PORTION_BYTES, Item, Portion
+from .sql import WINDOW, SqlStorage
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from swimring.state import Span
+
+    from .interface import Existing
+    from .sql import Values
+
+OURS: Final = "cluster = :cluster AND service = :service"
+IS_CURRENT: Final = (
+    "(s.cluster, s.service, s.key, s.sequence, s.used) = (e.cluster, e.service, e.key, e.sequence, e.used)"
+)
+"""Whether the entry ``e`` is that of the row ``s`` as it is. Every save of every release changes ``used``."""
+
+_NO_END: Final = "CAST(NULL AS float8) AS ends_in"
+_CONTENT: Final = f"SELECT content FROM swimring_states WHERE {OURS} AND key = b.key"
+
+
+class SqlRecords(SqlStorage):
+    """The base of the storages that also have the tables ``swimring_records`` and ``swimring_entries``."""
+
+    ENDS_IN: ClassVar[str]
+    """The SQL for the seconds until a record ends."""
+
+    @abstractmethod
+    async def _delete(self, table: str, selection: str, values: Values) -> int:
+        """Delete the rows ``e`` of ``table`` that ``selection`` selects and that are not being written; count them."""
+
+    async def _portion(
+        self, source: str, value: str, values: Values, *, limit: int, room: int, reverse: bool = False
+    ) -> Portion:
+        """Return the first rows ``place, key, ends_in, sequence, size`` of ``source``, until they fill ``room``.
+
+        The subquery ``value`` runs only for the rows ``b`` that are returned and have a size.
+        """
+        order = f"ORDER BY place {'DESC' if reverse else ''}"
+        cost = "coalesce(size, 0) + length(place) + length(key)"
+        sums = f"SELECT *, {cost} AS cost, sum({cost}) OVER ({order}) AS total FROM ({source} LIMIT :limit) a"
+        rows = await self._query(
+            f"""SELECT place, key, CASE WHEN size IS NOT NULL THEN ({value}) END, ends_in, sequence, total
+            FROM ({sums}) b WHERE total - cost < {room:d} {order}""",
+            {**values, "cluster": self._cluster, "limit": limit},
+        )
+        is_full = len(rows) == limit or (len(rows) > 0 and rows[-1][-1] >= room)
+        return Portion([Item(*row[:-1]) for row in rows], rows[-1][0] if is_full else None)
+
+    async def _window(self, table: str, service: str, after: bytes | None) -> tuple[str, Values, bytes | None]:
+        """Return the condition for the next rows of a walk through a table, its parameters, and its last key."""
+        values = {"cluster": self._cluster, "service": service, "first": b"" if after is None else after + b"\0"}
+        rows = f"{OURS} AND key >= :first"
+        edge = await self._query(f"SELECT key FROM {table} WHERE {rows} ORDER BY key LIMIT 1 OFFSET {WINDOW}", values)
+        if not edge:
+            return rows, values, None
+        return f"{rows} AND key <= :last", {**values, "last": edge[0][0]}, edge[0][0]
+
+    async def read_records(self, service: str, life: bytes, span: Span, /) -> Portion:
+        """See `RecordStorage.read_records`."""
+        records = f"FROM swimring_records WHERE {OURS} AND life = :life"
+        source = f"""SELECT place, key, {self.ENDS_IN} AS ends_in, 0 AS sequence, length(value) AS size {records}
+            AND place >= :first AND place < :end ORDER BY place {"DESC" if span.reverse else ""}"""
+        values = {"service": service, "life": life, "first": span.first, "end": span.end}
+        value = f"SELECT value {records} AND place = b.place"
+        return await self._portion(source, value, values, limit=span.limit, room=PORTION_BYTES, reverse=span.reverse)
+
+    async def count_records(self, service: str, life: bytes, after: bytes, /) -> tuple[int, bytes | None]:
+        """See `RecordStorage.count_records`."""
+        records = f"FROM swimring_records WHERE {OURS} AND life = :life AND place > :after"
+        values = {"cluster": self._cluster, "service": service, "life": life, "after": after}
+        if edge := await self._query(f"SELECT place {records} ORDER BY place LIMIT 1 OFFSET {WINDOW - 1}", values):
+            return WINDOW, edge[0][0]
+        return (await self._query(f"SELECT count(*) {records}", values))[0][0], None
+
+    async def read_lives(self, service: str, after: bytes | None, /) -> Portion:
+        """See `RecordStorage.read_lives`. It jumps from life to life, and reads one record of each."""
+        following = f"(SELECT life FROM swimring_records WHERE {OURS} AND life > {{}} ORDER BY life LIMIT 1)"
+        first = f"(SELECT {{}} FROM swimring_records r WHERE {OURS} AND life = lives.place ORDER BY r.place LIMIT 1)"
+        source = f"""WITH RECURSIVE lives (place) AS (
+                SELECT {following.format(":after")} UNION ALL
+                SELECT {following.format("lives.place")} FROM lives WHERE place IS NOT NULL)
+            SELECT *, 0 AS sequence, CASE WHEN ends_in IS NULL
+                THEN (SELECT length(content) FROM swimring_states WHERE {OURS} AND key = k.key) END AS size
+            FROM (SELECT place, {first.format("key")} AS key, {first.format(self.ENDS_IN)} AS ends_in
+                FROM lives WHERE place IS NOT NULL) k"""
+        values = {"service": service, "after": after or b""}
+        return await self._portion(source, _CONTENT, values, limit=PAGE_ROWS, room=PAGE_BYTES)
+
+    async def read_entries(self, service: str, index: str, span: Span, existing: Existing, /) -> Portion:
+        """See `RecordStorage.read_entries`."""
+        condition, values = self.condition(existing)
+        source = f"""SELECT entry AS place, key, {_NO_END}, sequence,
+                (SELECT length(content) FROM swimring_states s WHERE {IS_CURRENT} AND {condition}) AS size
+            FROM swimring_entries e WHERE {OURS} AND name = :name AND name <> '' AND entry >= :first AND entry < :end
+            ORDER BY entry {"DESC" if span.reverse else ""}"""
+        values = {**values, "service": service, "name": index, "first": span.first, "end": span.end}
+        return await self._portion(source, _CONTENT, values, limit=span.limit, room=PORTION_BYTES, reverse=span.reverse)
+
+    async def read_unindexed(self, service: str, indexes: Collection[str], after: bytes | None, /) -> Portion:
+        """See `RecordStorage.read_unindexed`."""
+        rows, values, last = await self._window("swimring_states", service, after)
+        names = {f"index_{'i' * number}": index for number, index in enumerate(indexes)}  # a parameter has no digits
+        source = f"""SELECT key AS place, key, {_NO_END}, sequence, length(content) AS size
+            FROM swimring_states s WHERE {rows} AND present AND {len(names)} > (
+                SELECT count(*) FROM swimring_entries e WHERE {IS_CURRENT} AND name IN (:{", :".join(names)}))
+            ORDER BY key"""
+        found = await self._portion(source, _CONTENT, {**values, **names}, limit=PAGE_ROWS, room=PAGE_BYTES)
+        return found if found.after is not None else Portion(found.items, last)
+
+    async def drop_entries(self, service: str, after: bytes | None, /) -> bytes | None:
+        """See `RecordStorage.drop_entries`."""
+        rows, values, last = await self._window("swimring_entries", service, after)
+        is_stale = f"(SELECT 1 FROM swimring_states s WHERE {IS_CURRENT}) IS NULL"
+        await self._delete("swimring_entries", f"{rows} AND {is_stale}", values)
+        return last
