@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.former_arguments import former_argument
 from swimring.errors import NodeClosed, failure_in
 from swimring.policies import OfferStatus, Withdrawal
 from swimring.swim import unwell_services
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("swimring.node")
 
 
+@former_argument("standing", now="status")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ServiceHealth:
     """The health of a service on this node.

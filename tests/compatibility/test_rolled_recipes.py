@@ -1,4 +1,4 @@
-"""Nodes of 4d231db5 and of today serve all recipes, and call each other, while the cluster is rolled there and back."""
+"""Nodes of 0.2 or 0.3 and of today serve all recipes, and call each other, while a cluster is rolled and back."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from swimring import open_node
@@ -42,8 +43,11 @@ async def loaded_node(version: Path, name: str, seed: str) -> AsyncIterator[Runn
             node.process.kill()
 
 
-async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(tmp_path: Path) -> None:
-    release = extract(RELEASES[1], tmp_path, "swimring")
+@pytest.mark.parametrize("commit", RELEASES[1:])
+async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(
+    commit: str, tmp_path: Path
+) -> None:
+    release = extract(commit, tmp_path, "swimring")
     async with AsyncExitStack() as stack:
         caller = await stack.enter_async_context(open_node(name="caller", cluster="rolled", listen="127.0.0.1:0"))
 
@@ -58,13 +62,13 @@ async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is
 
         nodes = [await start(stack, release, f"old{number}") for number in range(2)]
         await caller.wait_ring("counts", nodes=2)
-        await caller.set_for_all("queue_for/counts", 30)  # old nodes pass its tag on, and ignore it
+        await caller.set_for_all("queue_for/counts", 30)  # nodes of 0.2 pass its tag on, and ignore it
         load, ticks = recipe_load.Load(caller), 0
         async with trio.open_nursery() as nursery, AsyncExitStack() as later:
             nursery.start_soon(load.run)
             for version, name in ((ROOT, "new0"), (ROOT, "new1"), (release, "back0"), (release, "back1")):
                 nodes.append(await start(later, version, name))
-                assert ("queue_for/counts: set to 30" in nodes[-1].said) == (version == ROOT)
+                assert ("queue_for/counts: set to 30" in nodes[-1].said) == (version == ROOT or commit != RELEASES[1])
                 await stop(nodes.pop(0))
                 before, ticks = ticks, await recipe_load.counts.get(caller, "ticks") or 0
                 assert ticks >= before
