@@ -14,6 +14,7 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
+from .converted import is_mark
 from .hints import is_from
 from .validator import Form, ShapeError, Validator, Violation, check_exit, show
 
@@ -57,17 +58,19 @@ _BOUNDS: Final[dict[str, tuple[str, Callable[[Any, Any], object]]]] = {
 _OF_PYDANTIC: Final = ("pattern", "max_digits", "decimal_places", "allow_inf_nan", "uuid_version")
 
 
-def constraints_in(metadata: Iterable[Any]) -> list[Constraint]:
-    """Return the constraints among the parts of an `Annotated`."""
+def constraints_in(metadata: Iterable[Any], *, of_built: bool = False) -> list[Constraint]:
+    """Return the constraints among the parts of an `Annotated`; ``of_built`` values, only those behind `Converted`."""
     found: list[Constraint] = []
     for one in metadata:
         kind = type(one)
+        if of_built and is_mark(one):
+            found.clear()
         if not (is_from(kind, "annotated_types") or is_from(kind, "pydantic")):
             continue
         if hasattr(one, "__is_annotated_types_grouped_metadata__"):
             found += constraints_in(one)
         elif is_field_info(one):
-            found += constraints_in(one.metadata)
+            found += constraints_in(one.metadata, of_built=of_built)
         elif kind.__name__ in ("Predicate", "AfterValidator"):
             text = f"that {getattr(one.func, '__name__', one.func)} accepts"
             found.append(

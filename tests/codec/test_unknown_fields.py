@@ -110,6 +110,7 @@ def test_unknown_fields_are_no_part_of_the_object() -> None:
 
 
 def test_unknown_fields_are_freed_with_their_object() -> None:
+    gc.collect()  # the objects of other tests
     before = len(_table)
     order = compile_validator(Order, keep_unknown=True).load(NEW_ORDER)
     assert len(_table) == before + 3
