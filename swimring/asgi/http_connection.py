@@ -1,0 +1,359 @@
+"""A connection of ``--http``, whose task serves ordinary HTTP/1.1 requests itself.
+
+hypercorn starts two tasks for each request and passes every part of it through a queue, which costs twice as much as
+the route. Here the program runs in the task that has read the request, and a response is one write.
+
+The invariant: a request is served here only if it is ordinary (see `read_head`) and has arrived whole. Until then no
+byte of it is consumed. So at any other request hypercorn can take the connection over, with the bytes as they came,
+before the program has seen anything. The limits for what is large, slow or malformed thus stand in one place,
+`hypercorn_connection`. Responses follow the rules of h11, so that a client cannot tell which way its request took.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import re
+import types
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import unquote
+
+import trio
+
+from swimring.net import reader, sender
+
+from .hypercorn_connection import FAILURE, serve_with_hypercorn
+from .request_head import HAS_PARSER, MAX_HEAD, read_head
+
+if TYPE_CHECKING:
+    from collections.abc import Coroutine, Generator, Iterable
+
+    from starlette.types import Message
+
+    from .hypercorn_connection import Site
+    from .request_head import RequestHead
+
+WHOLE_WITHIN: Final = 0.5
+"""Seconds from the first bytes of a request to its last. A slower one goes to hypercorn, which streams its body."""
+MAX_WHOLE_BODY: Final = 1024 * 1024
+_READ_SIZE: Final = 64 * 1024
+_WRITES_IN_A_ROW: Final = 16
+"""Parts of a response after which other tasks run, even if the client takes each part at once."""
+
+_is_header_name: Final = re.compile(rb"[-!#$%&'*+.^_`|~0-9a-zA-Z]+").fullmatch
+_find_line_break: Final = re.compile(rb"[\0\n\v\f\r]").search
+
+_log = logging.getLogger("swimring.asgi")
+
+
+class HttpConnection:
+    """One client. The task that runs `serve` owns the socket."""
+
+    def __init__(self, stream: trio.SocketStream, site: Site, nursery: trio.Nursery) -> None:
+        """Serve ``site`` on ``stream``. ``nursery`` is the one that runs `serve`."""
+        self.site: Final = site
+        self._stream, self._nursery = stream, nursery
+        self._read_some, self._write_now = reader(stream), sender(stream)
+        self._context = contextvars.copy_context()
+        self._owner: trio.lowlevel.Task | None = None
+        self._addresses: tuple[object, object] | None = None
+        self._requests = 0
+        self._unread, self._unsent = b"", memoryview(b"")
+        self._reading, self._writing = trio.Lock(), trio.Lock()
+        self._has_left = False
+
+    async def serve(self) -> None:
+        """Serve requests until the connection ends. An error ends only this connection."""
+        task = self._owner = trio.lowlevel.current_task()
+        try:
+            while HAS_PARSER:
+                # A request must not see the context variables of the one before, which may be another user's. The new
+                # context applies after the next wait, and `_wait_request` always waits.
+                task.context = self._context.copy()
+                if not await self._wait_request():
+                    return
+                exchange = await self._read_request()
+                if exchange is None:
+                    break
+                await self._run_program(exchange)
+                if self._owner is not task or exchange.is_last:
+                    return
+                del exchange  # an idle connection holds no request
+            await serve_with_hypercorn(self._stream, self._unread, self.site)
+        except Exception:  # noqa: BLE001 - it must not end the node, which has the state
+            _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
+        finally:
+            if self._owner is task:
+                self._stream.socket.close()
+
+    # -------------------------------------------------------------------------------------------------------- requests
+
+    async def _wait_request(self) -> bool:
+        """Wait for the first bytes of a request. Return False if none come."""
+        if self.site.is_stopping:
+            return False
+        if self._unread:
+            await trio.lowlevel.checkpoint()
+            return True
+        with trio.move_on_after(self.site.config.keep_alive_timeout) as idle:
+            self.site.idle.add(idle)
+            try:
+                await self._read()
+            finally:
+                self.site.idle.discard(idle)
+        return bool(self._unread)
+
+    async def _read_request(self) -> _Exchange | None:
+        """Take an ordinary request from the unread bytes. Take nothing if hypercorn has to read the request."""
+        deadline = trio.current_time() + WHOLE_WITHIN
+        while (empty_line := self._unread.find(b"\r\n\r\n", 0, MAX_HEAD)) < 0:
+            if len(self._unread) >= MAX_HEAD or not await self._read_until(deadline):
+                return None
+        start = empty_line + 4
+        head = read_head(self._unread[:start])
+        if head is None or head.body_size > MAX_WHOLE_BODY:
+            return None
+        end = start + head.body_size
+        while len(self._unread) < end:
+            if not await self._read_until(deadline):
+                return None
+        if head.is_last and len(self._unread) > end:  # h11 takes bytes behind the last request for an error
+            return None
+        body, self._unread = self._unread[start:end], self._unread[end:]
+        self._requests += 1
+        # A limit of requests lets clients spread again over workers that were replaced.
+        head.is_last |= self._requests >= self.site.config.keep_alive_max_requests
+        return _Exchange(self, head, body)
+
+    async def _run_program(self, exchange: _Exchange) -> None:
+        if self._addresses is None:
+            self._addresses = self._find_addresses()
+        head, (client, server) = exchange.head, self._addresses
+        path, _, query = head.target.partition(b"?")
+        scope = {
+            "type": "http", "http_version": "1.1", "asgi": {"spec_version": "2.1", "version": "3.0"},
+            "method": head.method.decode(), "scheme": "http",
+            "path": unquote(path.decode()), "raw_path": path, "query_string": query, "root_path": "",
+            "headers": head.headers, "client": client, "server": server,
+            "state": self.site.state.copy(), "extensions": {},
+        }  # fmt: skip
+        try:
+            await self._releasing(self.site.program(scope, exchange.receive, exchange.send), exchange)
+            if not exchange.has_ended:
+                await exchange.fail()
+        finally:
+            exchange.end()
+
+    @types.coroutine
+    def _releasing(self, program: Coroutine[Any, Any, None], exchange: _Exchange) -> Generator[Any, Any, None]:
+        """Await ``program``. If it waits for anything after its response, a new task takes the connection.
+
+        A background task of Starlette runs behind the response, in the same call. The next request on the connection,
+        which behind a proxy is another user's, must not wait for it. This sees each wait of the program, and so needs
+        neither a timer nor a task for the requests that simply return.
+        """
+        resumed_with, is_released = None, False
+        with closing(program):
+            while True:
+                try:
+                    wait = program.send(resumed_with)
+                except StopIteration:
+                    return
+                if exchange.has_ended and not is_released:
+                    is_released, self._owner = True, None
+                    if exchange.is_last:
+                        self._stream.socket.close()
+                    else:
+                        self._nursery.start_soon(self.serve)
+                resumed_with = yield wait
+
+    def _find_addresses(self) -> tuple[object, object]:
+        socket = self._stream.socket
+        with suppress(OSError):  # the client has reset the connection
+            if isinstance(client := socket.getpeername(), tuple):
+                return client[:2], socket.getsockname()[:2]
+        return None, None
+
+    # ------------------------------------------------------------------------------------------------------ the socket
+
+    async def _read(self) -> bool:
+        """Wait for more bytes. Return False if no more will come."""
+        try:
+            data = await self._read_some(_READ_SIZE)
+        except OSError:
+            data = b""
+        self._unread += data
+        self._has_left |= not data
+        return bool(data)
+
+    async def _read_until(self, deadline: float) -> bool:
+        with trio.move_on_at(deadline):
+            return await self._read()
+        return False
+
+    async def wait_left(self) -> None:
+        """Wait until the client has left. That shows only by reading, so further requests are read up to a bound."""
+        async with self._reading:
+            while not self._has_left:
+                if len(self._unread) >= MAX_HEAD:
+                    await trio.sleep_forever()
+                await self._read()
+
+    def write_nowait(self, data: bytes) -> bool:
+        """Write what the kernel takes at once. Return whether that was all; `flush` writes the rest."""
+        if self._unsent:
+            self._unsent = memoryview(b"".join((self._unsent, data)))
+        elif (count := self._write_now(data) if self._write_now else 0) < len(data):
+            self._unsent = memoryview(data)[count:]
+        return not self._unsent
+
+    async def flush(self) -> bool:
+        """Wait until all is written; return False if it cannot be. A cancellation loses no byte, and repeats none."""
+        async with self._writing:
+            try:
+                while self._unsent:
+                    count = await self._stream.socket.send(self._unsent)
+                    self._unsent = self._unsent[count:]
+            except OSError:
+                return False
+            self._unsent = memoryview(b"")  # an empty view still holds its bytes
+        return True
+
+
+class _Exchange:
+    """One request and its response: ``receive`` and ``send`` of ASGI.
+
+    Attributes:
+        has_ended: whether the whole response is written, or the program has returned.
+        is_last: whether the connection ends with this response.
+    """
+
+    def __init__(self, connection: HttpConnection, head: RequestHead, body: bytes) -> None:
+        self.head: Final = head
+        self.has_ended, self.is_last = False, head.is_last
+        self._connection = connection
+        self._body: bytes | None = body
+        self._receivers: list[trio.CancelScope] = []
+        self._has_begun = self._is_complete = self._is_broken = self._is_chunked = False
+        self._has_body = head.method != b"HEAD"
+        self._unwritten_head = b""
+        self._missing: int | None = None
+        """The bytes that ``Content-Length`` has announced and the program has not sent."""
+        self._writes = 0
+
+    async def receive(self) -> Message:
+        """Return the body. After that, wait until the client has left or the response has ended."""
+        if self._body is not None:
+            await trio.lowlevel.checkpoint_if_cancelled()  # `is_disconnected` of Starlette would drop the body
+            body, self._body = self._body, None
+            return {"type": "http.request", "body": body, "more_body": False}
+        if self.has_ended or self._is_broken:
+            await trio.lowlevel.checkpoint()
+        else:
+            with trio.CancelScope() as receiver:
+                self._receivers.append(receiver)
+                try:
+                    await self._connection.wait_left()
+                finally:
+                    self._receivers.remove(receiver)
+        return {"type": "http.disconnect"}
+
+    async def send(self, message: Message) -> None:
+        """Write a part of the response. As with hypercorn, what is sent to a client that has left is dropped.
+
+        Raises:
+            RuntimeError: the message is out of order, or would break the framing of the response.
+        """
+        kind, is_final = message["type"], False
+        if kind == "http.response.start" and not (self._has_begun or self.has_ended):
+            data = self._begin(int(message["status"]), message.get("headers", ()))
+            if not self._is_chunked:  # the body follows at once. The first event of a stream may take long.
+                self._unwritten_head = data
+                return
+        elif kind == "http.response.body" and self._has_begun and not (self._is_complete or self.has_ended):
+            is_final = not message.get("more_body", False)
+            data = self._unwritten_head + self._frame(message.get("body", b""), is_final=is_final)
+            self._unwritten_head, self._is_complete = b"", is_final
+        else:
+            raise RuntimeError(f"the response cannot go on with the message {kind!r}")
+        if not (self._is_broken or self._connection.write_nowait(data) or await self._connection.flush()):
+            self._is_broken = self.is_last = True
+            self._wake_receivers()
+        self._writes += 1
+        if is_final:
+            self.end()
+        elif self._is_broken or self._writes % _WRITES_IN_A_ROW == 0:
+            await trio.lowlevel.checkpoint()
+
+    async def fail(self) -> None:
+        """End a response that the program has left incomplete. The client can tell, since the connection closes."""
+        self.is_last = True
+        if not self._has_begun:
+            for message in FAILURE:
+                await self.send(message)
+        elif not self._connection.write_nowait(self._unwritten_head):
+            await self._connection.flush()
+
+    def end(self) -> None:
+        """Leave the socket to the next request."""
+        self.has_ended = True
+        self._wake_receivers()
+
+    def _wake_receivers(self) -> None:
+        for receiver in self._receivers:
+            receiver.cancel()
+
+    def _begin(self, status: int, headers: Iterable[tuple[bytes, bytes]]) -> bytes:
+        """Return the head of the response, and decide how its body is framed."""
+        if not 200 <= status <= 999:
+            raise RuntimeError(f"{status} is no status of a response")
+        site, (lines, size, options) = self._connection.site, _check_headers(headers)
+        self._has_begun = True
+        self._has_body &= status not in {204, 304}
+        if size is not None:
+            lines.append(b"content-length: %d\r\n" % size)
+            self._missing = size
+        elif status not in {204, 304}:
+            lines.append(b"transfer-encoding: chunked\r\n")
+            self._is_chunked = True
+        if self.is_last or site.config.is_leaving or b"close" in options:
+            self.is_last, options = True, options - {b"keep-alive"} | {b"close"}
+        if options:
+            lines += [b"connection: %b\r\n" % option for option in sorted(options)]
+        return b"HTTP/1.1 %d \r\n%b%b\r\n" % (status, site.date_line(), b"".join(lines))
+
+    def _frame(self, body: bytes, *, is_final: bool) -> bytes:
+        if not self._has_body:
+            return b""
+        if self._missing is None:
+            chunk = b"%x\r\n%b\r\n" % (len(body), body) if body else b""
+            return chunk + b"0\r\n\r\n" if is_final else chunk
+        self._missing -= len(body)
+        if self._missing < 0 or (is_final and self._missing):  # the client would misread the next response
+            self._is_complete = True
+            raise RuntimeError("the body has another size than Content-Length has announced")
+        return body
+
+
+def _check_headers(headers: Iterable[tuple[bytes, bytes]]) -> tuple[list[bytes], int | None, set[bytes]]:
+    """Return the lines of the plain headers, the size of the body, and the options of ``Connection``."""
+    lines, size, is_chunked, options = [], None, False, set[bytes]()
+    for name, value in headers:
+        name, value = bytes(name).strip(), bytes(value).strip()
+        if not _is_header_name(name) or _find_line_break(value):  # it could add headers, or a whole response
+            raise RuntimeError(f"the header {name!r} has a character that HTTP does not allow there")
+        lowered = name.lower()
+        if lowered == b"content-length":
+            if not value.isdigit() or size not in (None, int(value)):
+                raise RuntimeError("Content-Length is one number")
+            size = int(value)
+        elif lowered == b"transfer-encoding":
+            if value.lower() != b"chunked":
+                raise RuntimeError("chunked is the only Transfer-Encoding")
+            is_chunked = True
+        elif lowered == b"connection":
+            options.update(option.strip() for option in value.lower().split(b","))
+        else:
+            lines.append(b"%b: %b\r\n" % (name, value))
+    return lines, None if is_chunked else size, options

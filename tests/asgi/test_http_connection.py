@@ -1,0 +1,280 @@
+"""The limits and manners of `--http` hold on both ways that a request can take."""
+
+import re
+import sys
+from contextvars import ContextVar
+
+import pytest
+import trio
+import wsproto
+from fastapi import BackgroundTasks, FastAPI, Request, Response, WebSocket
+from fastapi.responses import StreamingResponse
+
+from swimring.asgi import http_connection, hypercorn_connection, request_head, web_server
+from swimring.asgi.request_head import MAX_HEAD
+from tests.support.asgi_program import RunningProgram
+from tests.support.http_server import open_server, read_all
+from tests.support.web_shop import shop
+
+both_ways = pytest.mark.parametrize("has_parser", [True, False], ids=["httptools", "hypercorn"])
+
+web, happened, user = FastAPI(), [], ContextVar("user", default="nobody")
+
+
+@web.get("/")
+async def home() -> str:
+    return "home"
+
+
+@web.post("/size")
+async def size(request: Request) -> int:
+    return len(await request.body())
+
+
+@web.get("/task")
+async def task() -> int:
+    return id(trio.lowlevel.current_task())
+
+
+@web.get("/login")
+async def login() -> str:
+    before = user.get()
+    user.set("ada")
+    return before
+
+
+@web.get("/later")
+async def later(tasks: BackgroundTasks) -> None:
+    async def send_mail():
+        await trio.sleep(100)
+        happened.append("mail")
+
+    tasks.add_task(send_mail)
+
+
+@web.get("/wait")
+async def wait(request: Request) -> None:
+    while (await request.receive())["type"] != "http.disconnect":
+        pass
+    happened.append("left")
+
+
+@web.get("/quiet")
+async def quiet() -> StreamingResponse:
+    async def parts():
+        await trio.sleep(100)
+        yield b"at last"
+
+    return StreamingResponse(parts())
+
+
+@web.get("/large")
+async def large() -> Response:
+    return Response(bytes(range(256)) * 20_000)
+
+
+@web.websocket("/socket")
+async def socket(connection: WebSocket) -> None:
+    await connection.accept()
+    await connection.receive()
+
+
+@pytest.fixture(autouse=True)
+def _nothing_has_happened():
+    happened.clear()
+
+
+def get(path="/", more=""):
+    return f"GET {path} HTTP/1.1\r\nHost: localhost\r\n{more}\r\n".encode()
+
+
+def post(path, size):
+    return f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {size}\r\n\r\n".encode()
+
+
+def statuses(received):
+    return [int(status) for status in re.findall(rb"HTTP/1\.1 (\d+)", received)]
+
+
+async def test_ordinary_requests_run_in_the_task_of_their_connection_and_never_reach_hypercorn(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(http_connection, "serve_with_hypercorn", None)
+    async with open_server(web, has_parser=True) as server:
+        received = await server.exchange(
+            get("/task"), post("/size", 4)[:9], post("/size", 4)[9:], b"body", get("/task")
+        )
+    first, _, last = re.findall(rb"\r\n\r\n(\d+)", received)
+    assert (statuses(received), first) == ([200, 200, 200], last)
+
+
+async def test_without_httptools_hypercorn_serves_everything(autojump_clock, monkeypatch):
+    monkeypatch.setitem(sys.modules, "httptools", None)
+    without = {}
+    exec(await trio.Path(request_head.__file__).read_text(), without)
+    monkeypatch.setattr(http_connection, "HAS_PARSER", without["HAS_PARSER"])
+    monkeypatch.setattr(http_connection, "read_head", without["read_head"])
+    async with open_server(web, has_parser=True) as server:
+        assert statuses(await server.exchange(get(), get())) == [200, 200]
+
+
+@both_ways
+@pytest.mark.parametrize(("size", "status"), [(30_000, 200), (MAX_HEAD, 200), (MAX_HEAD + 1, 431), (100_000, 431)])
+async def test_the_answer_to_a_long_head_does_not_depend_on_how_it_is_cut(autojump_clock, has_parser, size, status):
+    head = get(more=f"Cookie: {'x' * (size - len(get()) - 10)}\r\n")
+    assert len(head) == size
+    async with open_server(web, has_parser=has_parser) as server:
+        for before in (b"", get(), get(more="Connection: te\r\n")):  # the last one leaves the connection to hypercorn
+            for cut in (1, 20_000, size - 1, size):
+                received = await server.exchange(before + head[:cut], head[cut:])
+                assert statuses(received) == [200] * bool(before) + [status], (before, cut)
+
+
+@both_ways
+async def test_a_stalled_body_gets_a_408_and_a_slow_one_is_read(autojump_clock, has_parser, caplog):
+    async with open_server(web, has_parser=has_parser) as server:
+        began = trio.current_time()
+        assert statuses(await server.exchange(post("/size", 10) + b"12345")) == [408]
+        assert trio.current_time() - began == pytest.approx(hypercorn_connection.BODY_WITHIN, abs=1)
+        received = await server.exchange(post("/size", 4), *[b"x"] * 4, pause=20)
+        assert received.endswith(b"\r\n\r\n4")
+    assert not caplog.records
+
+
+@both_ways
+@pytest.mark.parametrize("sent", [b"", get(), get()[:-1], get() + b"G"])
+async def test_a_connection_without_a_whole_head_is_closed(autojump_clock, has_parser, sent):
+    async with open_server(web, has_parser=has_parser) as server:
+        began = trio.current_time()
+        await server.exchange(sent)
+        assert 5 <= trio.current_time() - began < 6
+
+
+@both_ways
+async def test_a_body_that_the_program_does_not_read_holds_nothing(autojump_clock, has_parser):
+    chunked = get("/missing", "Transfer-Encoding: chunked\r\n") + b"1\r\nx\r\n" * 50
+    async with open_server(web, has_parser=has_parser) as server:
+        for request in (chunked, post("/missing", 5_000_000) + bytes(5_000_000)):
+            with trio.fail_after(10):
+                async with server.connect() as client:
+                    await client.send_all(request)  # many clients read only after they have sent everything
+                    assert statuses(await read_all(client)) == [404]
+        await trio.sleep(1)
+        assert server.is_empty
+
+
+@both_ways
+async def test_a_request_sees_no_context_variable_of_the_one_before(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        assert (await server.exchange(get("/login"), get("/login") * 2)).count(b"nobody") == 3
+
+
+@both_ways
+async def test_a_background_task_delays_neither_the_next_request_nor_the_close(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        with trio.fail_after(1):
+            received = await server.exchange(get("/later"), get("/later"), get("/later", "Connection: close\r\n"))
+        assert (statuses(received), happened) == ([200] * 3, [])
+        await trio.sleep(101)
+        assert (happened, server.is_empty) == (["mail"] * 3, True)
+
+
+@both_ways
+async def test_the_program_learns_that_its_client_has_left(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        async with server.connect() as client:
+            await client.send_all(get("/wait"))
+            await trio.sleep(60)
+            assert happened == []
+        await trio.sleep(0.1)
+        assert (happened, server.is_empty) == (["left"], True)
+
+
+@both_ways
+async def test_the_head_of_a_stream_does_not_wait_for_its_first_part(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server, server.connect() as client:
+        await client.send_all(get("/quiet"))
+        with trio.fail_after(1):
+            assert statuses(await client.receive_some()) == [200]
+
+
+@both_ways
+async def test_a_connection_goes_on_after_a_streaming_response(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        with trio.fail_after(2000):
+            assert statuses(await server.exchange(*[get("/quiet")] * 12, pause=101)) == [200] * 12
+
+
+@both_ways
+async def test_a_response_larger_than_the_buffers_arrives_whole_before_the_next(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        received = await server.exchange(get("/large") + get())
+    assert bytes(range(256)) * 20_000 + b"HTTP/1.1 200" in received
+
+
+@both_ways
+async def test_a_program_that_sends_without_end_lets_others_run_and_can_be_cancelled(autojump_clock, has_parser):
+    async def flood(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200})
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop, nursery)
+            for _ in range(1000):
+                await send({"type": "http.response.body", "more_body": True})
+                await send({"type": "http.response.body", "body": b"x", "more_body": True})
+            happened.append("no other task has run")
+        await send({"type": "http.response.body"})
+
+    async def stop(nursery):
+        nursery.cancel_scope.cancel()
+
+    async with open_server(flood, has_parser=has_parser) as server:
+        assert (await server.exchange(get())).count(b"x") < 20
+    assert happened == []
+
+
+@both_ways
+async def test_a_connection_ends_after_its_last_allowed_request(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        server.site.config.keep_alive_max_requests = 3
+        received = await server.exchange(*[get()] * 4)
+    assert (statuses(received), received.lower().count(b"connection: close")) == ([200] * 3, 1)
+
+
+@both_ways
+async def test_a_server_that_stops_closes_idle_connections_and_answers_open_requests(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server, server.connect() as idle, server.connect() as busy:
+        await busy.send_all(get("/quiet"))
+        await trio.sleep(1)
+        await server.site.stop()
+        with trio.fail_after(0.1):
+            assert await read_all(idle) == b""
+        with trio.fail_after(100):
+            assert (await read_all(busy)).endswith(b"at last\r\n0\r\n\r\n")
+
+
+@both_ways
+async def test_a_quiet_websocket_has_pings_and_leaves_nothing_behind(autojump_clock, has_parser):
+    protocol, pings = wsproto.WSConnection(wsproto.ConnectionType.CLIENT), []
+    async with open_server(web, has_parser=has_parser) as server:
+        async with server.connect() as client:
+            await client.send_all(get() + protocol.send(wsproto.events.Request("localhost", "/socket")))
+            await trio.sleep(0.1)
+            received = await client.receive_some()
+            protocol.receive_data(received[received.index(b"HTTP/1.1 101") :])
+            list(protocol.events())
+            with trio.move_on_after(61):
+                async for data in client:
+                    protocol.receive_data(data)
+                    pings += [event for event in protocol.events() if isinstance(event, wsproto.events.Ping)]
+        await trio.sleep(0.1)
+        assert (len(pings), server.is_empty) == (3, True)
+
+
+async def test_the_pages_of_the_default_program_work_under_any_prefix():
+    pages = RunningProgram(web_server.default_program([shop]), {})
+    assert (await pages.fetch("GET", "/")).headers["location"] == "docs"
+    for page in ("/docs", "/redoc"):
+        assert (
+            re.findall(rb"""["'][^"']*openapi.json""", (await pages.fetch("GET", page)).body)[0][1:] == b"openapi.json"
+        )
+    assert (await pages.fetch("GET", "/openapi.json")).json["servers"] == [{"url": "."}]

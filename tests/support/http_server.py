@@ -1,0 +1,66 @@
+"""The connections of `swimring run --http` on pairs of sockets, which work in virtual time."""
+
+from contextlib import asynccontextmanager, suppress
+
+import trio
+
+from swimring.asgi.http_connection import HttpConnection
+from swimring.asgi.hypercorn_connection import Site, serve_with_hypercorn
+from swimring.asgi.web_server import guarded, server_config
+
+
+class Server:
+    """Serves a program with httptools, or with hypercorn alone."""
+
+    def __init__(self, program, nursery, *, has_parser, state):
+        self.site = Site(guarded(program), server_config(), state)
+        self._nursery, self._has_parser = nursery, has_parser
+        self._sockets = []
+
+    @property
+    def is_empty(self):
+        """Whether the server has no task and no open socket."""
+        return not self._nursery.child_tasks and all(one.fileno() < 0 for one in self._sockets)
+
+    def connect(self):
+        """Return the client's end of a new connection."""
+        near, far = map(trio.SocketStream, trio.socket.socketpair())
+        self._sockets.append(far.socket)
+
+        async def serve_without_parser():
+            async with far:
+                await serve_with_hypercorn(far, b"", self.site)
+
+        serve = HttpConnection(far, self.site, self._nursery).serve if self._has_parser else serve_without_parser
+        self._nursery.start_soon(serve)
+        return near
+
+    async def exchange(self, *pieces, pause=0.01):
+        """Send the pieces with pauses; return all that comes until the server closes."""
+
+        async def send():
+            with suppress(trio.BrokenResourceError):
+                for piece in pieces:
+                    await client.send_all(piece)
+                    await trio.sleep(pause)
+
+        async with self.connect() as client, trio.open_nursery() as nursery:
+            nursery.start_soon(send)
+            received = await read_all(client)
+            nursery.cancel_scope.cancel()
+        return received
+
+
+async def read_all(stream):
+    received = b""
+    with suppress(trio.BrokenResourceError):
+        async for chunk in stream:
+            received += chunk
+    return received
+
+
+@asynccontextmanager
+async def open_server(program, *, has_parser, state=None):
+    async with trio.open_nursery() as nursery:
+        yield Server(program, nursery, has_parser=has_parser, state=state or {})
+        nursery.cancel_scope.cancel()
