@@ -110,7 +110,7 @@ _COMMANDS: Final = {
         "uncordon": _Command("operate:uncordon", "Make a cordoned node take keys again.", "swimring uncordon n2"),
         "evict": _Command(
             "operate:evict",
-            "Declare a node dead that runs but cannot serve. Its process stops.",
+            "Declare a node dead for good: it cannot serve, or will not return.",
             "swimring evict n2",
         ),
     },

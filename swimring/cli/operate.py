@@ -14,7 +14,7 @@ from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, Client
 from swimring.builtin import NAMESPACE
 from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
 from swimring.service import Request, Service
-from swimring.swim import Status
+from swimring.swim import LAST_INCARNATION, Status
 
 from .client import open_client, run_with_client
 from .completers import MemberName
@@ -51,13 +51,15 @@ def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
     """Declare a node dead through the first other node that can be reached."""
 
     async def run(cluster: _Cluster) -> None:
-        member = cluster.member(node)
+        dead = (one for one in cluster.mesh.members if one.name == node and one.status is Status.DEAD)
+        member = next(dead, None) or cluster.member(node)
         for other in cluster.active:
             if other.name == node:
                 continue
             try:
                 async with cluster.connect(other) as mesh:
-                    await mesh.request({"ns": NAMESPACE, "cmd": "evict", "name": node}, idempotent=True)
+                    if member.incarnation != LAST_INCARNATION:  # else it was evicted before
+                        await mesh.request({"ns": NAMESPACE, "cmd": "evict", "name": node}, idempotent=True)
                     gone = await mesh.wait_gone(node)
             except (Unreachable, NotJoined, ConnectionLost):
                 continue

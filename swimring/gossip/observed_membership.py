@@ -116,7 +116,7 @@ class ObservedMembership:
         self._notify(self.membership.confirm_dead(casualty, now=trio.current_time()))
 
     def evict(self, name: str) -> bool:
-        """Declare a member dead on behalf of an operator. Return False if it was not active."""
+        """Declare a member dead on behalf of an operator. Return False if it has left or was evicted."""
         change = self._notify(self.membership.evict(name, now=trio.current_time()))
         if change is not None:
             self.declared_dead.append(name)

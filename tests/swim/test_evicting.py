@@ -57,6 +57,13 @@ def test_an_eviction_of_an_earlier_generation_does_not_affect_this_one() -> None
     assert membership.apply(Rumour(member=claim), now=1.0) is None
 
 
-def test_only_other_active_members_can_be_evicted() -> None:
-    membership = membership_with(member("b", status=Status.DEAD), member("c", status=Status.LEFT))
-    assert [membership.evict(name, now=1.0) for name in ("me", "b", "c", "d")] == [None] * 4
+def test_only_other_members_that_have_not_left_can_be_evicted() -> None:
+    membership = membership_with(member("c", status=Status.LEFT))
+    assert [membership.evict(name, now=1.0) for name in ("me", "c", "d")] == [None] * 3
+
+
+def test_the_eviction_of_a_dead_member_is_spread() -> None:
+    membership = membership_with(member("b", status=Status.DEAD))
+    assert membership.evict("b", now=1.0).member.incarnation == LAST_INCARNATION
+    assert "b" in membership.rumours
+    assert membership.evict("b", now=2.0) is None

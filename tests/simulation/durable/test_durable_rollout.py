@@ -15,6 +15,7 @@ from swimring.testing import Outcome, current_seed, dice, open_sim_cluster, run_
 from swimring.testing.storage.database import SimulatedStorage
 from tests.support.durable_counters import DurableCounters
 from tests.support.quick_profile import QUICK
+from tests.support.rolls import evict_dead, keys_in_memory
 
 
 async def roll():
@@ -42,8 +43,10 @@ async def roll():
                         await cluster.nodes[-1].node.call(old.delete, "deleted")
                     node.crash() if rng.random() < 0.3 else await node.drain()
                     await trio.sleep(rng.uniform(0, 4))
+        await cluster.settled()
+        await evict_dead(cluster)
         await trio.sleep(15)
-        assert not any(one.node.ownership_statistics().storage.keys_in_memory for one in cluster.running)
+        assert not keys_in_memory(cluster)
         await cluster.power_cut()
         await trio.sleep(45)
         wrong = [one async for one in wrong_counts(cluster.running[0].node, new, load, quiet)]
