@@ -90,7 +90,9 @@ class UndoLog:
         return bool(raw) and raw != _without_open_change(key)
 
 
-def begin_undoable_write(key: KeptState, call: CallId | None, answer: bytes, before: bytes, after: Snapshot) -> None:
+def begin_undoable_write(
+    key: KeptState, call: CallId | None, answer: bytes, before: bytes, after: Snapshot, *, is_unchanged: bool
+) -> None:
     """Begin the write of a call that changes the state ``before`` to ``after``, and store its ``answer`` with it."""
     log, start = key.undo_log, (before, key.reminders)
     # If another handler has written or changed the state since the last write of the log, undoing that write would take
@@ -103,7 +105,7 @@ def begin_undoable_write(key: KeptState, call: CallId | None, answer: bytes, bef
     log.last, log.after, key.has_pending_deletion = key.last_begun, after, not raw
     if call is not None:
         log.calls.append((key.last_begun, call))
-        key.add_answer(call, answer)
+        key.add_answer(call, answer, is_unchanged=is_unchanged)
 
 
 def _without_open_change(key: KeptState) -> bytes | None:

@@ -2,37 +2,40 @@
 
 from __future__ import annotations
 
-import contextvars
-
 import trio
 import trio.testing
 
 from swimring.calls import OutgoingCall
 from swimring.identity import CallId
-from swimring.rpc import derive_ids, derived_id
+from swimring.rpc import derive_ids, outer_call
 from swimring.state import LONGEST_WAY
 
 OUTER = CallId(caller=b"a caller", number=1)
 
 
-def ids_of(*calls: OutgoingCall, outer: CallId = OUTER) -> list[CallId | None]:
-    def run() -> list[CallId | None]:
-        derive_ids(outer)
-        return [derived_id(call) for call in calls]
+async def derived_id(call: OutgoingCall) -> CallId | None:
+    async def send(call: OutgoingCall) -> CallId:
+        return call.once.id_at(trio.current_time())
 
-    return contextvars.copy_context().run(run)
+    outer = outer_call()
+    return None if outer is None else await outer.request(call.copy(hops=0), send)
+
+
+async def ids_of(*calls: OutgoingCall, outer: CallId = OUTER) -> list[CallId | None]:
+    derive_ids(outer)
+    return [await derived_id(call) for call in calls]
 
 
 async def test_the_same_calls_get_the_same_ids_and_others_do_not(autojump_clock: trio.testing.MockClock) -> None:
     one, other = OutgoingCall("kv", "add", "k", {"by": 1}), OutgoingCall("kv", "add", "k", {"by": 2})
-    first = ids_of(one, one, other)
-    assert ids_of(one, one, other) == first
+    first = await ids_of(one, one, other)
+    assert await ids_of(one, one, other) == first
     assert len(set(first)) == 3
-    assert not {*first} & {*ids_of(one, outer=CallId(caller=b"a caller", number=2))}
+    assert not {*first} & {*await ids_of(one, outer=CallId(caller=b"a caller", number=2))}
 
 
 async def test_calls_of_a_repeated_handler_are_older_than_its_first_run(autojump_clock: trio.testing.MockClock) -> None:
-    (found,) = ids_of(OutgoingCall("kv", "add", "k"), outer=CallId(caller=b"a caller", number=1, age=3))
+    (found,) = await ids_of(OutgoingCall("kv", "add", "k"), outer=CallId(caller=b"a caller", number=1, age=3))
     assert found is not None
     assert found.age == 3 + LONGEST_WAY
 
@@ -41,7 +44,7 @@ async def test_a_task_that_outlives_the_handler_has_ids_of_its_own(autojump_cloc
     found = list[CallId | None]()
 
     async def call() -> None:
-        found.append(derived_id(OutgoingCall("kv", "add", "k")))
+        found.append(await derived_id(OutgoingCall("kv", "add", "k")))
 
     async def handler() -> None:
         derive_ids(OUTER)

@@ -1,0 +1,205 @@
+"""The calls of work that swimring itself repeats, however late: the attempts of a reminder, or of a workflow's step.
+
+A key remembers an answer for a minute, and a reminder may be repeated after five:
+
+    reminder              wallet
+    attempt 1   debit ->  100 cents are gone; the bank is down, and the attempt fails
+                          a minute later, another write makes the wallet forget the answer
+    attempt 7   debit ->  without the rules below, another 100 cents are gone
+
+Invariant: a call that an earlier attempt may have made is never sent as a first call. Three things uphold it:
+
+- **Notes.** An attempt that fails stores the answers that it got. Later attempts take them without calling.
+- **Age.** Any other call that may have been made carries the time since the first attempt. A durable key then looks
+  for its receipt. A key in memory may answer that it cannot tell, and the call fails.
+- **Doubt.** An attempt whose node may have been replaced sends the age too: the next attempt may have run already.
+
+There is one exception. If an attempt was cut off without notes, and the receiver cannot tell, the call runs and is
+logged. Most such calls were never made, and refusing them would stop every long job that a deploy moves.
+
+Two kinds of reminders may be making a new call that only looks like the last one, and get the plain rule of one minute:
+a reminder that has changed its state, and so may go on where it stopped; and one that polls, whose call has left its
+receiver unchanged.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final, Self
+
+import trio
+
+from swimring.calls import AttemptedCall, is_forgotten, read_effect
+from swimring.codec import decode, encode
+from swimring.errors import CallError, HandlerFailed
+from swimring.identity import GENERATION, AttemptCallId, CallId
+from swimring.state import KEPT_FOR, MAX_NOTES_BYTES, CallNotes, Note, Outcome
+
+from .derived_ids import OUTER, OuterCall, report_uncertain
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.calls import OutgoingCall
+
+    from .derived_ids import Send
+
+MAX_DERIVED: Final = 10_000
+"""Different calls of one attempt that get derived ids. Each takes memory until the attempt ends."""
+
+_log = logging.getLogger("swimring.ownership")
+
+
+class AttemptCalls(OuterCall):
+    """The calls that take effect once of one attempt. Make it in the task of the attempt, and enter it with `with`."""
+
+    def __init__(
+        self,
+        token: bytes,
+        *,
+        age: float | None,
+        notes: bytes = b"",
+        are_complete: bool,
+        is_sole: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Begin an attempt.
+
+        Args:
+            token: 8 bytes that all attempts of this work have, and no other work.
+            age: seconds since the first attempt began; None in the first attempt.
+            notes: what `notes` has returned after the last attempt that failed.
+            are_complete: whether every earlier attempt has stored its notes.
+            is_sole: returns whether no other node can have begun a later attempt.
+        """
+        super().__init__(CallId(caller=token, number=0))
+        self._notes = CallNotes(notes, are_complete=are_complete or age is None)
+        self._started = trio.current_time()
+        self._began = self._started - (age or 0.0)
+        self._is_sole = is_sole
+        self._is_full = False
+
+    def __enter__(self) -> Self:
+        self._outside = OUTER.set(self)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        OUTER.reset(self._outside)
+
+    def notes(self, *, limit: int = MAX_NOTES_BYTES) -> bytes:
+        """Return the notes to store for the next attempt."""
+        return self._notes.to_bytes(limit=limit)
+
+    def request(self, call: OutgoingCall, send: Send) -> Awaitable[Any] | None:
+        """Make a call under the id that it has in every attempt: see `OuterCall.request`."""
+        if call.once is not None:  # its caller has named it, and has given its age if it wants exactness
+            if not call.once.is_named:
+                call.once.outer_age = self._age_in_doubt
+            return None
+        caller = self._caller_of(call)
+        return self._request_noted(call, send, caller, self._count(caller)) if self._derives(caller) else None
+
+    async def _request_noted(self, call: OutgoingCall, send: Send, caller: bytes, number: int) -> Any:
+        """Answer a call from the notes, or make it and note its outcome."""
+        name = caller + str(number).encode()
+        note = self._notes.get(name)
+        # A call that notes know to be new needs no age.
+        is_repeated = (note is not None or not self._notes.are_complete) and self._is_exact(call, note)
+        if note is not None and note.outcome is Outcome.ANSWERED and is_repeated:
+            await trio.lowlevel.checkpoint()
+            return decode(note.answer)
+        generation = 0 if note is None else note.generation
+        call_id = AttemptCallId(caller=caller, number=number + generation * GENERATION)
+        attempted = call.once = AttemptedCall(call_id, began=trio.current_time())
+        attempted.outer_age = self._age if is_repeated else self._age_in_doubt
+        self._notes.put(name, Note(outcome=Outcome.IN_DOUBT, generation=generation))  # stays if the call is cancelled
+        try:
+            value, is_unchanged = read_effect(call_id, await self._send(call, send, attempted, note))
+        except CallError as error:
+            if isinstance(error, HandlerFailed) and error.is_stored:
+                self._notes.put(name, Note(outcome=Outcome.FAILED, generation=generation + 1))
+            elif isinstance(error, HandlerFailed) and not attempted.may_have_run:
+                # The handler has run, so no earlier try had taken effect by then.
+                self._notes.put(name, Note(outcome=Outcome.FAILED, generation=generation))
+            elif not error.maybe_executed:
+                self._notes.put(name, note)
+            raise
+        if is_unchanged and self._may_poll:
+            self._notes.put(name, Note(outcome=Outcome.UNCHANGED, generation=generation))
+        else:
+            self._notes.put(name, Note(outcome=Outcome.ANSWERED, answer=encode(value), generation=generation))
+        return value
+
+    async def _send(self, call: OutgoingCall, send: Send, attempted: AttemptedCall, note: Note | None) -> Any:
+        """Make a call; make it again without an age if its key cannot tell, and nothing says that it was sent."""
+        try:
+            return await send(call)
+        except CallError as error:
+            was_sent = attempted.may_have_run or (note is not None and note.outcome is Outcome.IN_DOUBT)
+            if not is_forgotten(error) or was_sent or not self._is_sole():  # the next attempt may have made it
+                raise
+        if not self._notes.are_complete:
+            report_uncertain(call)
+        attempted.outer_age = self._age_in_doubt
+        return await send(call)
+
+    def _age_in_doubt(self) -> float | None:
+        return None if self._is_sole() else self._age()
+
+    # ------------------------------------------------------------------------------------- where reminders differ
+
+    _may_poll = False
+
+    def _derives(self, caller: bytes) -> bool:
+        """Return whether a call gets the same id in every attempt."""
+        if caller in self._made or len(self._made) < MAX_DERIVED:
+            return True
+        if not self._is_full:
+            self._is_full = True
+            text = "an attempt has made %d different calls with once=True: further ones count again if it is repeated"
+            _log.warning(text, MAX_DERIVED, extra={"event": "once.uncertain"})
+        return False
+
+    def _is_exact(self, call: OutgoingCall, note: Note | None) -> bool:  # noqa: ARG002 - a reminder needs them
+        """Return whether a call that an earlier attempt may have made is surely that call again."""
+        return True
+
+
+class ReminderCalls(AttemptCalls):
+    """The calls of one attempt of a reminder, which may go on where the last attempt stopped, or poll."""
+
+    _may_poll = True
+
+    def __init__(
+        self,
+        token: bytes,
+        *,
+        age: float | None,
+        notes: bytes,
+        are_complete: bool,
+        is_sole: Callable[[], bool],
+        had_changed: bool,
+        has_changed: Callable[[], bool],
+        on_ambiguous: Callable[[OutgoingCall], None],
+    ) -> None:
+        """Begin as `AttemptCalls` does.
+
+        ``had_changed`` is whether an earlier attempt has changed the state of its key, and ``has_changed`` returns
+        whether this one has. ``on_ambiguous`` gets each call that may be a repetition or a new call.
+        """
+        super().__init__(token, age=age, notes=notes, are_complete=are_complete, is_sole=is_sole)
+        self._had_changed = had_changed
+        self._has_changed = has_changed
+        self._on_ambiguous = on_ambiguous
+
+    def _derives(self, caller: bytes) -> bool:
+        # The next attempt of a job that saves its progress counts equal calls from 1 again. If this one derived ids
+        # for an hour, the receiver would take an hour of new calls for repetitions.
+        is_late = trio.current_time() > self._started + KEPT_FOR
+        return not (is_late and (self._had_changed or self._has_changed())) and super()._derives(caller)
+
+    def _is_exact(self, call: OutgoingCall, note: Note | None) -> bool:
+        if self._had_changed or (note is not None and note.outcome is Outcome.UNCHANGED):
+            if note is None or note.outcome is not Outcome.FAILED:  # a call that has failed cannot count twice
+                self._on_ambiguous(call)
+            return False
+        return True
