@@ -77,6 +77,10 @@ class Connection:
         message = {"bytes": content} if isinstance(content, bytes) else {"text": json.dumps(content)}
         await self._to_program.send({"type": "websocket.receive", **message})
 
+    async def send_text(self, text: str) -> None:
+        """Send a message of a WebSocket as it is."""
+        await self._to_program.send({"type": "websocket.receive", "text": text})
+
     async def receive(self) -> Any:
         """Return the next message of a WebSocket, the code of its close, or the status that refuses it."""
         while (message := await self.messages.receive())["type"] == "websocket.accept":
