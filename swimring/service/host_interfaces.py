@@ -20,6 +20,11 @@ class Machine(Protocol):
         """Random numbers for staggering, shuffling and jitter; never for secrets."""
         ...
 
+    @property
+    def is_simulated(self) -> bool:
+        """Whether this is a machine of `swimring.testing`, where a service can afford further checks."""
+        ...
+
     def wall_ms(self) -> int:
         """Return milliseconds since 1970 by the wall clock. It differs between machines and may be set back."""
         ...

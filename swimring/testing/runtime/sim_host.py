@@ -57,6 +57,8 @@ class Clock:
 class SimulatedHost(Host):
     """A host that depends on its seed and Trio's clock only: equal arguments give equal behaviour."""
 
+    is_simulated = True
+
     def __init__(self, name: str, *, seed: int, life: int = 1, skew: float = 0.0, drift: float = 0.0) -> None:
         """Seed the random numbers from ``name``, ``seed`` and ``life``.
 

@@ -1,0 +1,49 @@
+"""The parameter ``swimring_given``, through which a handler gets the values of ``given`` whatever their names are.
+
+A recipe cannot know whether a program calls its user ``customer`` or ``account``. With this parameter it can still
+restrict a key to that user. A client cannot send the field, also where there is no ``given``.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from fastapi import Depends
+
+from swimring.codec import compile_validator
+
+from .handler_fields import parameter
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping, Sequence
+
+    from swimring.service import BaseEndpoint
+
+ALL_GIVEN: Final = "swimring_given"
+
+
+def given_for(
+    endpoint: BaseEndpoint[...], given: Mapping[str, Callable[..., Any]], offered: Sequence[BaseEndpoint[...]]
+) -> Mapping[str, Callable[..., Any]]:
+    """Return ``given``, with a dependency for `ALL_GIVEN` if ``endpoint`` has that parameter.
+
+    It returns wire values by name: those that handlers of the same service take, or all if these take none. So a
+    dependency that admits only administrators to another service does not run for this one.
+    """
+    if ALL_GIVEN not in endpoint.signature.fields:
+        return given
+    of_service = [one for one in offered if one.service == endpoint.service]
+    hints = _hints_of(given, of_service) or _hints_of(given, offered)
+    dumps = {name: compile_validator(hint, setting=f"given {name}").dump for name, hint in hints.items()}
+
+    async def all_given(**values: Any) -> dict[str, Any] | None:
+        return {name: dump(values[f"given_{name}"]) for name, dump in dumps.items()} or None
+
+    parameters = [parameter(f"given_{name}", Annotated[Any, Depends(given[name])]) for name in hints]
+    vars(all_given)["__signature__"] = inspect.Signature(parameters)
+    return {**given, ALL_GIVEN: all_given}
+
+
+def _hints_of(given: Mapping[str, object], endpoints: Sequence[BaseEndpoint[...]]) -> dict[str, Any]:
+    return {name: hint for one in endpoints for name, hint in one.signature.fields.items() if name in given}
