@@ -70,6 +70,7 @@ def check(
         raise ConfigError("storage", None, "off loopback, durable keys need --storage: a file or a postgresql:// URL")
     if services:
         PublicPorts(admin, services)
+    sources.warn_of_relative_storage()
     check_workers(node.workers)
     check_logging(admin.log_level, admin.log_format)
     create_routes(write=admin.admin_write, token_file=admin.admin_token_file)

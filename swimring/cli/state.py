@@ -19,16 +19,18 @@ from swimring._internal.text_files import expand_home
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.builtin import NAMESPACE
 from swimring.cli.state_file import MAX_LINE, DamagedLine, End, Entry, Header, read_line, to_document
-from swimring.errors import CallError, ConfigError, InvalidRequest, NoSuchHandler
+from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NoSuchHandler
 from swimring.identity import key_bytes
+from swimring.service import list_keys as list_pages
 
 from .client import run_with_client
 from .completers import ServiceName
 from .entrypoint import FAILED
-from .output import print_json, print_text
+from .key_lines import key_of_line, key_to_line
+from .output import encodes_all, print_json, print_text
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
     from typing import TextIO
 
     from swimring.client import Mesh
@@ -36,8 +38,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 Prefix = Annotated[str, Parameter(help="Leave out keys that do not begin with it.")]
-KeyArgument = Annotated[str, Parameter(help="The key.")]
-InHex = Annotated[bool, Parameter(name="--hex", negative="", help="The key is in hexadecimal, as `list` prints bytes.")]
+KeyArgument = Annotated[str, Parameter(help="The key, as `list` prints it.")]
+InHex = Annotated[bool, Parameter(name="--hex", negative="", help="The key is in hexadecimal.")]
 
 _AT_ONCE: Final = 64
 """Keys that an export or import asks for at the same time."""
@@ -47,17 +49,18 @@ _SHOWN_ERRORS: Final = 20
 def list_keys(
     service: ServiceName, /, *, prefix: Prefix = "", client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False
 ) -> None:
-    """Print the keys of a service that have a state, a line for each; those that are not UTF-8 in hexadecimal."""
+    """Print the keys of a service that have a state, a line for each. ``--within`` bounds the wait for each page."""
 
     async def show(mesh: Mesh) -> None:
-        keys = mesh.keys(service, prefix=prefix)
+        keys = _keys(mesh, service, prefix, within=client.within)
         if as_json:
-            print_json([key async for key in keys])
+            print_json([key if isinstance(key, str) else key_to_line(key) async for key in keys])
             return
+        only_ascii = not encodes_all()
         async for key in keys:
-            print_text(key if isinstance(key, str) else key.hex())
+            print_text(key_to_line(key, only_ascii=only_ascii))
 
-    run_with_client(show, client, service=service)
+    run_with_client(show, client, service=service, endless=True)
 
 
 def show(
@@ -115,7 +118,7 @@ def export(
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,  # noqa: ARG001 - as for `show`
 ) -> None:
-    """Print the states of services as JSON Lines. ``--within`` bounds the wait for each key."""
+    """Print the states of services as JSON Lines. ``--within`` bounds the wait for each key and page."""
 
     async def print_all(mesh: Mesh) -> None:
         for name in more:  # before any output, which would look complete without the later services
@@ -135,18 +138,14 @@ def export(
             batch.clear()
             _show_progress(f"{count:,} keys")
 
-        async def next_key() -> str | bytes | None:
-            with _bounded(client.within):
-                return await anext(keys, None)
-
-        keys = mesh.keys(service, prefix=prefix)
-        key = await next_key()  # before any output, since it fails for a service that does not exist
+        keys = _keys(mesh, service, prefix, within=client.within)
+        key = await anext(keys, None)  # before any output, since it fails for a service that does not exist
         _print_line(Header(service=service))
         while key is not None:
             batch.append(key_bytes(key))
             if len(batch) == _AT_ONCE:
                 await print_batch()
-            key = await next_key()
+            key = await anext(keys, None)
         await print_batch()
         _print_line(End(keys=count))
         sys.stdout.flush()
@@ -172,7 +171,7 @@ def import_states(
         ConfigError: the file cannot be read, or is no export of a version that this release reads.
     """
     with _open_text(file) as text:
-        lines = _read_lines(text, file)
+        lines = _read_lines(text)
         number, first = next(lines, (1, DamagedLine("the file is empty")))
         if not isinstance(first, Header):
             why = first if isinstance(first, DamagedLine) else "the header of an export is missing"
@@ -203,6 +202,8 @@ class _Import:
         self._batch: dict[bytes, tuple[int, Entry]] = {}
         self._in_export: int | None = 0
         """Lines since the last header; None behind the end of its export."""
+        self._lacks_header = False
+        """Whether the line in the place of a header was damaged, so that the service of the next keys is unknown."""
 
     async def read(self, mesh: Mesh, lines: Iterator[tuple[int, Header | Entry | End | DamagedLine]]) -> None:
         number = 1
@@ -214,17 +215,21 @@ class _Import:
                 case Header():
                     self._check_ended(number)
                     self._service, self._in_export = self._chosen or line.service, 0
+                    self._lacks_header = False
                     _check_offered(mesh, self._service)
                     continue
                 case End():
-                    if (found := self._in_export or 0) < line.keys:
+                    if (found := self._in_export or 0) < line.keys and not self._lacks_header:
                         self._fail(number, f"the export had {line.keys:,} keys, and the file has {found:,} of them")
                     self._in_export = None
                     continue
+                case Entry() if self._lacks_header:
+                    self._fail(number, "its service is unknown, because the header of its export is damaged")
                 case Entry():
                     self._batch[line.key] = number, line
                 case DamagedLine():
                     self._fail(number, str(line))
+                    self._lacks_header |= self._in_export is None
             if self._in_export is not None:
                 self._in_export += 1
         await self._write_batch(mesh)
@@ -241,6 +246,8 @@ class _Import:
                 existed = await _write(mesh, self._service, entry, replace=self._replace, within=self._within)
             except InvalidRequest as error:
                 self._fail(number, error.reason)
+            except LocalProtocolError as error:  # it is too large to be sent
+                self._fail(number, str(error))
             except CallError as error:
                 error.reason = f"the import stopped at line {number}, and can be repeated: {error.reason}"
                 raise
@@ -267,9 +274,19 @@ def _check_offered(mesh: Mesh, service: str) -> None:
 
 def _read_key(key: str, *, in_hex: bool) -> bytes:
     try:
-        return key_bytes(bytes.fromhex(key) if in_hex else key)
+        return key_bytes(bytes.fromhex(key)) if in_hex else key_of_line(key)
     except ValueError:
         raise ConfigError("key", key, "with --hex, pairs of hexadecimal digits") from None
+
+
+def _keys(mesh: Mesh, service: str, prefix: str, *, within: float) -> AsyncIterator[str | bytes]:
+    """Iterate over the keys of a service. ``within`` bounds each page, since a listing may have any length."""
+
+    async def request(message: dict[str, Any], *, idempotent: bool) -> Any:
+        with _bounded(within):
+            return await mesh.request(message, idempotent=idempotent)
+
+    return list_pages(request, service, prefix=prefix)
 
 
 async def _read(mesh: Mesh, service: str, key: bytes, *, within: float) -> Entry | None:
@@ -355,19 +372,20 @@ def _open_text(file: str) -> Iterator[TextIO]:
             reason = (getattr(error, "strerror", None) or str(error)).lower()
             raise ConfigError("file", file, f"a file that can be read; this one: {reason}") from error
         # Bytes that are no UTF-8 become surrogates, so that only their line is damaged.
-        yield io.TextIOWrapper(raw, "utf-16" if is_wide else "utf-8", errors="surrogateescape")
+        yield io.TextIOWrapper(raw, *(("utf-16", "surrogatepass") if is_wide else ("utf-8", "surrogateescape")))
 
 
-def _read_lines(text: TextIO, file: str) -> Iterator[tuple[int, Header | Entry | End | DamagedLine]]:
+def _read_lines(text: TextIO) -> Iterator[tuple[int, Header | Entry | End | DamagedLine]]:
     """Yield each line that is not empty, with its number."""
     number = 0
     try:
         while line := text.readline(MAX_LINE):
             number += 1
             if len(line) == MAX_LINE and not line.endswith("\n"):
-                yield number, DamagedLine(f"it has more than {MAX_LINE:,} characters; the rest of {file} was not read")
-                return
-            if line := line.lstrip("\ufeff").strip():
+                while line and not line.endswith("\n"):
+                    line = text.readline(MAX_LINE)
+                yield number, DamagedLine(f"it has more than {MAX_LINE:,} characters")
+            elif line := line.lstrip("\ufeff").strip():
                 yield number, _read_or_damaged(line)
     except (OSError, EOFError, UnicodeError, zlib.error) as error:
         yield number + 1, DamagedLine(f"the rest of the file cannot be read: {error}")
@@ -378,6 +396,6 @@ def _read_or_damaged(line: str) -> Header | Entry | End | DamagedLine:
         line.encode()
         return read_line(line)
     except UnicodeEncodeError:
-        return DamagedLine("it is not in UTF-8")
+        return DamagedLine("it is not in UTF-8, or has half of a surrogate pair")
     except DamagedLine as error:
         return error

@@ -91,6 +91,7 @@ def read_line(text: str) -> Header | Entry | End:
                     raise DamagedLine("its reminders must be an array")
                 reminders = [_read_reminder(one).to_wire(now=0.0) for one in listed]
                 read_reminders(reminders, now=0.0)
+                encode(reminders)  # refuses a name with a lone surrogate, as it would when the line is sent
                 return Entry(key=key_bytes(_from_json(key)), state=encode(_from_json(state)), reminders=reminders)
     except json.JSONDecodeError as error:
         raise DamagedLine(f"no JSON at column {error.colno}: {error.msg}") from error

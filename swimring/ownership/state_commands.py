@@ -77,7 +77,10 @@ class StateCommands:
         replace: bool,
         here: bool = False,
     ) -> Any:
-        """Give a key a state, or delete it with an empty one. Return whether it had one, which needs ``replace``."""
+        """Give a key a state, or delete it with an empty one. Return whether it had one, which needs ``replace``.
+
+        A state that the service has made by itself at its start gives way without ``replace``, and does not count.
+        """
         state_key, due = read_state_key(service, of), read_reminders(reminders, now=self._boot_time_of_1970())
         return await self._at_owner(
             request, state_key, lambda: self._write(state_key, state, due, replace=replace), here=here
@@ -128,7 +131,13 @@ class StateCommands:
             raise InvalidRequest(f"service {state_key[0]!r} has no own_keys for this key", key=state_key[1])
         if state != NO_STATE:
             _check_fits(owned, state, reminders)
-        if not replace and (copy := await self._find(state_key)) is not None and not copy.is_deleted:
+
+        def exists(copy: StateCopy | None) -> bool:
+            if copy is None or copy.is_deleted:
+                return False
+            return replace or not _is_placeholder(owned, copy.state)
+
+        if not replace and exists(await self._find(state_key)):
             return True
         # Running calls get their budget, as when the key moves. Later ones wait, and then find the new state.
         while (other := await self._wait_claimed(state_key)) is not None:
@@ -137,7 +146,7 @@ class StateCommands:
             await other.wait_closed()
         async with self._open(state_key, owned) as lease:
             found = lease.restored
-            existed = found is not None and not found.is_deleted
+            existed = exists(found)
             if replace if existed else state != NO_STATE:
                 # The answers stay, so that a call that is repeated still takes effect once.
                 await lease.backend.commit(lease, lambda: (state, b"" if found is None else found.answers, reminders))
@@ -177,6 +186,13 @@ class StateCommands:
 
     def _boot_time_of_1970(self) -> float:
         return self._context.boot_time() - self._context.wall_ms() / 1000
+
+
+def _is_placeholder(owned: OwnedKeys[Any], state: bytes) -> bool:
+    try:
+        return owned.is_placeholder is not None and owned.is_placeholder(owned.load(state)[0])
+    except LocalProtocolError:  # its type refuses it
+        return False
 
 
 def _check_fits(owned: OwnedKeys[Any], state: bytes, reminders: Reminders) -> None:

@@ -239,6 +239,32 @@ def test_config_check_reports_the_first_wrong_setting(folder: Path, run: Run) ->
     assert "No such file" in run("config", "check", "--config", "nowhere.toml")[2]
 
 
+def test_a_port_or_a_name_may_be_a_number_in_the_file(folder: Path, run: Run) -> None:
+    (folder / "swimring.toml").write_text("http = 8000\ndns = 8600\nzone = 1\n")
+    shown = json.loads(run("config", "show", "--json")[1])
+    assert (shown["http"], shown["dns"], shown["zone"]) == ("8000", "8600", "1")
+    assert run("config", "check", "tests.support.order_service:app")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("file", "storage", "warns"),
+    [
+        ("etc/swimring.toml", "links.sqlite", True),
+        ("etc/swimring.toml", "sqlite:///links.sqlite", True),
+        ("swimring.toml", "links.sqlite", False),
+        ("etc/swimring.toml", "/var/lib/links.sqlite", False),
+        ("etc/swimring.toml", "sqlite:////var/lib/links.sqlite", False),
+        ("etc/swimring.toml", "~/links.sqlite", False),
+        ("etc/swimring.toml", "postgresql://db/links", False),
+    ],
+)
+def test_a_relative_storage_in_a_file_of_another_folder_is_a_warning(folder, run, caplog, file, storage, warns):
+    (folder / "etc").mkdir()
+    (folder / file).write_text(f'storage = "{storage}"')
+    assert run("config", "check", "--config", file)[0] == 0
+    assert (f"means {folder / 'links.sqlite'}" in caplog.text, bool(caplog.text)) == (warns, warns)
+
+
 SPELLINGS = {
     "restart-hold": ("1m", 60),
     "hand-over-within": ("500ms", 0.5),

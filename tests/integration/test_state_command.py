@@ -2,12 +2,16 @@
 
 import gzip
 import json
+import math
 import os
 import re
 from pathlib import Path
 
+import anyio
 import pytest
 
+from swimring.cli.state_file import MAX_LINE
+from swimring.client import Mesh
 from tests.support.command_runner import run  # noqa: F401 - a fixture
 from tests.support.processes import nodes_of
 
@@ -123,3 +127,62 @@ def test_a_file_that_is_no_export_for_this_cluster_is_refused(state, tmp_path, t
         (tmp_path / "file").write_text(text)
     status, out, err = state("import", tmp_path / "file")
     assert (status, out, error in err) == (2, "", True), err
+
+
+@pytest.mark.parametrize(
+    ("line", "error"),
+    [
+        (json.dumps({"key": "plain", "state": {"items": ["x" * 2**20]}}), "bytes"),
+        (json.dumps({"key": "plain", "state": "x" * MAX_LINE}), "more than 16,777,216 characters"),
+        (json.dumps({"key": "plain", "state": {}, "reminders": [{"name": "\ud800", "due": 0}]}), "surrogate"),
+        (
+            json.dumps({"key": "plain", "state": {}, "reminders": [{"name": "a", "id": "\ud800", "due": 0}]}),
+            "surrogate",
+        ),
+        (json.dumps({"key": "\ud800", "state": {}}), "surrogate"),
+        ('{"key": "plain", "state": {"items": ["\ud800"]}}', "surrogate"),
+    ],
+    ids=["above a message", "above a line", "name", "id", "key", "unescaped"],
+)
+def test_a_line_that_cannot_be_sent_is_reported_and_the_import_goes_on(state, tmp_path, line, error):
+    (file := tmp_path / "file").write_bytes(
+        "\n".join([HEADER, line, *ENTRIES[1:], END]).encode("utf-16", "surrogatepass")
+    )
+    status, out, err = state("import", file)
+    assert (status, out) == (1, "imported 2 keys, skipped 0 that exist, errors: 1\n")
+    assert re.fullmatch(f"swimring: {file}, line 2: .*{error}.*\n", err)
+
+
+def test_the_keys_behind_a_damaged_header_do_not_go_into_the_service_before_it(state, tmp_path):
+    (file := tmp_path / "file").write_text("\n".join([HEADER, '{"exported": 0}', HEADER[:20], *ENTRIES, END]))
+    status, out, err = state("import", file)
+    assert (status, out) == (1, "imported 0 keys, skipped 0 that exist, errors: 4\n")
+    assert "line 4: its service is unknown" in err
+
+
+def test_each_line_of_a_listing_names_one_key_for_show_and_delete(state, tmp_path):
+    keys = ["tmp:1\nadmin", "ff00", {"$bytes": "/wA="}, '"\\xff\\x00"', '"ada"', "--json", " a", "zoë"]
+    lines = [json.dumps({"key": key, "state": {"items": [str(number)]}}) for number, key in enumerate(keys)]
+    (file := tmp_path / "file").write_text("\n".join([HEADER, *lines, json.dumps({"exported": len(keys)})]))
+    assert state("import", file)[0] == 0
+    listed = state("list", "orders")[1].splitlines()
+    assert {r'"tmp:1\nadmin"', "ff00", r'"\xff\x00"', '"ada"', "zoë"} < set(listed)
+    assert json.loads(state("list", "orders", "--json")[1]).count("ff00") == 1
+    shown = [json.loads(state("show", "orders", line)[1]) for line in listed]
+    assert keys_and_states(map(json.dumps, shown)) == keys_and_states(lines)
+    assert [state("delete", "orders", line)[1] for line in listed] == [f"deleted {line}\n" for line in listed]
+    assert state("list", "orders")[1] == ""
+
+
+def test_the_time_limit_of_a_listing_holds_for_each_page(state, monkeypatch):
+    request, pages = Mesh.request, []
+
+    async def request_pages(mesh, message, **options):
+        if message["cmd"] != "collect_keys":
+            return await request(mesh, message, **options)
+        pages.append(anyio.current_effective_deadline())
+        return [[b"k%d" % len(pages)] * (len(pages) != 2), None if len(pages) == 3 else b"more"]
+
+    monkeypatch.setattr(Mesh, "request", request_pages)
+    assert state("list", "orders")[1] == "k1\nk3\n"
+    assert pages[0] < pages[1] < pages[2] < math.inf

@@ -6,6 +6,7 @@ cannot.
 
 from __future__ import annotations
 
+import logging
 import os
 import re
 from dataclasses import fields, replace
@@ -43,9 +44,12 @@ _GROUPS: Final = (NodeOptions, Tls, AdminOptions, ClientOptions)
 _SECRETS: Final = frozenset({"secret"})
 _KINDS: Final = {str: Kind.TEXT, int: Kind.INTEGER, bool: Kind.BOOLEAN, tuple: Kind.TEXTS}
 _DNS: Final = re.compile(r"dns\+", re.IGNORECASE)
+_ABSOLUTE: Final = re.compile(r"""["'\s]*([\w+]+:///)?[/~]""")
 _UNIX: Final = "unix:"
 _NODE_ONLY: Final = re.compile(r"multicast|file:|srv://", re.IGNORECASE)
 """Beginning of the forms of ``join`` that only nodes support."""
+
+_log = logging.getLogger("swimring.storage")
 
 
 def _collect_options() -> Iterator[Option]:
@@ -127,6 +131,21 @@ class ConfigSources:
             settings["join"] = _for_clients(settings["join"])
         return {**self._defaults, **settings, **self._flags}
 
+    def warn_of_relative_storage(self) -> None:
+        """Warn if the settings file of another folder has a relative ``storage``: it would be a new, empty database."""
+        from swimring.storage import check_location  # noqa: PLC0415 - it imports Trio, which few commands need
+
+        setting = self.settings.get("storage")
+        if self.path is None or setting is None or setting.origin is not Origin.FILE:
+            return
+        folder, location = self.path.absolute().parent, check_location(setting.value)
+        if folder.resolve() == Path.cwd().resolve() or not isinstance(location, Path):
+            return
+        if _ABSOLUTE.match(setting.value):
+            return
+        text = "storage in %s is relative to the working folder, not to that file, and means %s: write the whole path"
+        _log.warning(text, self.path, location, extra={"event": "storage.relative"})
+
     def store(self, settings: dict[str, Setting]) -> None:
         """Replace the settings by those of a later `read`."""
         self.settings = settings
@@ -150,6 +169,7 @@ def read_run_options(path: str | None) -> tuple[NodeOptions, AdminOptions, dict[
     flags = [] if path is None else ["--config", path]
     command = App(config=(own,), default_command=run)
     node, admin = command(flags, result_action="return_value", exit_on_error=False, print_error=False)
+    own.warn_of_relative_storage()
     return node, admin, own.settings
 
 

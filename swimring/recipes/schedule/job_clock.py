@@ -201,6 +201,10 @@ class JobRecord:
     last: RunStatus | None = None
     """The last run that ended."""
 
+    def is_only_planned(self) -> bool:
+        """Return whether the record holds only what any node makes at its start: no run has begun or was asked for."""
+        return self.running is None and self.last is None and not any(run.is_asked for run in self.waiting)
+
     def plan(self, times: JobTimes, *, now: datetime) -> bool:
         """Let ``times`` count from now on; return whether they are new."""
         if times == self.times:

@@ -1,0 +1,19 @@
+"""The lines of ``swimring state list``."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swimring.cli.key_lines import key_of_line, key_to_line
+
+PIECES = st.sampled_from([b'"', b"\\", b"\\n", b"\\x41", b"-", b" ", b"\n", "ë\u2028".encode()]) | st.binary(max_size=2)
+
+
+@given(st.lists(PIECES, max_size=6).map(b"".join), st.booleans())
+def test_any_key_is_one_line_that_is_read_back(key, only_ascii):
+    for one in (key, b'"%s"' % key):
+        line = key_to_line(one, only_ascii=only_ascii)
+        assert key_of_line(line) == one
+        assert line.isprintable()
+        assert line.isascii() or not only_ascii
+        assert line == line.strip()
+        assert not line.startswith("-")
