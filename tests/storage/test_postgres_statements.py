@@ -1,0 +1,215 @@
+"""The statements of PostgreSQL: locked rows, other defaults of the server, poolers, and tables that grow."""
+
+from dataclasses import replace
+
+import psycopg
+import pytest
+import trio
+
+from swimring import CallError, StorageError
+from swimring.identity import Fence
+from swimring.ownership.durable import storage_client
+from swimring.storage import Ended, RowsLocked, Save, Take, open_storage, postgres_primary
+from tests.support.durable_counters import DurableCounters
+from tests.support.fail_over import open_nodes
+from tests.support.postgres_server import find_pooler
+
+SAVES = [
+    Save(key=("links", b"k%d" % number), fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)
+    for number in range(20)
+]
+KEYS = [save.key for save in SAVES]
+TAKES = [Take(key=key, fence=Fence(2, "n2")) for key in KEYS]
+
+
+@pytest.fixture
+def database(postgres):
+    return postgres.new_database()
+
+
+@pytest.fixture
+def administrator(postgres, database):
+    """A connection whose transaction stays open."""
+    with psycopg.connect(postgres.url(database)) as connection:
+        yield connection
+
+
+# -------------------------------------------------------------------------------------------------------------- locks
+
+
+@pytest.fixture
+def _brief_waits(monkeypatch):
+    monkeypatch.setattr(postgres_primary, "LOCK_WAIT", 0.05)
+
+
+@pytest.mark.usefixtures("_brief_waits")
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT FROM swimring_states {} FOR UPDATE",
+        "UPDATE swimring_states SET due = NULL {}",
+        "DELETE FROM swimring_states {}",
+    ],
+)
+async def test_a_batch_names_its_locked_rows_and_the_process_that_holds_them(
+    postgres, database, administrator, statement
+):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.save(SAVES)
+        administrator.execute(statement.format("WHERE key IN ('k3', 'k7')"))
+        for write in (lambda: storage.save(SAVES), lambda: storage.take(TAKES)):
+            with pytest.raises(RowsLocked, match=f"server process {administrator.info.backend_pid}") as caught:
+                await write()
+            assert caught.value.keys == {KEYS[3], KEYS[7]}
+
+
+@pytest.mark.usefixtures("_brief_waits")
+async def test_a_row_that_an_open_transaction_has_inserted_is_found_among_other_new_keys(
+    postgres, database, administrator
+):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        administrator.execute(
+            "INSERT INTO swimring_states VALUES ('c', 'links', 'k7', 1, '', 1, true, now(), NULL, '')"
+        )
+        with pytest.raises(RowsLocked) as caught:
+            await storage.save(SAVES)
+        assert caught.value.keys == {KEYS[7]}
+
+
+@pytest.mark.usefixtures("_brief_waits")
+async def test_a_locked_table_is_a_failure_of_the_storage_and_not_of_single_rows(postgres, database, administrator):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.save(SAVES)
+        administrator.execute("LOCK swimring_states IN SHARE MODE")
+        with pytest.raises(StorageError, match="locked a table") as caught:
+            await storage.save(SAVES)
+        assert not isinstance(caught.value, RowsLocked)
+
+
+@pytest.mark.slow
+async def test_only_the_calls_of_a_locked_row_fail_and_their_error_names_the_lock(
+    postgres, database, administrator, caplog
+):
+    counters, failed = DurableCounters(), trio.Event()
+
+    async def write_locked_key():
+        with pytest.raises(CallError, match="an open transaction has locked the row"):
+            await node.call(counters.add_with_checkpoint, "locked")
+        with pytest.raises(CallError, match="an open transaction has locked the row"):  # the key is closed by then
+            await node.within(storage_client.RESULT_WITHIN / 2).call(counters.read, "locked")
+        failed.set()
+
+    async def write_other_key(key):
+        count = 0
+        while not failed.is_set():
+            await node.call(counters.add_with_checkpoint, key)  # a call that is not repeated
+            await node.call(counters.add_with_checkpoint, f"{key}{(count := count + 1)}")
+            await trio.sleep(0.05)
+        assert await node.call(counters.read, key) == count
+
+    async with open_nodes(1, counters.service, storage=postgres.url(database)) as (node,):
+        await node.call(counters.add, "locked")
+        administrator.execute("SELECT FROM swimring_states FOR UPDATE")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_locked_key)
+            for key in "abc":
+                nursery.start_soon(write_other_key, key)
+        administrator.rollback()
+        assert await node.call(counters.add, "locked") == 2
+    events = [getattr(record, "event", "") for record in caplog.records]
+    assert ("storage.locked" in events, "storage.failed" in events) == (True, False)
+
+
+@pytest.mark.usefixtures("_brief_waits")
+async def test_a_checkpoint_waits_for_a_lock_that_ends_soon(postgres, database, administrator):
+    counters = DurableCounters()
+    async with open_nodes(1, counters.service, storage=postgres.url(database)) as (node,):
+        await node.call(counters.add, "locked")
+        administrator.execute("SELECT FROM swimring_states FOR UPDATE")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, counters.add_with_checkpoint, "locked")
+            await trio.sleep(0.3)
+            administrator.rollback()
+        assert await node.call(counters.read, "locked") == 2
+
+
+# ----------------------------------------------------------------------------------------------------------- defaults
+
+
+@pytest.mark.parametrize("level", ["repeatable read", "serializable"])
+async def test_nodes_start_and_write_together_at_any_default_level_of_isolation(postgres, database, level):
+    async def start_and_write():
+        async with open_storage(postgres.url(database), cluster="c") as storage:
+            for _ in range(10):
+                assert all(await storage.save(SAVES))
+
+    postgres.execute(f"ALTER DATABASE {database} SET default_transaction_isolation = '{level}'")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(postgres_primary, "LOCK_WAIT", 0)  # no limit, for a busy machine
+        async with trio.open_nursery() as nursery:
+            for _ in range(6):
+                nursery.start_soon(start_and_write)
+
+
+async def test_a_commit_that_fails_after_the_rows_have_arrived_is_a_failure(postgres, database):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        constraint = "ALTER TABLE swimring_states ADD UNIQUE (content) DEFERRABLE INITIALLY DEFERRED"
+        postgres.execute(constraint, database=database)
+        with pytest.raises(StorageError, match="duplicate key"):
+            await storage.save(SAVES)
+        assert await storage.save(SAVES[:1]) == [True]
+
+
+# ------------------------------------------------------------------------------------------------ prepared statements
+
+
+async def use_each_batch(storage, fence):
+    rows = await storage.take([Take(key=key, fence=fence) for key in KEYS])
+    assert all(row is None or row.fence == fence for row in rows)
+    assert all(await storage.save([replace(save, fence=fence) for save in SAVES]))
+    assert await storage.fences(KEYS) == [fence] * len(KEYS)
+    assert await storage.purge(KEYS, Ended(deleted_for=0)) == 0
+
+
+async def test_a_save_is_planned_once_for_batches_of_any_size(postgres, database):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        for size in range(1, 11):
+            await storage.save(SAVES[:size])
+        plans = "SELECT count(*) FROM pg_prepared_statements WHERE statement LIKE 'INSERT%' AND custom_plans = 0"
+        assert await storage._primary.write(f"{plans} AND generic_plans = 10", {}) == [(1,)]
+
+
+@pytest.mark.skipif(find_pooler() is None, reason="PgBouncer is not installed: apt-get install pgbouncer")
+async def test_nodes_work_behind_pgbouncer_and_leave_its_sessions_as_they_were(postgres, database):
+    postgres.execute(f"ALTER DATABASE {database} SET default_transaction_isolation = 'repeatable read'")
+    settings = "SELECT name, setting FROM pg_settings WHERE name !~ 'application_name|plpgsql'"  # not ours
+    with postgres.pooled(database) as url:
+        with psycopg.connect(url) as one, psycopg.connect(url) as two, psycopg.connect(url) as three:
+            before = {row for other in (one, two, three) for row in other.execute(settings)}  # which fills the pool
+        async with open_storage(url, cluster="c") as first, open_storage(url, cluster="c") as second:
+            for number in range(1, 11):
+                await use_each_batch((first, second)[number % 2], Fence(number, "n1"))
+        with psycopg.connect(url) as one, psycopg.connect(url) as two, psycopg.connect(url) as three:
+            after = {row for other in (one, two, three) for row in other.execute(settings)}
+        assert sorted(after - before) == []
+
+
+@pytest.mark.slow
+async def test_a_plan_for_an_empty_table_reads_few_rows_of_a_full_one(postgres, database):
+    """``python -m benchmarks.durable.growth`` does this with a million rows."""
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        for statement in ("ALTER TABLE swimring_states SET (autovacuum_enabled = off)", "VACUUM ANALYZE"):
+            postgres.execute(statement, database=database)
+        await use_each_batch(storage, Fence(1, "n1"))
+        postgres.execute(
+            """INSERT INTO swimring_states SELECT 'c', 'links', int4send(number), 1, '', 1, true, now(), NULL, ''
+            FROM generate_series(1, 20000) AS number""",
+            database=database,
+        )
+        await use_each_batch(storage, Fence(2, "n1"))
+    counts = "FROM pg_stat_user_tables t JOIN pg_stat_user_indexes USING (relid) WHERE t.relname = 'swimring_states'"
+    postgres.wait_until(
+        "SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = %s", [database]
+    )  # they have reported
+    ((read,),) = postgres.execute(f"SELECT max(seq_tup_read) + sum(idx_tup_read) {counts}", database=database)
+    assert 0 < read < 1_000

@@ -1,0 +1,102 @@
+"""A real primary of PostgreSQL with a synchronous standby, the three ways to switch over, and a load that spans one."""
+
+import itertools
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+from swimring import open_node
+from tests.support.hanging import HANGS
+from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
+
+WAYS = ("crash", "silent", "read-only")
+GOES_ON_WITHIN = 15.0
+"""Seconds after the loss of the primary in which calls go on, as the manual says."""
+
+
+class Replicated:
+    """Two servers. ``url`` names both."""
+
+    def __init__(self, primary, standby):
+        self.primary, self.standby = primary, standby
+        self.url = f"postgresql://postgres@/postgres?host={primary.folder},{standby.folder}&port=5432"
+
+    def lose_primary(self, way):
+        match way:
+            case "crash":
+                self.primary.crash()
+            case "silent":
+                self.primary.freeze()
+            case "read-only":
+                self.primary.configure("default_transaction_read_only", "on")
+
+    async def switch_over(self, way):
+        """Lose the primary in one of the `WAYS`, and promote the standby."""
+        await trio.to_thread.run_sync(self.lose_primary, way)
+        assert await trio.to_thread.run_sync(self.standby.execute, "SELECT pg_promote()") == [(True,)]
+
+
+@pytest.fixture
+def replicated():
+    """A `Replicated` of this test alone."""
+    if find_programs() is None:
+        pytest.skip(NO_SERVER)
+    with run_postgres(syncs=False) as primary, run_postgres(standby_of=primary) as standby:
+        primary.configure("synchronous_standby_names", "*")
+        primary.wait_until("SELECT sync_state = 'sync' FROM pg_stat_replication")
+        yield Replicated(primary, standby)
+
+
+@asynccontextmanager
+async def open_nodes(count, *services, **settings):
+    """Run a cluster in this process, on loopback."""
+    async with AsyncExitStack() as stack:
+        stack.enter_context(trio.fail_after(HANGS))
+        nodes = []
+        for number in range(count):
+            join = [str(nodes[0].me.address) if nodes else "127.0.0.1:1"]
+            # The failure detector is not the subject, and must not declare a node of a busy machine dead.
+            own = {"name": f"n{number}", "listen": "127.0.0.1:0", "join": join, "expect": 1, "profile": "lan"}
+            nodes.append(await stack.enter_async_context(open_node(*services, **own | settings)))
+        for node, service in itertools.product(nodes, services):
+            await node.wait_ring(service, nodes=count)
+        yield nodes
+        for node in nodes:
+            node.hurry()
+
+
+async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rounds=15):
+    """Switch over while ``callers`` tasks repeat ``await work(node, number)``; each call has another number.
+
+    Each task makes ``rounds`` calls before the switch and as many after it. ``work`` catches the errors that it allows,
+    and returns False for such a call. This fails unless a call of each task succeeds within `GOES_ON_WITHIN`.
+    """
+    numbers, pauses = itertools.count(), []
+    warm, switched = [trio.Event() for _ in range(callers)], trio.Event()
+
+    async def succeeds(node):
+        await trio.sleep(0.01)
+        return await work(node, next(numbers)) is not False
+
+    async def call(node, is_warm):
+        done = 0
+        while not switched.is_set():
+            if (done := done + await succeeds(node)) >= rounds:
+                is_warm.set()
+        while not await succeeds(node):
+            pass
+        pauses.append(trio.current_time() - lost_at)
+        for _ in range(rounds):
+            assert await succeeds(node), "a call has failed after the switch-over"
+
+    async with trio.open_nursery() as nursery:
+        for node, is_warm in zip(itertools.cycle(nodes), warm):
+            nursery.start_soon(call, node, is_warm)
+        for is_warm in warm:
+            await is_warm.wait()
+        lost_at = trio.current_time()
+        await replicated.switch_over(way)
+        switched.set()
+    assert max(pauses) < GOES_ON_WITHIN, f"calls went on after {max(pauses):.1f} s"
+    return max(pauses)
