@@ -24,7 +24,7 @@ from swimring.mux import (
     decode_failure,
     encode_fields,
 )
-from swimring.rpc import inbound_calls
+from swimring.rpc import unread_answers
 from tests.support.rpc_endpoints import End, open_end, open_wires
 
 if TYPE_CHECKING:
@@ -234,7 +234,7 @@ async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, p
 async def test_a_burst_is_bounded_and_equal_answers_count_once(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch, kinds: int, all_arrive: bool
 ) -> None:
-    monkeypatch.setattr(inbound_calls, "MAX_BURST", 100 * ANSWER)
+    monkeypatch.setattr(unread_answers, "MAX_BURST", 100 * ANSWER)
     async with open_asker() as asker:
         await asker.ask(*(f"later {number % kinds}" for number in range(300)))
         asker.go.set()

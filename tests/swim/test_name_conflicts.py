@@ -3,7 +3,7 @@ from __future__ import annotations
 import dataclasses
 
 from swimring.swim import NameConflicted
-from swimring.swim.membership import NameConflicts
+from swimring.swim.name_conflicts import NameConflicts
 from tests.support.members import member
 
 KEPT = member(host="10.0.0.1")

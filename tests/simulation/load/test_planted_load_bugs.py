@@ -14,7 +14,7 @@ import trio.testing
 
 from swimring.calls import attempt_control, call_budget
 from swimring.policies import admission, circuit_breaker, node_choice
-from swimring.rpc import connection, inbound_calls, worker_pool
+from swimring.rpc import connection, load_shedding, worker_pool
 from tests.calls import test_call_budget as budgets
 from tests.rpc import test_worker_pool as workers
 from tests.simulation.load import test_overload as overload
@@ -22,7 +22,7 @@ from tests.simulation.load import test_sick_nodes as sick_nodes
 
 
 def plant(owner, method, right, wrong):
-    """Return a function that replaces the text ``right`` in a method."""
+    """Return a function that replaces the text ``right`` in a method, or in a function of a module."""
 
     def apply(monkeypatch):
         found = vars(owner)[method]
@@ -31,7 +31,7 @@ def plant(owner, method, right, wrong):
         made = {}
         exec(
             f"from __future__ import annotations\n{source.replace(right, wrong)}",
-            vars(sys.modules[owner.__module__]),
+            vars(owner if inspect.ismodule(owner) else sys.modules[owner.__module__]),
             made,
         )
         monkeypatch.setattr(owner, method, made[method])
@@ -89,7 +89,7 @@ BUGS = {
         in_nursery(budgets.test_a_call_that_is_cancelled_with_a_token_passes_it_on, autojump_threshold=0),
     ),
     "a refused cast": (
-        plant(inbound_calls.IncomingCall, "is_refusable", "self.cast or ", ""),
+        plant(load_shedding, "is_refusable", "call.cast or ", ""),
         partial(overload.test_a_flood_refuses_no_cast_no_direct_call_and_no_call_without_a_deadline, 0),
     ),
     "failures counted as fast answers": (

@@ -1,0 +1,55 @@
+"""Tasks that outlive the block that starts them and end with their node or client, such as the release of a lock."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swimring.errors import NodeClosed
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from .event_loop import Event, EventLoop, Nursery
+
+
+class DetachedTasks:
+    """The tasks of `TypedCaller.detach`."""
+
+    def __init__(self, event_loop: EventLoop) -> None:
+        """Take functions from here on. They begin with `run_beside`."""
+        self._event_loop = event_loop
+        self._nursery: Nursery | None = None
+        self._has_ended = False
+        self._functions: dict[Event, Callable[[], Awaitable[object]]] = {}  # by their ends
+
+    async def run_beside(self, main: Callable[[], Awaitable[object]]) -> None:
+        """Run the tasks, and ``main``, until cancelled."""
+        try:
+            async with self._event_loop.nursery() as self._nursery:
+                for function in self._functions.values():  # detached before this task began
+                    self._nursery.start_soon(function)
+                await main()
+        finally:
+            self._has_ended = True
+
+    def start(self, function: Callable[[], Awaitable[object]]) -> None:
+        """Run ``function`` in a task; raises `NodeClosed` when the node or client ends."""
+        if self._has_ended:
+            raise NodeClosed("this node or client has ended")
+        ended = self._event_loop.event()
+
+        async def run() -> None:
+            try:
+                await function()
+            finally:
+                del self._functions[ended]
+                ended.set()
+
+        self._functions[ended] = run
+        if self._nursery is not None:
+            self._nursery.start_soon(run)
+
+    async def wait(self) -> None:
+        """Wait until the tasks have ended."""
+        while self._functions and not self._has_ended:
+            await next(iter(self._functions)).wait()

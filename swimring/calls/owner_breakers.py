@@ -1,0 +1,82 @@
+"""The circuit breakers of a caller with ``fail_fast``: one for each service and owner that has stopped answering."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from swimring.errors import CallError, CircuitOpen
+from swimring.instrument import Instrument
+from swimring.policies import LATE, CircuitBreaker
+
+if TYPE_CHECKING:
+    import random
+
+    from swimring.identity import NodeId
+    from swimring.instrument import Instruments
+
+    from .outgoing_call import OutgoingCall
+
+MAX_BREAKERS: Final = 1024
+"""Breakers of one caller. Calls to further silent owners wait for their deadline."""
+
+_SILENT_ATTEMPTS: Final = 5
+_LONG_WAIT: Final = 1.0
+"""Seconds after which an attempt that is cancelled before its deadline counts as one without an answer."""
+_BREAKER_LASTS: Final = 120.0
+"""Seconds without an attempt after which a breaker is dropped."""
+
+
+class OwnerBreakers:
+    """A breaker exists from the first attempt without an answer until the next answer."""
+
+    def __init__(self, rng: random.Random, instruments: Instruments) -> None:
+        """Start without breakers."""
+        self._rng = rng
+        self._instruments = instruments
+        self._breakers: dict[tuple[str, NodeId], tuple[CircuitBreaker, float]] = {}  # with the time of its last use
+
+    def __len__(self) -> int:
+        return len(self._breakers)
+
+    def __contains__(self, service_and_node: tuple[str, NodeId]) -> bool:
+        return service_and_node in self._breakers
+
+    def check(self, call: OutgoingCall, node: NodeId, *, now: float) -> CircuitBreaker | None:
+        """Return the breaker that the attempt passes, if there is one; raises `CircuitOpen` if it may not."""
+        if call.key is None or (call.ns, node) not in self._breakers:
+            return None
+        breaker, _ = self._breakers[call.ns, node]
+        if wait := breaker.wait(now=now):
+            self._instruments.notify(Instrument.node_avoided, call.ns, node.name, "breaker")
+            reason = f"{node.name} has not answered the last calls of {call.ns!r}"
+            raise CircuitOpen(reason, key=call.key, owner=node.name, retry_after=wait)
+        return breaker
+
+    def answered(self, call: OutgoingCall, node: NodeId) -> None:
+        """Close the breaker: any answer, also an error, shows that ``node`` is there."""
+        self._breakers.pop((call.ns, node), None)
+
+    def unanswered(
+        self,
+        call: OutgoingCall,
+        node: NodeId,
+        error: BaseException | None,
+        *,
+        waited: float,
+        is_probe: bool,
+        now: float,
+    ) -> None:
+        """Count an attempt without an answer. One that its caller has cancelled early shows nothing about ``node``."""
+        is_silence = isinstance(error, CallError) or waited >= min(_LONG_WAIT, LATE * call.remaining)
+        if (call.ns, node) in self._breakers:
+            breaker, _ = self._breakers[call.ns, node]
+        elif is_silence and len(self._breakers) < MAX_BREAKERS:
+            breaker = CircuitBreaker(window=_SILENT_ATTEMPTS, failures=_SILENT_ATTEMPTS, rng=self._rng)
+        else:
+            return
+        self._breakers[call.ns, node] = breaker, now
+        breaker.end(is_probe=is_probe, failed=is_silence or None, key=call.key, now=now)
+
+    def sweep(self, *, now: float) -> None:
+        """Drop the breakers that no attempt has used for two minutes."""
+        self._breakers = {name: one for name, one in self._breakers.items() if now < one[1] + _BREAKER_LASTS}

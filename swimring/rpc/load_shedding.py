@@ -1,0 +1,166 @@
+"""Load shedding for one incoming call: it reports the call's waits to the proofs of overload, and refuses the call.
+
+A call can wait in three places, each with a proof of its own:
+
+    the admission queue     for the event loop            `enter_backlog`, `leave_backlog`
+    a `WaitingLine`         for its key, or ``at_once``   `wait_in_line`
+    its handler             for a pool, say               `count_in_handler`, `check_handler`
+
+`swimring.policies` has the rules, and docs/spec/load.md their reasons. These are functions and not a second object for
+each call, because a call that waits nowhere must not pay for them.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+import trio
+
+from swimring.errors import CircuitOpen, Overloaded
+from swimring.instrument import Instrument
+from swimring.policies import HOT, OverloadProof
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.policies import AdmissionQueue, HandlerLoad
+
+    from .inbound_calls import IncomingCall
+    from .worker_pool import Job
+
+DIRECT: Final = 255
+"""Hops of a call that names its member, which handles it whatever the ring says."""
+
+_GOLDEN: Final = (math.sqrt(5) - 1) / 2
+"""The fractions of its multiples are spread evenly."""
+
+_T = TypeVar("_T")
+_T_contra = TypeVar("_T_contra", contravariant=True)
+_Refusal = TypeVar("_Refusal", bound=Overloaded | CircuitOpen)
+
+
+class WaitingLine(Protocol[_T_contra]):
+    """A line in which calls wait before their handler: the turns of a key, or the places of ``at_once``."""
+
+    @property
+    def proof(self) -> OverloadProof:
+        """Whether its calls are late."""
+
+    @property
+    def waiting(self) -> int:
+        """How many calls wait."""
+
+    def end(self, turn: _T_contra, /) -> None:
+        """Pass the turn on."""
+
+
+def is_refusable(call: IncomingCall) -> bool:
+    """Return whether ``call`` may be refused for load, because its caller waits for an answer and can repeat it."""
+    load = call.inbound.load
+    # A refused cast is lost, a stream cannot be sent twice, and the others keep the cluster itself working.
+    if call.cast or call.streams or call.hops == DIRECT or call.ns in load.built_in:
+        return False
+    return call.key is not None or call.peer != load.me  # a node's own call without a key has no other node to try
+
+
+def refused(call: IncomingCall, refusal: _Refusal, limit: str) -> _Refusal:
+    """Report that ``limit`` refuses ``call``; return ``refusal``, which names it."""
+    refusal.limit = limit
+    call.connection.instruments.notify(Instrument.call_refused, call.ns, call.cmd, call.key, call.peer, limit)
+    return refusal
+
+
+def enter_backlog(call: IncomingCall, backlog: AdmissionQueue[Job]) -> bool:
+    """See `Job.enter_backlog`."""
+    if call.ns in call.inbound.load.built_in:
+        return False
+    backlog.put(call, service=call.ns, caller=call.peer, key=call.key)
+    return True
+
+
+def leave_backlog(call: IncomingCall, proof: OverloadProof, *, same_key: int, is_last: bool, now: float) -> bool:
+    """See `Job.leave_backlog`."""
+    if not call.can_wait:
+        if call.cancelled and is_refusable(call) and not call.failed:
+            # The session marks the call, but a connection that ends in the same read drops the event for `cancel`.
+            _leave_line(call, proof, getattr(call, "cancelled_at", now))
+        return not (call.cancelled or call.failed)
+    if is_refusable(call) and (_is_late(call, proof, is_last=is_last, now=now) or now > _queue_until(call)):
+        call.refuse(_refusal(call, "key" if same_key >= HOT else "load", now, proof))
+    return not call.failed
+
+
+async def wait_in_line(call: IncomingCall, line: WaitingLine[_T], take: Callable[[], Awaitable[_T]], limit: str) -> _T:
+    """Wait for a turn of ``line`` by ``take``, and return it.
+
+    Raises:
+        Overloaded: the call has waited too long, for that ``limit``. It has no turn.
+    """
+    if not is_refusable(call):
+        return await take()
+    # The line has its own proof. In that of the handler, one hot key would count against all others.
+    if call.counted:
+        call.counted[0].in_flight -= 1
+    call.counted = ()
+    now = call.connection.now
+    with trio.CancelScope(deadline=_queue_until(call)) as patience:
+        try:
+            turn = await take()
+        except trio.Cancelled:
+            # Neither `queue_for` nor a lost connection shows how long the caller would have waited.
+            if not (patience.cancel_called or call.is_lost):
+                _leave_line(call, line.proof, now())
+            raise
+        if not _is_late(call, line.proof, is_last=not line.waiting, now=now()):
+            return turn
+        line.end(turn)
+    raise _refusal(call, limit, now(), line.proof)
+
+
+def count_in_handler(call: IncomingCall) -> None:
+    """Count a call that begins to wait as in flight in its handler, unless it may wait for another node instead."""
+    control = call.inbound.load
+    if call.counted is None and (call.begun or not call.forward) and control.is_on and is_refusable(call):
+        load = control.load_of(call.ns, call.cmd)
+        load.in_flight += 1
+        call.counted = load, load.in_flight, call.connection.now()
+
+
+def leave_handler(call: IncomingCall, load: HandlerLoad, ahead: int, began: float) -> None:
+    """Report the end of a call that `count_in_handler` has counted."""
+    now = call.connection.now()
+    load.in_flight -= 1
+    if call.outcome == "ok" and now < call.deadline:  # a handler that computes is not cancelled at its deadline
+        load.answered(ahead=ahead, took=now - began)
+    elif not call.is_lost and load.unanswered(
+        ahead=ahead, took=now - began, time=call.deadline - began, cancelled=call.cancelled, now=now
+    ):
+        call.inbound.load.overloaded[call.ns, call.cmd] = load
+
+
+def check_handler(call: IncomingCall) -> None:
+    """Raise `Overloaded` if too many calls wait inside of the handler of ``call`` on this node."""
+    now = call.connection.now()
+    if is_refusable(call) and call.inbound.load.exceeds_bound(call.ns, call.cmd, time=call.deadline - now, now=now):
+        raise _refusal(call, "handler", now)
+
+
+def _queue_until(call: IncomingCall) -> float:
+    return call.arrived + call.inbound.load.queue_for.get(call.ns, math.inf)
+
+
+def _is_late(call: IncomingCall, proof: OverloadProof, *, is_last: bool, now: float) -> bool:
+    is_late = proof.refuses(waited=now - call.arrived, time=call.deadline - call.arrived, now=now)
+    return is_late and call.inbound.load.is_on and not is_last  # a refusal of the last call would help no other one
+
+
+def _leave_line(call: IncomingCall, proof: OverloadProof, at: float) -> None:
+    proof.cancelled(waited=at - call.arrived, time=call.deadline - call.arrived, now=call.connection.now())
+
+
+def _refusal(call: IncomingCall, limit: str, now: float, proof: OverloadProof | None = None) -> Overloaded:
+    call.inbound.load.warn(call.ns, call.cmd, call.key, call.peer, limit, now=now)
+    time, spread = call.deadline - call.arrived, call.call_id * _GOLDEN % 1
+    pause = (proof or OverloadProof()).retry_after(time=time, spread=spread, now=now)
+    return refused(call, Overloaded("more calls wait than can be answered in time", retry_after=pause), limit)

@@ -1,0 +1,124 @@
+"""The streams that a handler returns with its answer, in a `Reply`.
+
+A task feeds each of them until both directions have ended. The task belongs to the connection, because the handler has
+returned. It ends when the caller resets the stream, with the source, or with the connection, but not with the deadline
+of the call. The `Reply` may name further reasons.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias
+
+import trio
+
+from swimring.calls import CallConnection, checked_sources, close_source, feed, reset_code
+from swimring.errors import (
+    CallError,
+    LocalProtocolError,
+    failure_in,
+)
+from swimring.mux import (
+    RESERVED_STREAM,
+    ResetCode,
+)
+
+from .event_loop import TRIO
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.calls import SessionStream, Source
+    from swimring.service import Reply, RunStream
+
+    from .inbound_calls import IncomingCall
+
+_Feeder: TypeAlias = "Source | Callable[[SessionStream], Awaitable[object]]"
+
+
+class ReplyStreams:
+    """The streams of one answer, until they are opened."""
+
+    __slots__ = ("_run", "_sources")
+
+    def __init__(self, reply: Reply[object]) -> None:
+        """Take over the sources of ``reply``: those that `feed` reads, or async functions that get the stream.
+
+        Raises:
+            LocalProtocolError: one of them is neither, or its name belongs to the protocol.
+        """
+        self._run = reply.run_stream
+        self._sources: dict[str, _Feeder] = {}
+        for name, source in reply.sources.items():
+            if source is None or name.startswith(RESERVED_STREAM):
+                raise LocalProtocolError(f"stream {name!r}: a stream of an answer has a source, and a name of its own")
+            self._sources[name] = source if callable(source) else checked_sources({name: source})[name]
+
+    def __len__(self) -> int:
+        return len(self._sources)
+
+    def check(self, connection: CallConnection) -> None:
+        """Check that the caller can take the streams at all.
+
+        Raises:
+            LocalProtocolError: it cannot.
+        """
+        peer = connection.session.peer
+        if not connection.session.peer_takes_offers or peer is None:
+            raise LocalProtocolError("the caller does not take streams with an answer")
+        if len(self) > peer.limits.streams:
+            raise LocalProtocolError(f"{len(self)} streams with an answer; the caller takes {peer.limits.streams}")
+
+    def open(self, connection: CallConnection, call_id: int, call: IncomingCall) -> None:
+        """Open the streams, before the answer is sent, and start their tasks. ``call`` reports their failure and end.
+
+        Raises:
+            LocalProtocolError: the caller does not take them, or has no capacity for them.
+        """
+        ids = connection.session.offer(call_id, tuple(self._sources))
+        for (name, source), stream_id in zip(self._sources.items(), ids, strict=True):
+            connection.spawn(feed_reply, connection, connection.attach(stream_id, name), source, self._run, call)
+        self._sources = {}
+
+    async def drop(self) -> None:
+        """Close the sources that will not be read, because no caller waits for the answer."""
+        sources, self._sources = self._sources, {}
+        for source in sources.values():
+            await close_source(source)
+
+
+async def feed_reply(
+    connection: CallConnection,
+    stream: SessionStream,
+    source: _Feeder,
+    run: RunStream,
+    call: IncomingCall,
+) -> None:
+    """Feed one stream until both directions have ended."""
+    scope = trio.CancelScope()
+
+    def lose_interest() -> None:
+        # A function that reads may have to go on: a caller that left in good order has sent its end, and refuses ours.
+        if not (callable(source) and stream.at_end):
+            scope.cancel()
+
+    stream.when_broken = lose_interest
+    fill = partial(source, stream) if callable(source) else partial(feed, stream, source, trio.open_file)
+    try:
+        with scope:
+            await run(stream, fill)
+            stream.conclude()
+        if scope.cancelled_caught:
+            stream.reset(ResetCode.CANCELLED, "the stream is not needed any more")
+    except BaseException as error:  # noqa: BLE001 - all but the failure of the source is raised again
+        failure, others = failure_in(error, trio.Cancelled)
+        if isinstance(failure, CallError) and stream.broken:
+            stream.conclude()  # the other side has given the stream up
+        elif failure is not None:  # the source is code of the user, and its error belongs to the reader
+            call.report_failure(failure)
+            stream.reset(reset_code(failure, TRIO), f"its source failed: {type(failure).__name__}")
+        if others is not None:
+            raise others from None
+    finally:
+        connection.detach(stream.stream_id)
+        call.report_reply_end()

@@ -1,0 +1,151 @@
+"""Backpressure for answers: a peer that sends requests and never reads the answers must not fill the memory.
+
+While more than two message windows of answers wait for credit, no further call of that connection begins. Handlers
+that run already may finish, and eight message windows of their answers wait for any time. All connections together may
+have `MAX_WAITING` bytes of such answers. Beyond that each has one message window. Further answers wait only while the
+peer goes on reading, up to `MAX_BURST` bytes. Otherwise they are dropped, and the caller gets an error.
+"""
+
+from __future__ import annotations
+
+import bisect
+from typing import TYPE_CHECKING, Final
+
+from swimring.calls import FairQueue
+from swimring.errors import (
+    Overloaded,
+)
+from swimring.mux import (
+    FRAME_HEADER,
+)
+
+from .event_loop import TRIO
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from .inbound_calls import CallSource, IncomingCall
+
+MAX_WAITING: Final = 128 * 1024 * 1024
+"""Bytes of answers that wait until peers read, over all connections. Each connection may have a message window more."""
+MAX_BURST: Final = 4 * MAX_WAITING
+"""The same while their peers read. Handlers that waited for one event all answer before any peer can read."""
+
+
+class UnreadAnswers:
+    """The answers of one connection that wait for credit, and the calls that are held back meanwhile."""
+
+    def __init__(self, connection: CallSource, jobs: Mapping[int, IncomingCall]) -> None:
+        """``jobs`` has the open calls of the connection by their ids."""
+        self.credit: Final = FairQueue(TRIO)
+        """The tasks whose answers wait for credit."""
+        self.waiting_bytes = 0
+        self.held: list[int] = []
+        """The ids of the calls that may not begin, in the order of their arrival."""
+        self._connection = connection
+        self._jobs = jobs
+        self._most_bytes = 2 * connection.limits.message_window
+        self._most_answers = 8 * connection.limits.message_window
+        self._read_at = 0.0  # when the peer last granted credit for an answer, or when the first one began to wait
+        self._last_surplus = b""
+        self._held_bytes = 0
+        self._released: IncomingCall | None = None  # one at a time: tasks that are started together run in any order
+
+    def may_begin(self, job: IncomingCall) -> bool:
+        """Return whether a call may begin that has got its worker; if not, it is held again.
+
+        Calls that arrive together are given to workers before the first of them has an answer that waits.
+        """
+        if not (self.waiting_bytes or self.held or self._released):
+            return True
+        if self._released is job:
+            self._released = None
+        if self.too_many_wait and job.can_wait:
+            return not self.hold(job)
+        self.release()
+        return True
+
+    def can_keep(self, size: int) -> bool:
+        """Whether an answer of ``size`` bytes may wait with the others."""
+        waiting = self.waiting_bytes + size
+        if waiting <= self._connection.limits.message_window:
+            return True
+        return waiting <= self._most_answers and self._connection.workers.waiting_bytes + size <= MAX_WAITING
+
+    def share(self, frame: bytes) -> tuple[bytes, int]:
+        """Return the frame in which a reply beyond `can_keep` waits, and the bytes that this takes.
+
+        Equal replies in a row share a frame, as those of all callers that waited for one load. The header of a frame
+        that has waited is not sent.
+        """
+        last = self._last_surplus
+        if len(last) == len(frame) and last.endswith(memoryview(frame)[FRAME_HEADER:]):
+            return last, 0
+        self._last_surplus = frame
+        return frame, len(frame) - FRAME_HEADER
+
+    def has_stopped_reading(self) -> bool:
+        """Return whether answers wait, and the peer has granted credit for none within ``limits.idle_patience``."""
+        connection = self._connection
+        return bool(self.credit.queue) and connection.now() > self._read_at + connection.limits.idle_patience
+
+    @property
+    def too_many_wait(self) -> bool:
+        """Whether no further call may begin, because answers on this connection wait to be read."""
+        if not self.waiting_bytes:
+            return False
+        return self.waiting_bytes > self._most_bytes or self._connection.workers.waiting_bytes > MAX_WAITING // 2
+
+    async def wait_in_line(
+        self, queue: FairQueue, size: int, ready: Callable[[], bool], *, gives_up: Callable[[], bool] | None = None
+    ) -> None:
+        """Wait in ``queue`` with an answer of ``size`` bytes, behind those that waited before."""
+        workers = self._connection.workers
+        self.waiting_bytes += size
+        workers.waiting_bytes += size
+        if not self.credit.queue:
+            self._read_at = self._connection.now()
+        try:
+            await queue.wait_in_line(ready, gives_up=gives_up)
+        finally:
+            self.waiting_bytes -= size
+            workers.waiting_bytes -= size
+        if queue is self.credit and not (gives_up and gives_up()):
+            self._read_at = self._connection.now()
+        if not self.credit.queue:
+            self._last_surplus = b""
+        self.release()
+
+    def hold(self, job: IncomingCall) -> bool:
+        """Hold a call until answers are read; return False if too many are held, which is then its answer."""
+        if self._held_bytes + job.size > self._most_bytes:
+            job.refuse(Overloaded("too many answers on this connection wait to be read", maybe_executed=False))
+            return False
+        bisect.insort(self.held, job.call_id)
+        self._held_bytes += job.size
+        return True
+
+    def drop(self, job: IncomingCall) -> bool:
+        """Stop holding a call that was cancelled; return whether it was held."""
+        at = bisect.bisect_left(self.held, job.call_id)
+        if self.held[at : at + 1] != [job.call_id]:
+            return False
+        del self.held[at]
+        self._held_bytes -= job.size
+        return True
+
+    def drop_all(self) -> list[int]:
+        """Stop holding any call, because the connection is lost; return the ids of those that were held."""
+        held, self.held, self._held_bytes = self.held, [], 0
+        return held
+
+    def release(self) -> None:
+        """Let the next held call begin, if that is possible."""
+        if self.held and self._released is None and not self.too_many_wait:
+            job = self._released = self._jobs[self.held.pop(0)]
+            self._held_bytes -= job.size
+            self._connection.workers.assign(job)
+
+    def can_burst(self, size: int) -> bool:
+        """Whether an answer of ``size`` bytes beyond `can_keep` may wait while its peer goes on reading."""
+        return self._connection.workers.waiting_bytes + size <= MAX_BURST
