@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import Any
 
 import pytest
 import trio
 
 from swimring import ConfigError, Service
-from swimring.gossip import seed_caller
+from swimring.gossip import Gossiper, seed_caller
 from swimring.node.settings import check_settings
 from swimring.recipes import KeyValue
-from swimring.testing import open_sim_cluster, run_simulation
+from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 
 store = KeyValue("kv", int)
 
@@ -68,6 +69,59 @@ def test_members_with_state_call_at_a_seed_that_has_gone_for_a_limited_time(
 
     run_simulation(scenario, seed=1)
     assert called == ["n1:7979"] * calls
+
+
+async def add_around_a_lost_seed(profile: str, down: float) -> int | None:
+    """Take the machine of the only seed away for ``down`` seconds, and add 1 to 1000 there as soon as it serves."""
+    counters = KeyValue("kv", int, replicas=2)
+    async with open_sim_cluster(rules=()) as cluster:
+        (first,) = await cluster.start(1, counters, profile=profile, join=[])
+        others = await cluster.start(4, counters, profile=profile, join=["n1:7979"])
+        await cluster.settled()
+        await counters.add(first.node, "k", 1000)
+        await trio.sleep(dice("phase", current_seed()).uniform(1, 6))
+        first.freeze()
+        await trio.sleep(down)
+        await counters.add(await first.restart(), "k", 1)
+        await cluster.settled()
+        await trio.sleep(3)
+        return await counters.get(others[0].node, "k")
+
+
+@pytest.mark.invariant
+@pytest.mark.parametrize("profile", ["lan", "wan"])
+def test_a_seed_that_is_back_before_it_is_declared_dead_erases_nothing(profile: str, seed: int) -> None:
+    down = dice("down", seed).uniform(0, 1) ** 2 * 15
+    assert run_simulation(add_around_a_lost_seed, profile, down, seed=seed) == 1001
+
+
+@pytest.mark.slow
+def test_a_seed_erases_state_if_it_waits_for_less_than_its_profile_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Gossiper, "called_within", 2.0)
+    assert any(run_simulation(add_around_a_lost_seed, "wan", 0.1, seed=seed) != 1001 for seed in range(100))
+
+
+def test_the_only_seed_is_called_from_its_first_silence_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    called = []
+
+    async def call(_self: object, _seed: object) -> None:
+        called.append(trio.current_time())
+
+    async def scenario() -> None:
+        async with open_sim_cluster(rules=()) as cluster:
+            first, *_ = await cluster.start(3, KeyValue("kv", int, replicas=2), profile="wan", join=["n1:7979"])
+            await cluster.settled()
+            await store.put(first.node, "k", 1)
+            await trio.sleep(20)
+            assert called == []
+            first.freeze()
+            began = trio.current_time()
+            await trio.sleep(40)
+            assert called[0] <= began + 5.5
+            assert max(later - earlier for earlier, later in itertools.pairwise(called)) < 0.6
+
+    monkeypatch.setattr(seed_caller.SeedCaller, "_call", call)
+    run_simulation(scenario, seed=1)
 
 
 def test_simulated_nodes_take_the_settings_of_a_node() -> None:
