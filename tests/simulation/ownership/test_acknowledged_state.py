@@ -154,7 +154,7 @@ def test_no_crash_takes_back_the_status_of_a_job(seed: int) -> None:
 
 
 def test_a_status_is_taken_back_if_it_is_answered_before_it_is_committed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedule, "keep", lambda *_, **__: skip())
+    monkeypatch.setattr(schedule, "commit_read", lambda *_, **__: skip())
     assert run_simulation(status_around_a_crash, seed=0) == [True, False]
 
 
