@@ -161,6 +161,11 @@ _SUBCOMMANDS: Final = {
                 "Give keys the states of an export. Keys that exist are skipped, unless --replace is given.",
                 "swimring state import counter.jsonl",
             ),
+            "check": _Command(
+                "state_check:check",
+                "Try the stored values of the cluster, or of an export, with the classes of a program.",
+                "swimring state check counter:app",
+            ),
         },
     ),
     "keys": (

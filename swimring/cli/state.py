@@ -124,34 +124,40 @@ def export(
         for name in more:  # before any output, which would look complete without the later services
             _check_offered(mesh, name)
         for name in dict.fromkeys((service, *more)):
-            await print_service(mesh, name)
-
-    async def print_service(mesh: Mesh, service: str) -> None:
-        count, batch = 0, list[bytes]()
-
-        async def print_batch() -> None:
-            nonlocal count
-            for entry in await _each(lambda key: _read(mesh, service, key, within=client.within), batch):
-                if entry is not None:  # else it was deleted since the listing
-                    _print_line(entry)
-                    count += 1
-            batch.clear()
-            _show_progress(f"{count:,} keys")
-
-        keys = _keys(mesh, service, prefix, within=client.within)
-        key = await anext(keys, None)  # before any output, since it fails for a service that does not exist
-        _print_line(Header(service=service))
-        while key is not None:
-            batch.append(key_bytes(key))
-            if len(batch) == _AT_ONCE:
-                await print_batch()
-            key = await anext(keys, None)
-        await print_batch()
-        _print_line(End(keys=count))
-        sys.stdout.flush()
-        _report(f"exported {_count_keys(count)} of {service}")
+            count = await read_service(mesh, name, _print_line, prefix=prefix, within=client.within)
+            sys.stdout.flush()
+            report(f"exported {count_keys(count)} of {name}")
 
     run_with_client(print_all, client, service=service, endless=True)
+
+
+async def read_service(
+    mesh: Mesh, service: str, take: Callable[[Header | Entry | End], None], *, prefix: str, within: float
+) -> int:
+    """Pass the lines of an export of one service to ``take``; return the number of its keys."""
+    count, batch = 0, list[bytes]()
+
+    async def read_batch() -> None:
+        nonlocal count
+        for entry in await _each(lambda key: _read(mesh, service, key, within=within), batch):
+            if entry is not None:  # else it was deleted since the listing
+                take(entry)
+                count += 1
+        batch.clear()
+        _show_progress(f"{count:,} keys")
+
+    keys = _keys(mesh, service, prefix, within=within)
+    key = await anext(keys, None)  # before any output, since it fails for a service that does not exist
+    take(Header(service=service))
+    while key is not None:
+        batch.append(key_bytes(key))
+        if len(batch) == _AT_ONCE:
+            await read_batch()
+        key = await anext(keys, None)
+    await read_batch()
+    take(End(keys=count))
+    _show_progress("")
+    return count
 
 
 def import_states(
@@ -170,12 +176,7 @@ def import_states(
     Raises:
         ConfigError: the file cannot be read, or is no export of a version that this release reads.
     """
-    with _open_text(file) as text:
-        lines = _read_lines(text)
-        number, first = next(lines, (1, DamagedLine("the file is empty")))
-        if not isinstance(first, Header):
-            why = first if isinstance(first, DamagedLine) else "the header of an export is missing"
-            raise ConfigError("file", file, f"the output of `swimring state export`; line {number}: {why}")
+    with read_export(file) as (first, lines):
         run = _Import(file, first, service=service, replace=replace, within=client.within)
         run_with_client(lambda mesh: run.read(mesh, lines), client, service=service or first.service, endless=True)
     counts = {name: run.counts[name] for name in ("imported", "skipped", "errors")}
@@ -185,7 +186,7 @@ def import_states(
         _show_progress("")
         hint = " (--replace replaces them)" if counts["skipped"] else ""
         imported, skipped, errors = counts.values()
-        print_text(f"imported {_count_keys(imported)}, skipped {skipped:,} that exist{hint}, errors: {errors:,}")
+        print_text(f"imported {count_keys(imported)}, skipped {skipped:,} that exist{hint}, errors: {errors:,}")
     return FAILED if counts["errors"] else 0
 
 
@@ -261,7 +262,7 @@ class _Import:
     def _fail(self, number: int, reason: str) -> None:
         self.counts["errors"] += 1
         if self.counts["errors"] <= _SHOWN_ERRORS:
-            _report(f"swimring: {self._file}, line {number}: {reason}")
+            report(f"swimring: {self._file}, line {number}: {reason}")
 
 
 # ------------------------------------------------------------------------------------------------------------ the calls
@@ -343,7 +344,8 @@ def _print_line(line: Header | Entry | End) -> None:
     sys.stdout.write(f"{json.dumps(to_document(line))}\n")
 
 
-def _count_keys(count: int) -> str:
+def count_keys(count: int) -> str:
+    """Return a number of keys in words."""
     return f"{count:,} key{'s' * (count != 1)}"
 
 
@@ -352,9 +354,26 @@ def _show_progress(text: str) -> None:
         print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)  # noqa: T201 - stdout has the data
 
 
-def _report(text: str) -> None:
+def report(text: str) -> None:
+    """Print a line to stderr, in the place of the progress."""
     _show_progress("")
     print(escape_control(text), file=sys.stderr)  # noqa: T201 - the same
+
+
+@contextmanager
+def read_export(file: str) -> Iterator[tuple[Header, Iterator[tuple[int, Header | Entry | End | DamagedLine]]]]:
+    """Open an export. The block gets its first line, and the further ones with their numbers.
+
+    Raises:
+        ConfigError: the file cannot be read, or is no export of a version that this release reads.
+    """
+    with _open_text(file) as text:
+        lines = _read_lines(text)
+        number, first = next(lines, (1, DamagedLine("the file is empty")))
+        if not isinstance(first, Header):
+            why = first if isinstance(first, DamagedLine) else "the header of an export is missing"
+            raise ConfigError("file", file, f"the output of `swimring state export`; line {number}: {why}")
+        yield first, lines
 
 
 @contextmanager

@@ -28,7 +28,7 @@ NEEDED = {
     "schema": ["examples/hello.py:app"], "new": ["hello"], "keys use": ["12345678"], "keys remove": ["12345678"],
     "keys add": ["FILE"], "state list": ["hello"], "state export": ["hello"], "state show": ["hello", "k"],
     "state delete": ["hello", "k"], "state import": [str(Path(__file__).parents[1] / "storage/samples/export-1.jsonl")],
-    "config set": ["log-level", "debug"], "config unset": ["log-level"],
+    "config set": ["log-level", "debug"], "config unset": ["log-level"], "state check": ["examples/hello.py:app"],
 }  # fmt: skip
 """The arguments that commands require."""
 

@@ -45,6 +45,10 @@ class ForeignValues(Generic[T]):
             raise ValueError(f"{self._what} has at most {MAX_BYTES} bytes, not {len(raw)}")
         return raw
 
+    def check(self, raw: bytes) -> None:
+        """Read and write a value for ``swimring state check``; raises as `load` and `dump`, and logs nothing."""
+        self.dump(self._serializer.load(raw))
+
     def load(self, raw: bytes, source: str) -> T:
         """Return a value. If it does not fit the type, the log says so once for each ``source``.
 

@@ -1,0 +1,162 @@
+"""``swimring state check``: try the stored values of a cluster with the classes of a program, before it is deployed."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
+from swimring.codec import collecting_warnings, tolerating
+from swimring.errors import ConfigError, SwimringError
+from swimring.state import MAX_STATE_BYTES, read_reminders
+
+from .client import run_with_client
+from .entrypoint import FAILED
+from .importer import load_services
+from .key_lines import key_to_line
+from .output import print_json, print_text
+from .state import Prefix, count_keys, read_export, read_service, report
+from .state_file import DamagedLine, End, Entry, Header
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+    from swimring.client import Mesh
+    from swimring.service import OwnedKeys, Service
+
+_SHOWN: Final = 20
+_LISTED_IN_JSON: Final = 1_000
+
+
+def check(
+    app: Target,
+    file: Annotated[
+        str | None,
+        Parameter(help="The output of `swimring state export`, or - for stdin. Default: read the running cluster."),
+    ] = None,
+    /,
+    *,
+    prefix: Prefix = "",
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Read each stored value with the classes of a program, and write it again in memory. Return the exit status.
+
+    Raises:
+        ConfigError: the file is no export, or the cluster has none of the program's services with state.
+    """
+    services = load_services(app)
+    trial = _Trial(services, prefix.encode(errors="surrogateescape"))
+    with_state = [service.name for service in services if len(service.owned)]
+
+    async def read_cluster(mesh: Mesh) -> None:
+        if with_state and set(with_state).isdisjoint(mesh.services):
+            allowed = f"a program with a service of the cluster, which has: {', '.join(mesh.services) or 'none'}"
+            raise ConfigError("app", app, allowed)
+        for name in with_state:
+            if name in mesh.services:
+                await read_service(mesh, name, trial.take, prefix=prefix, within=client.within)
+            else:
+                report(f"swimring: {name} is not checked, because no member offers it")
+
+    if file is None:
+        run_with_client(read_cluster, client, service=next(iter(with_state), None), endless=True)
+    else:
+        with read_export(file) as (header, lines):
+            trial.take(header)
+            for number, line in lines:
+                trial.take(line, f"{file}, line {number}: ")
+        trial.check_ended(f"{file}: ")
+    if as_json:
+        print_json({"checked": trial.checked, "problems": trial.problems, "more": trial.count - len(trial.problems)})
+    else:
+        for problem in trial.problems[:_SHOWN]:
+            report(f"swimring: {problem}")
+        print_text(f"checked {count_keys(trial.checked)}, problems: {trial.count:,}")
+    return FAILED if trial.count else 0
+
+
+class _Trial:
+    """Tries the lines of exports with the services of a program.
+
+    Attributes:
+        checked: the number of keys that it has tried.
+        count: the number of problems.
+        problems: the first of them, each with its place.
+    """
+
+    def __init__(self, services: Iterable[Service], prefix: bytes) -> None:
+        self.checked = self.count = 0
+        self.problems: list[str] = []
+        self._services = {service.name: service for service in services}
+        self._prefix = prefix
+        self._service: Service | None = None
+        self._lines: int | None = None
+        """Keys and damaged lines since the last header; None outside an export."""
+
+    def take(self, line: Header | Entry | End | DamagedLine, place: str = "") -> None:
+        """Try one line. ``place`` precedes the texts of its problems."""
+        match line:
+            case Header():
+                self.check_ended(place)
+                self._service, self._lines = self._services.get(line.service), 0
+                if self._service is None:
+                    self._add(f"{place}the program has no service {line.service}")
+                return
+            case End():
+                if (found := self._lines or 0) < line.keys:
+                    self._add(f"{place}the export had {line.keys:,} keys, and the file has {found:,} of them")
+                self._service = self._lines = None
+            case DamagedLine():
+                self._add(f"{place}{line}")
+            case Entry() if self._lines is None:
+                self._add(f"{place}the header of its export is missing")
+            case Entry() if self._service is not None and line.key.startswith(self._prefix):
+                self.checked += 1
+                self._try_key(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+        if self._lines is not None:
+            self._lines += 1
+
+    def check_ended(self, place: str) -> None:
+        """Check that the last export was whole."""
+        if self._lines is not None:
+            self._add(f'{place}an export is cut off: its last line, {{"exported": N}}, is missing')
+
+    def _try_key(self, service: Service, entry: Entry, place: str) -> None:
+        owned = service.owned.find(entry.key)
+        if owned is None:
+            self._add(f"{place}: the program has no own_keys for this key")
+            return
+        with self._trying(place):
+            state, unknown = owned.load(entry.state)
+            if (size := len(owned.dump(state, unknown))) > MAX_STATE_BYTES:
+                self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
+            for function in owned.checks:
+                function(state)
+        for reminder in read_reminders(entry.reminders, now=0.0):
+            with self._trying(f"{place}, reminder {reminder.name} {reminder.id}".rstrip()):
+                _try_reminder(owned, reminder.name, reminder.data)
+
+    @contextmanager
+    def _trying(self, place: str) -> Iterator[None]:
+        """Note the error and the warnings of a block. A value may break a newer constraint, since it still opens."""
+        with collecting_warnings() as warnings, tolerating(lambda _marks: True):
+            try:
+                yield
+            except Exception as error:  # noqa: BLE001 - constructors and checks are code of the program
+                self._add(f"{place}: {error if isinstance(error, SwimringError) else repr(error)}")
+        for warning in dict.fromkeys(warnings):  # a state may have thousands of objects of one class
+            self._add(f"{place}: {warning}")
+
+    def _add(self, problem: str) -> None:
+        self.count += 1
+        if self.count <= _LISTED_IN_JSON:
+            self.problems.append(problem)
+
+
+def _try_reminder(owned: OwnedKeys[Any], name: str, data: bytes) -> None:
+    if owned.reminder_handler(name) is None:
+        raise SwimringError("the program has no handler for it")
+    owned.dump_reminder_data(name, owned.load_reminder_data(name, data), has_id=False)
