@@ -68,7 +68,8 @@ class UndoLog:
         if self.first > refused:
             return False  # they began behind the refused commit, and get a commit of their own
         key.undo_log = None
-        if self._is_built_on(key):
+        records = key.lease.records  # edits that are in a write stay, and so does their state
+        if self._is_built_on(key) or (records is not None and records.log.last is not records.log.kept):
             return False
         # The old state is written again, because a replica with capacity may have stored the refused one.
         key.pending_state, key.reminders = self.before

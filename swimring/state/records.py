@@ -178,6 +178,12 @@ class RecordLog:
             self.last.next = Point(b"", {}, 0, self.last.position + 1)
             self.last = self.last.next
 
+    def adopt(self, life: bytes, last_ids: Mapping[str, int]) -> None:
+        """Go on, after `end`, with a life that an import has staged. Its head goes, so that no sweep takes it."""
+        last = self.last
+        last.edit, last.next = (HEAD, None), Point(life, last_ids, 0, last.position + 1)
+        self.last = last.next
+
     def undo(self, position: int = 0) -> None:
         """Take back the edits behind ``position`` that are in no write."""
         point = self.written

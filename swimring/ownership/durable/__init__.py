@@ -11,16 +11,20 @@ in memory. `DurableKeys` has the other background work.
 docs/spec/durable.md has the rules.
 """
 
-from .announcement import Announcement, announce_storage, check_members, durable_keys_of
+from .announcement import Announcement, announce_storage, announces, check_members, checksum_of_index, durable_keys_of
 from .durable_keys import DurableKeys
+from .index_passes import IndexPasses
 from .storage_client import StatementStatistics, StorageStatistics
 
 __all__ = [
     "Announcement",
     "DurableKeys",
+    "IndexPasses",
     "StatementStatistics",
     "StorageStatistics",
     "announce_storage",
+    "announces",
     "check_members",
+    "checksum_of_index",
     "durable_keys_of",
 ]

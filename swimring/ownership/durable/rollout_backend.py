@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from swimring.errors import OwnershipLost, StateUnavailable
 from swimring.identity import Fence
-from swimring.state import NO_STATE
+from swimring.state import NO_STATE, split_mark
 
 from .backend import DurableBackend, FenceTooLow, to_claimed
 from .rollout import is_moved
@@ -104,7 +104,12 @@ class RolloutBackend(DurableBackend):
             return copy  # the row is right as it is, and a deleted key needs none
         sequence = max(held.sequence, 0 if stored is None else stored.sequence) + 2  # the mark gets the one between
         written = None if leaves_memory else copy.last_write
-        row.newest = copy = replace(copy, fence=lease.fence, sequence=sequence, written=written, replicas=held.replicas)
+        # A node of release 0.3 copies the mark into memory with the reminders. Only that of the row counts.
+        copy = replace(copy, reminders=split_mark(copy.reminders)[0], replicas=held.replicas)
+        copy = replace(copy, fence=lease.fence, sequence=sequence, written=written)
+        if lease.records is not None:
+            lease.records.take((copy.state, copy.answers, copy.reminders))
+        row.set_newest(copy)
         try:
             await self.client.save(row)
         except OwnershipLost as error:  # no handler has begun, so any call may be repeated
@@ -121,6 +126,9 @@ class RolloutBackend(DurableBackend):
         return super().open(lease, claimed)
 
     # ------------------------------------------------------------------------------------- step 2: write to both places
+
+    def _is_in_memory(self, row: OpenRow) -> bool:
+        return row.owned in self._rollout.differing
 
     def _writes_to_memory(self, row: OpenRow) -> bool:
         if row.owned in self._rollout.differing:
@@ -173,7 +181,7 @@ class RolloutBackend(DurableBackend):
         # A checkpoint that waits for its replicas is only in memory. This save gets ahead of it, and has to contain it.
         last = held if held.sequence > row.newest.sequence else row.newest
         lease.sequence += 1  # for the mark
-        row.newest = copy = self._next_copy(row, (last.state, last.answers, last.reminders))
+        row.set_newest(copy := self._next_copy(row, (last.state, last.answers, last.reminders)))
         await self.client.save(row)
         if row.owned not in self._rollout.differing:  # else a member with the old program has joined during the save
             row.in_memory = False

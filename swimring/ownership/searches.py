@@ -1,0 +1,123 @@
+"""The commands behind `TypedCaller.find`. Any node takes a search; one that declares the index answers it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import CallError, ConfigError, InvalidRequest, StateUnavailable
+from swimring.policies import STORAGE_PATIENCE
+from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
+from swimring.state import Span
+from swimring.storage import PAGE_ROWS
+
+from .durable import announces, checksum_of_index
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from .context import Context
+    from .durable import DurableKeys, IndexPasses
+
+_PAUSE: Final = 0.25
+"""Seconds before the storage or another member is asked again, and by which an error precedes the deadline."""
+
+
+class Searches:
+    """Answers ``find_states``, ``plan_search`` and ``vouch``."""
+
+    def __init__(self, context: Context, durable: Callable[[], DurableKeys | None]) -> None:
+        self._context = context
+        self._durable = durable
+
+    def _passes_of(self, service: str) -> list[IndexPasses]:
+        durable = self._durable()
+        return [] if durable is None else [one for one in durable.passes.values() if one.owned.service == service]
+
+    async def find_states(
+        self,
+        request: Request,  # noqa: ARG002
+        service: str,
+        index: str,
+        *,
+        first: bytes,
+        end: bytes,
+        limit: int,
+        reverse: bool,
+        here: bool = False,
+    ) -> Any:
+        """Return the keys and states in a range of an index, and the entry behind which more may follow.
+
+        It waits here for an index that is not complete, because no caller repeats what a handler has raised.
+        """
+        if not 0 < limit <= PAGE_ROWS:
+            raise InvalidRequest(f"a limit from 1 to {PAGE_ROWS}")
+        span = Span(first=first, end=end, limit=limit, reverse=reverse)
+        until = min(trio.current_time() + STORAGE_PATIENCE, trio.current_effective_deadline() - _PAUSE)
+        while True:
+            mine = next((one for one in self._passes_of(service) if index in one.fields), None)
+            changed = trio.Event() if mine is None else mine.changed
+            try:
+                return await self._find(mine, service, index, span, may_pass_on=not here)
+            except StateUnavailable:
+                if here or trio.current_time() >= until:
+                    raise
+            with trio.move_on_at(min(until, trio.current_time() + _PAUSE)):
+                await changed.wait()
+
+    async def _find(self, mine: IndexPasses | None, service: str, index: str, span: Span, *, may_pass_on: bool) -> Any:
+        failure = StateUnavailable(
+            f"no member declares this find_by of {service}, with the same upgrades of its class", owner=self._context.me
+        )
+        # Another member must not answer in the place of one that sees a member without the index.
+        if may_pass_on and (mine is None or not (mine.is_complete(index) or mine.lacking(index))):
+            fields = {"first": span.first, "end": span.end, "limit": span.limit, "reverse": span.reverse, "here": True}
+            for member in self._others_with(service, index):
+                try:
+                    return await self._context.peers.request(
+                        member, "find_states", {"service": service, "index": index, **fields}
+                    )
+                except CallError as error:
+                    failure = StateUnavailable(error.reason, owner=member)
+        if mine is None:
+            raise failure
+        return await mine.find(index, span)
+
+    def _others_with(self, service: str, index: str) -> list[str]:
+        checksum = checksum_of_index(service, index)
+        return [
+            member.name
+            for member in self._context.rings.offering(service)
+            if member.name != self._context.me and announces(checksum, member)
+        ]
+
+    async def plan_search(
+        self,
+        request: Request,
+        service: str,
+        *,
+        where: dict[str, str],
+        order: str,
+        start: str | None,
+        stop: str | None,
+        here: bool = False,
+    ) -> Any:
+        """Return ``[index, first, end]`` for a search whose values are texts, as ``swimring state find`` has them."""
+        refusal = f"service {service!r} has no find_by"
+        for indexes in (one.owned.indexes for one in self._passes_of(service) if one.owned.indexes is not None):
+            try:
+                index, span = indexes.plan_texts(where, order=order, start=start, stop=stop)
+            except ConfigError as error:
+                refusal = str(error)
+            else:
+                return [index, span.first, span.end]
+        fields = {name: value for name, value in request.message.items() if name not in {"ns", "cmd"}}
+        for member in () if here or self._passes_of(service) else self._context.rings.offering(service):
+            if member.name != self._context.me:
+                return await self._context.peers.request(member.name, "plan_search", {**fields, "here": True})
+        raise InvalidRequest(refusal)
+
+    async def vouch(self, request: Request, service: str, *, within: dict[str, float], may_pass: bool) -> Any:  # noqa: ARG002
+        """Return the indexes for which this node vouches: see `IndexPasses.vouch`."""
+        return [name for one in self._passes_of(service) for name in await one.vouch(within, may_pass=may_pass)]

@@ -1,0 +1,286 @@
+"""Records of durable keys: their declaration, and those of one key as its handlers see them."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
+
+from swimring.calls import POSITION, note_position, resume_at
+from swimring.errors import ConfigError, LocalProtocolError
+from swimring.state import MAX_STATE_BYTES, Point, RecordLog, Span, combine, place_of, read_place, span_of
+
+from .state_form import StateForm
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable
+
+    from swimring.codec import UnknownFields
+    from swimring.state import RecordId
+
+    from .keyed_state import KeyedRequest, KeyState, OwnedKeys
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+MAX_PAGE: Final = 1_000
+_FOLLOWED_AT_ONCE: Final = 200
+
+
+def check_limit(limit: object) -> None:
+    """Check the size of a page.
+
+    Raises:
+        ConfigError: it is out of bounds.
+    """
+    if type(limit) is not int or not 0 < limit <= MAX_PAGE:
+        raise ConfigError("limit", limit, f"from 1 to {MAX_PAGE}; ask for the next page with after=")
+
+
+@dataclass(frozen=True)
+class Record(Generic[T_co]):
+    """One record of a key."""
+
+    id: int | str
+    """Its number or its text."""
+    value: T_co
+    """Its value."""
+
+
+class RecordKeeper:
+    """Keeps the records of one open key. A unit test has this class itself: all edits stay in the log."""
+
+    def __init__(self, log: RecordLog | None = None) -> None:
+        """Begin with ``log``, or without records."""
+        self.log: Final = log or RecordLog(Point(b"", {}, 0), new_life=lambda: b"test")
+        self.unknown: dict[int, tuple[object, UnknownFields]] = {}
+        """By identity, the last values that were read with unknown fields and cannot hold them by themselves."""
+
+    @property
+    def acknowledged(self) -> Point:
+        """The point that a crash would leave."""
+        return self.log.last
+
+    def check_editable(self) -> None:
+        """Check that an edit would be stored.
+
+        Raises:
+            ConfigError: it would not.
+        """
+
+    async def fetch(self, life: bytes, span: Span | None) -> tuple[list[tuple[bytes, bytes]], bytes | None]:  # noqa: ARG002
+        """Return the stored records of ``span``, and the place behind which more may follow. None reads nothing.
+
+        Raises:
+            OwnershipLost: the storage does not answer, or another node has opened the key.
+        """
+        return [], None
+
+    async def read(
+        self, name: str, span: Span, seen: Callable[[], Point]
+    ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Return what `fetch` does, as of the point that ``seen`` returns at the end of the call."""
+        start = self.log.start_for(name, span)
+        is_needless = start.life != seen().life or start.lacks(name, span)
+        stored, edge = await self.fetch(start.life, None if is_needless else span)
+        return combine(name, span, stored, edge, start, seen())
+
+    async def wait_acknowledged(self) -> bool:
+        """Wait until `acknowledged` changes; return False if it never will.
+
+        Raises:
+            OwnershipLost: the key moves.
+        """
+        return False
+
+
+class Records(Generic[T]):
+    """One kind of records that each key of an `own_keys` has: made by `OwnedKeys.records`.
+
+    Attributes:
+        owned: the declaration of the keys.
+        name: the name under which the records are stored.
+        form: converts a value to bytes and back.
+    """
+
+    def __init__(self, owned: OwnedKeys[Any], name: str, kind: type[T]) -> None:
+        """Made by `OwnedKeys.records`."""
+        self.owned: Final = owned
+        self.name: Final = name
+        self.form: Final = StateForm(kind, setting=f"records {name} of {owned.service}")
+
+    def __repr__(self) -> str:
+        return f"<Records {self.name} of {self.owned.service}>"
+
+    def of(self, request: KeyedRequest) -> KeyRecords[T]:
+        """Return these records of the key that ``request`` is for.
+
+        Raises:
+            ConfigError: as for `OwnedKeys.of`.
+        """
+        return KeyRecords(self, self.owned.of(request), getattr(request, "message", {}).get(POSITION))
+
+
+class KeyRecords(Generic[T]):
+    """The records of one key, in the order of their ids: numbers first, then texts by their UTF-8 bytes.
+
+    An edit is a change of the state: it is saved, handed off and undone together with `KeyState.state`. Reads see the
+    edits that are not saved yet. A handler with ``shared=True`` cannot edit, and reads the last checkpoint.
+
+    Each read raises `OwnershipLost` if the key has moved or the storage does not answer, and `LocalProtocolError` if a
+    stored value does not fit the type.
+    """
+
+    def __init__(self, declared: Records[T], own: KeyState[Any], position: object = None) -> None:
+        """Made by `Records.of`. ``position`` is that of a caller that resumes its stream."""
+        self._position = position
+        self._name, self._form, self._own = declared.name, declared.form, own
+        self._keeper, self._may_edit = own.open_records()
+
+    def __repr__(self) -> str:
+        return f"<KeyRecords {self._name} of {self._own.key!r}, last id {self.last_id}>"
+
+    def _seen(self) -> Point:
+        return self._keeper.log.last if self._may_edit else self._keeper.acknowledged
+
+    @property
+    def last_id(self) -> int:
+        """The highest number that was an id since the key began, or 0. Deleting a record does not lower it."""
+        return self._seen().last_ids.get(self._name, 0)
+
+    def append(self, value: T) -> int:
+        """Add a record with the number behind `last_id`, and return that number; raises as `put`."""
+        number = self.last_id + 1
+        self.put(number, value)
+        return number
+
+    def put(self, id: RecordId, value: T) -> None:  # noqa: A002 - as `Record` names it
+        """Add or replace a record. Later changes of ``value`` are not stored.
+
+        Fields that only a newer version of the program knows stay if ``value`` is the object that was read.
+
+        Raises:
+            ConfigError: ``id`` is no int of 64 bits and no text of up to 1,024 bytes, or a member still keeps these
+                keys in memory.
+            LocalProtocolError: the value does not fit its type or is larger than 512 KiB, the edits since the last
+                checkpoint exceed 4 MiB, or the handler is shared.
+            Overloaded: 8 MiB of edits wait for the storage.
+        """
+        raw = self._form.dump(value, self._unknown_of(value))
+        if len(raw) > MAX_STATE_BYTES:
+            raise LocalProtocolError(f"a record of {len(raw)} bytes; at most {MAX_STATE_BYTES} are stored")
+        self._edit(id, raw)
+
+    def delete(self, id: RecordId) -> None:  # noqa: A002 - as `Record` names it
+        """Remove a record, if it exists; raises as `put`."""
+        self._edit(id, None)
+
+    def _edit(self, id: RecordId, raw: bytes | None) -> None:  # noqa: A002 - as `Record` names it
+        if not self._may_edit:
+            raise LocalProtocolError("a handler with shared=True cannot edit records: use another handler")
+        self._keeper.check_editable()
+        self._keeper.log.edit(self._name, id, raw)
+
+    async def get(self, id: RecordId) -> T | None:  # noqa: A002 - as `Record` names it
+        """Return the value of a record, or None if there is none."""
+        place = place_of(self._name, id)
+        found = await self._read_all(Span(first=place, end=place + b"\0", limit=1))
+        return found[0].value if found else None
+
+    async def page(
+        self, *, after: RecordId | None = None, before: RecordId | None = None, limit: int = 100, reverse: bool = False
+    ) -> list[Record[T]]:
+        """Return the first records between two ids, without these two. Fewer than ``limit`` are all that there are.
+
+        With ``reverse`` they are the last ones, from the end backwards.
+
+        Raises:
+            ConfigError: an id is wrong, or ``limit`` is not from 1 to 1,000.
+        """
+        check_limit(limit)
+        return await self._read_all(span_of(self._name, after=after, before=before, limit=limit, reverse=reverse))
+
+    def follow(self, after: int = 0) -> AsyncIterator[Record[T]]:
+        """Iterate over the saved records with numbers above ``after``, and then over each one that is appended.
+
+        The iteration ends when the key is deleted. It gives the turn of the handler back, as `KeyState.changes` does.
+
+        A handler that yields an item for each record can be resumed. When the stream of a browser or of `follow` of
+        nodes and clients breaks, the handler runs again, and this iteration begins behind the last record that has
+        arrived, whatever ``after`` is. If the key was deleted meanwhile, it begins with the first record.
+
+        Raises:
+            OwnershipLost: from the iteration: the key moves, and its next owner goes on.
+        """
+        name, point = self._name, self._keeper.acknowledged
+        resumed = resume_at(self._position, name, life=point.life, last_id=point.last_ids.get(name, 0))
+        span = span_of(name, after=after if resumed is None else resumed, before="", limit=_FOLLOWED_AT_ONCE)
+        self._own.changes()
+        return _Following(self._keeper, name, span, self._load)
+
+    async def _read_all(self, span: Span) -> list[Record[T]]:
+        """Read until ``span`` is full: one statement returns a bounded size, and edits may have deleted some of it."""
+        found: list[Record[T]] = []
+        while True:
+            items, edge = await self._keeper.read(self._name, span, self._seen)
+            found += [self._load(place, raw) for place, raw in items]
+            if edge is None or len(items) == span.limit:
+                return found
+            span = span.behind(edge, limit=span.limit - len(items))
+
+    def _load(self, place: bytes, raw: bytes) -> Record[T]:
+        value, unknown = self._form.restore(raw)
+        if unknown:
+            self._keep_unknown(value, unknown)
+        return Record(read_place(place)[1], value)
+
+    def _keep_unknown(self, value: object, unknown: UnknownFields) -> None:
+        try:
+            weakref.finalize(value, _unknown.pop, id(value), None).atexit = False
+            _unknown[id(value)] = unknown
+        except TypeError:  # a NamedTuple, or a class with slots: the key holds a page of them, so their ids stay unique
+            held = self._keeper.unknown
+            held[id(value)] = value, unknown
+            if len(held) > MAX_PAGE:
+                del held[next(iter(held))]
+
+    def _unknown_of(self, value: object) -> UnknownFields:
+        held = self._keeper.unknown.get(id(value))
+        return _unknown.get(id(value), ()) if held is None else held[1]
+
+
+class _Following(Generic[T]):
+    """The records that one handler follows. It is no generator, which a handler would have to close."""
+
+    def __init__(self, keeper: RecordKeeper, name: str, span: Span, load: Callable[[bytes, bytes], Record[T]]) -> None:
+        self._keeper, self._name, self._span, self._load = keeper, name, span, load
+        self._life = keeper.acknowledged.life
+        self._items: deque[tuple[bytes, bytes]] = deque()
+        self._read_at: int | None = None
+        """The position in the log up to which all was read. A point would hold all later edits in memory."""
+        keeper.log.keep_recent()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Record[T]:
+        keeper = self._keeper
+        while not self._items:
+            if self._read_at == keeper.acknowledged.position and not await keeper.wait_acknowledged():
+                raise StopAsyncIteration
+            items, edge = await keeper.read(self._name, self._span, lambda: keeper.acknowledged)
+            point = keeper.acknowledged
+            if self._life not in {b"", point.life}:
+                raise StopAsyncIteration
+            self._life, self._read_at = point.life, point.position if edge is None else None
+            if edge is not None or items:
+                self._span = self._span.behind(edge or items[-1][0], limit=self._span.limit)
+            self._items += items
+        record = self._load(*self._items.popleft())
+        note_position(self._name, self._life, int(record.id))
+        return record
+
+
+_unknown: Final[dict[int, UnknownFields]] = {}
+"""By identity, the unknown fields and broken rules of the living values that were read with any."""

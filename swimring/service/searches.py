@@ -1,0 +1,85 @@
+"""`find` on the side of the caller: one range of an index, in as many calls as its page needs."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from swimring.errors import ConfigError, NoSuchHandler, RemoteProtocolError
+
+from .key_pages import to_key
+from .keyed_state import OwnedKeys
+from .records import check_limit
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from swimring.identity import Key
+    from swimring.state import Span
+
+S = TypeVar("S")
+
+
+@dataclass(frozen=True)
+class Found(Generic[S]):
+    """One page of a search."""
+
+    states: dict[Key, S]
+    """The states by key, in the order of the search."""
+    after: str | None
+    """The argument ``after`` for the next page, which may be empty; None behind the last page."""
+
+
+async def find(
+    request: Callable[..., Awaitable[Any]],
+    owned: OwnedKeys[S],
+    where: Mapping[str, object],
+    *,
+    order: str,
+    start: object,
+    stop: object,
+    limit: int,
+    after: str | None,
+) -> Found[S]:
+    """Return one page: see `TypedCaller.find`."""
+    if not isinstance(owned, OwnedKeys):
+        raise ConfigError("find", owned, "give the result of own_keys")
+    if owned.indexes is None:
+        raise ConfigError(f"own_keys of {owned.service}: find_by", None, "name the attributes by which keys are found")
+    check_limit(limit)
+    index, span = owned.indexes.plan(where, order=order, start=start, stop=stop, limit=limit)
+    states, after = await read_range(request, owned.service, index, span, after=after)
+    return Found({to_key(key): owned.form.load(state) for key, state in states.items()}, after)
+
+
+async def read_range(
+    request: Callable[..., Awaitable[Any]], service: str, index: str, span: Span, *, after: str | None
+) -> tuple[dict[bytes, bytes], str | None]:
+    """Return the encoded states of ``span`` by key, and the ``after`` of the next page; raises as `find`."""
+    last, limit = _read_after(after), span.limit
+    states: dict[bytes, bytes] = {}
+    while True:  # an answer has a bounded size, and leaves out the entries of keys that have expired
+        span = span if last is None else span.behind(last, limit=limit - len(states))
+        fields = {"index": index, "first": span.first, "end": span.end, "limit": span.limit, "reverse": span.reverse}
+        try:
+            answer = await request(
+                {"ns": "swimring", "cmd": "find_states", "service": service, **fields}, idempotent=True
+            )
+        except NoSuchHandler as error:
+            text = f"{error.owner} runs an earlier release, which cannot find keys: update it first"
+            raise NoSuchHandler(text, owner=error.owner) from error
+        match answer:
+            case [[*items], (bytes() | None) as last, *_]:
+                states.update((key, state) for key, state, *_ in items)
+            case _:
+                raise RemoteProtocolError("malformed page of a search")
+        if last is None or len(states) == limit:
+            return states, None if last is None else base64.urlsafe_b64encode(last).decode().rstrip("=")
+
+
+def _read_after(after: str | None) -> bytes | None:
+    try:
+        return base64.b64decode(after + "=" * (-len(after) % 4), b"-_", validate=True) if after else None
+    except (ValueError, TypeError):
+        raise ConfigError("after", after, "the `after` of the last page") from None
