@@ -22,10 +22,12 @@ import psycopg
 import trio
 from psycopg import pq
 
+from swimring._internal.forked_sockets import replace_in_forked_children
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from psycopg.pq.abc import PGresult
+    from psycopg.pq.abc import PGconn, PGresult
 
     from .sql import Values
 
@@ -63,6 +65,7 @@ class Connection:
         self._connection = connection
         self._link = connection.pgconn
         self._link.enter_pipeline_mode()
+        replace_in_forked_children(_Socket(self._link), stream=self)
         connection.add_notice_handler(self._on_notice)
         self._prepared: set[bytes] | None = set()
         """The names that the session has; None behind a pooler that does not keep them."""
@@ -204,6 +207,18 @@ class Connection:
             self._is_unreplicated = True
 
 
+class _Socket(NamedTuple):
+    """The socket of a connection. In a forked child it would keep the session of a killed node, with its locks."""
+
+    link: PGconn
+
+    def fileno(self) -> int:
+        try:
+            return self.link.socket
+        except psycopg.Error:
+            return -1
+
+
 def _failure_of(result: PGresult) -> StatementFailed:
     code = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
     message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message  # no row data
@@ -248,6 +263,7 @@ _DECODERS: Final[dict[int, Callable[[bytes], Any]]] = {
     23: lambda raw: _INT4.unpack(raw)[0],
     25: bytes.decode,
     701: lambda raw: _FLOAT8.unpack(raw)[0],
+    1184: bytes,  # a timestamp, which is only ever sent back
 }
 
 

@@ -81,6 +81,7 @@ def split_by_address(options: Options) -> list[Options]:
     Raises:
         psycopg.Error: no name can be resolved.
     """
+    options = options | {"target_session_attrs": "any"}  # the node checks that itself, also in each statement
     if "service" in options or "PGSERVICE" in os.environ:
         # psycopg does not read the file of services, and would give all hosts in it one time limit together.
         started = pq.PGconn.connect_start(make_conninfo(**options).encode())

@@ -17,9 +17,10 @@ from __future__ import annotations
 
 import logging
 import random
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import psycopg
 import trio
@@ -46,7 +47,7 @@ _CHECK_WITHIN: Final = 5.0
 _HARMLESS: Final = ("22", "23", "40", "53", "54", "55", "57014")
 """SQLSTATEs that leave no doubt about the server: bad data, conflicts, a full disk, limits, locks, a cancellation."""
 _READ_ONLY: Final = "25006"
-_WRITER, _READER = range(2)
+_READER, _WRITER = range(2)
 
 _log = logging.getLogger("swimring.storage")
 
@@ -63,6 +64,7 @@ class LockTimeout(StorageError):
 class _Server:
     """The connections to one server."""
 
+    options: Options
     address: str
     connections: list[Connection] = field(default_factory=list)
     loss: str | None = None
@@ -83,6 +85,8 @@ class Primary:
     Parameters have the form ``:name``. ``prepare`` is for frequent statements that find all rows through indexes.
     """
 
+    _NEEDS_WRITES: ClassVar = True
+
     _nursery: trio.Nursery
 
     def __init__(self, options: ConnectionOptions, check: Callable[[Connection], Awaitable[None]]) -> None:
@@ -99,20 +103,42 @@ class Primary:
         self._rng = random.Random()  # noqa: S311 - jitter
         self._failures = 0
         self._search_at = 0.0
+        self.any_server: Final[Primary] = _AnyServer(self, options, check) if self._NEEDS_WRITES else self
+        """For reads that also have to work while no server can be written, and may then be out of date."""
 
     async def open(self) -> None:
         """Allow statements. The same task has to `close`, as if it left a nursery."""
         self._opened = AsyncExitStack()
         self._nursery = await self._opened.enter_async_context(trio.open_nursery())
+        if self.any_server is not self:
+            await self.any_server.open()
+            self._opened.push_async_callback(self.any_server.close)
 
     async def close(self) -> None:
         """Close the connections, and fail the statements that wait."""
         opened, self._opened = self._opened, None
-        if self._server is not None:
-            self._give_up(self._server, "it is closed")
+        self.disconnect()
         if opened is not None:
             self._nursery.cancel_scope.cancel()
             await opened.aclose()
+
+    @property
+    def is_connected(self) -> bool:
+        """Whether a server was found, and has not been given up since."""
+        return self._server is not None
+
+    def disconnect(self) -> None:
+        """Close the connections until the next statement."""
+        if self._server is not None:
+            self._give_up(self._server, "it is closed")
+
+    def start_beside(self, work: Callable[[Options], None]) -> bool:
+        """Start ``work`` in a thread, with the options for a connection of its own. Return False without a server."""
+        if self._server is not None:
+            self._nursery.start_soon(
+                partial(trio.to_thread.run_sync, abandon_on_cancel=True), work, self._server.options
+            )
+        return self._server is not None
 
     # ------------------------------------------------------------------------------------------------------ statements
 
@@ -141,7 +167,7 @@ class Primary:
             try:
                 with trio.fail_after(ANSWER_WITHIN):
                     rows = await send(connection)
-                if not connection.is_writable:
+                if self._NEEDS_WRITES and not connection.is_writable:
                     raise StatementFailed(_READ_ONLY, f"the server at {server.address} has become read-only")
             except (psycopg.Error, StatementFailed, trio.TooSlowError) as error:
                 failure = self._explain(error, reason=server.loss)
@@ -217,7 +243,9 @@ class Primary:
             self._failures = min(self._failures + 1, 5)
             self._server = server = await self._connect()
             self._failures = 0
-            if self._lost and self._lost[-1] != server.address:
+            if self._NEEDS_WRITES:
+                self.any_server.disconnect()
+            if self._NEEDS_WRITES and self._lost and self._lost[-1] != server.address:
                 text = "storage %s: the primary is at %s, in the place of %s"
                 _log.warning(text, self._name, server.address, self._lost[-1], extra={"event": "storage.switched"})
         except StorageError as error:
@@ -252,15 +280,16 @@ class Primary:
         raise kind(self._name, "; ".join(dict.fromkeys(failure.reason for failure in failures.values())))
 
     async def _connect_to(self, options: Options) -> _Server:
-        server = _Server(address_of(options))
+        server = _Server(options, address_of(options))
         try:
             server.connections.append(first := await self._dial(options))
             with trio.fail_after(_CHECK_WITHIN):
                 await first.run("SELECT true", {})
-                if not first.is_writable:
+                if self._NEEDS_WRITES and not first.is_writable:
                     raise StatementFailed(_READ_ONLY, f"the server at {server.address} is read-only")
                 await self._check(first)
-            server.connections.append(await self._dial(options))
+            if self._NEEDS_WRITES:
+                server.connections.append(await self._dial(options))
         except BaseException as error:
             self._give_up(server, "it cannot be used")
             if isinstance(error, psycopg.Error | StatementFailed | trio.TooSlowError):
@@ -290,6 +319,24 @@ class Primary:
     def _explain_connecting(self, error: psycopg.Error) -> StorageError:
         reason = " ".join(str(error).split())
         return (Refused if is_refusal(reason) else StorageError)(self._name, reason)
+
+
+class _AnyServer(Primary):
+    """Reads at the primary while there is one, and else by one connection at any server that has the database."""
+
+    _NEEDS_WRITES: ClassVar = False
+
+    def __init__(
+        self, primary: Primary, options: ConnectionOptions, check: Callable[[Connection], Awaitable[None]]
+    ) -> None:
+        super().__init__(options, check)
+        self._primary = primary
+
+    async def read(self, statement: str, values: Values, *, prepare: bool = False) -> Rows:
+        if self._primary.is_connected:
+            with suppress(StorageError):
+                return await self._primary.read(statement, values, prepare=prepare)
+        return await super().read(statement, values, prepare=prepare)
 
 
 async def _cancel_and_close(connection: Connection) -> None:

@@ -189,6 +189,14 @@ async def test_a_scan_selects_by_existence_age_and_reminder(storage, selection, 
     assert await keys_of(storage, selection) == keys
 
 
+@pytest.mark.parametrize("limit", [1, 3, 100])
+async def test_a_scan_in_any_order_has_each_due_row_once(storage, limit):
+    await storage.save([new(b"%d" % number, due_in=(-5, 10, HOUR, None)[number % 4]) for number in range(16)])
+    found = await keys_of(storage, Due(within=20, in_any_order=True), limit=limit)
+    assert sorted(map(int, found)) == [0, 1, 4, 5, 8, 9, 12, 13]
+    assert len(await keys_of(storage, Due(within=math.inf, in_any_order=True), limit=limit)) == 12
+
+
 async def test_a_purge_repeats_its_condition(storage):
     await storage.save(ROWS)
     await storage.save([new(b"old", sequence=2)])  # after the scan that has found it

@@ -26,6 +26,11 @@ URL = "postgresql://ada:s3cr3t@db:5432/links?sslmode=require"
         ("sqlite:///links.db", "links.db"),
         ("SQLite+pysqlite:////var/lib/links.db", "/var/lib/links.db"),
         ("sqlite:///my%20links.db", "my links.db"),
+        ('"links.db"', "links.db"),
+        ("'sqlite:///links.db'", "links.db"),
+        ("data/year=2031/us$.db", "data/year=2031/us$.db"),
+        ("./year=2031/links.db", "year=2031/links.db"),
+        ("backup-10:30:00.db", "backup-10:30:00.db"),
         ("~/links.db", Path.home() / "links.db"),
     ],
 )
@@ -41,6 +46,9 @@ def test_a_path_or_an_sqlite_url_is_a_file(written, path):
         URL.replace("postgresql", "PostgreSQL+psycopg2"),
         "postgresql://db:5432/links?user=ada&password=s3cr3t",
         "host=db port=5432 dbname=links user=ada password='s3cr3t too'",
+        "application_name=shop host=db port=5432 dbname=links user=ada",
+        '"host=db port=5432 dbname=links user=ada"',
+        f"'{URL}'",
     ],
 )
 def test_postgresql_is_spelt_as_in_sqlalchemy_and_libpq_and_named_without_its_password(written):
@@ -63,6 +71,17 @@ def test_postgresql_is_spelt_as_in_sqlalchemy_and_libpq_and_named_without_its_pa
         ("postgres//ada:s3cr3t@db/links", "postgresql://"),
         ("jdbc:postgresql://db/links?password=s3cr3t", "postgresql://"),
         ("Server=db;Password=s3cr3t", "postgresql://"),
+        ("Server=db;Uid=ada;Pwd=s3cr3t", "postgresql://"),
+        ("db:5432:links:ada:s3cr3t", "postgresql://"),
+        ("*:*:*:ada:s3cr3t", "postgresql://"),
+        ('{"host": "db", "password": "s3cr3t"}', "postgresql://"),
+        ("SWIMRING_STORAGE=links.db", "postgresql://"),
+        ("ada@db/links", "postgresql://"),
+        ('"links.db', "postgresql://"),
+        ("None", "postgresql://"),
+        ("postgres", "postgresql://"),
+        ("hots=db dbname=links password=s3cr3t", "options of libpq"),
+        *[(text, "not replaced") for text in ("${URL}", "$URL", "$(URL)", "%URL%", "{{ url }}", "$DATA/links.db")],
         ("postgresql://ada:a@s3cr3t@db/links", "%40"),
         ("postgresql://ada:a/s3cr3t@db/links", "%2F"),
         ("postgresql://ada://s3cr3t@db/links", "%2F"),
@@ -85,7 +104,19 @@ async def test_a_wrong_setting_is_explained_without_its_password_and_creates_not
     assert not list(tmp_path.iterdir())
 
 
-@given(st.text(), st.text(), st.sampled_from(["postgresql://ada:{}@db/links", "host=db password={}"]))
+@pytest.mark.parametrize("name", ['"links.db"', "${URL}", "application_name=shop host=db", "db:5432:links:ada:s3cr3t"])
+async def test_a_file_that_exists_under_a_name_that_would_be_refused_still_opens(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with open_storage(Path(name), cluster="c") as created, open_storage(name, cluster="c") as opened:
+        assert opened.id == created.id
+        assert "s3cr3t" not in opened.name
+
+
+@given(
+    st.text(),
+    st.text(),
+    st.sampled_from(["postgresql://ada:{}@db/links", "host=db password={}", "db:5432:links:ada:{}"]),
+)
 def test_no_password_is_shown_whatever_its_characters(before, after, form):
     assert "s3cr3t" not in hide_password(form.format(f"{before}s3cr3t{after}"))
 

@@ -207,9 +207,4 @@ async def test_a_plan_for_an_empty_table_reads_few_rows_of_a_full_one(postgres, 
             database=database,
         )
         await use_each_batch(storage, Fence(2, "n1"))
-    counts = "FROM pg_stat_user_tables t JOIN pg_stat_user_indexes USING (relid) WHERE t.relname = 'swimring_states'"
-    postgres.wait_until(
-        "SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = %s", [database]
-    )  # they have reported
-    ((read,),) = postgres.execute(f"SELECT max(seq_tup_read) + sum(idx_tup_read) {counts}", database=database)
-    assert 0 < read < 1_000
+    assert 0 < postgres.rows_read(database) < 1_000

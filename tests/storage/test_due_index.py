@@ -1,0 +1,120 @@
+"""A scan for due rows costs what it finds, also in tables that release 0.3 has created."""
+
+import logging
+import sqlite3
+from contextlib import closing
+
+import pytest
+import trio
+
+from swimring.storage import Due, open_storage
+from swimring.storage.sqlite import SqliteStorage
+from tests.support.durable_counters import DurableCounters
+from tests.support.fail_over import open_nodes
+from tests.support.postgres_server import PASSWORD
+from tests.support.schema_samples import SAMPLES
+
+DUE = Due(within=30, in_any_order=True)
+NUMBERS = "WITH RECURSIVE numbers (number) AS (SELECT 1 UNION ALL SELECT number + 1 FROM numbers WHERE number < 20000)"
+
+
+async def due_keys(storage):
+    pages = [await storage.scan("counter", DUE, limit=2)]
+    while pages[-1].after is not None:
+        pages.append(await storage.scan("counter", DUE, after=pages[-1].after, limit=2))
+    return sorted(int(row.key[1]) for page in pages for row in page.rows)
+
+
+@pytest.fixture
+def old_file(tmp_path):
+    """A file of release 0.3 with many reminders, of which five are due."""
+    (path := tmp_path / "old.sqlite").write_bytes((SAMPLES / "version-1.sqlite").read_bytes())
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute(
+            f"""{NUMBERS} INSERT INTO swimring_states SELECT 'c', 'counter', CAST(CAST(number AS TEXT) AS BLOB),
+            1, 'n1', 1, 1, 0, iif(number <= 5, 0, 1e11), x'' FROM numbers"""
+        )
+    return path
+
+
+@pytest.fixture
+def old_database(postgres):
+    """The same in PostgreSQL."""
+    database = postgres.new_database()
+    postgres.execute((SAMPLES / "version-1.sql").read_text(), database=database)
+    postgres.execute(
+        f"""{NUMBERS} INSERT INTO swimring_states SELECT 'c', 'counter', number::text::bytea,
+        1, 'n1', 1, true, now(), now() + (number > 5)::int * interval '30 days', '' FROM numbers""",
+        database=database,
+    )
+    return database
+
+
+async def test_sqlite_gets_the_index_and_then_takes_few_steps(old_file):
+    async with open_storage(old_file, cluster="c") as storage:
+        steps = []
+        storage._reader.set_progress_handler(lambda: steps.append(100), 100)
+        assert await due_keys(storage) == [1, 2, 3, 4, 5]
+        assert sum(steps) < 2_000
+
+
+async def test_an_idle_node_reads_no_reminder_that_is_not_due(old_file):
+    scanned, steps = trio.Event(), []
+    with closing(sqlite3.connect(old_file)) as database, database:
+        database.execute("DELETE FROM swimring_states WHERE due = 0")
+
+    class Watched(SqliteStorage):
+        async def scan(self, service, selection, **options):
+            self._reader.set_progress_handler(lambda: steps.append(100), 100)
+            page = await super().scan(service, selection, **options)
+            if isinstance(selection, Due) and page.after is None:
+                scanned.set()
+            return page
+
+    async with open_nodes(1, DurableCounters().service, storage=Watched(old_file, cluster="c")):
+        await scanned.wait()
+    assert sum(steps) < 2_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("was_interrupted", [False, True])
+async def test_postgresql_gets_the_index_from_one_of_its_nodes_and_then_reads_few_rows(
+    postgres, old_database, was_interrupted, caplog
+):
+    async def scan_until_indexed():
+        async with open_storage(postgres.url(old_database), cluster="c") as storage:
+            while "created the index" not in caplog.text:
+                assert await due_keys(storage) == [1, 2, 3, 4, 5]
+                await trio.sleep(0.05)
+
+    caplog.set_level(logging.INFO, "swimring.storage")
+    if was_interrupted:
+        postgres.execute(
+            """CREATE INDEX swimring_states_due_at ON swimring_states (due);
+            UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'swimring_states_due_at'::regclass""",
+            database=old_database,
+        )
+    async with trio.open_nursery() as nursery:
+        for _ in range(3):
+            nursery.start_soon(scan_until_indexed)
+    assert [record.levelname for record in caplog.records] == ["INFO"]
+    before = postgres.rows_read(old_database)
+    async with open_storage(postgres.url(old_database), cluster="c") as storage:
+        assert await due_keys(storage) == [1, 2, 3, 4, 5]
+    assert postgres.rows_read(old_database) - before < 50
+
+
+async def test_without_the_right_to_add_the_index_the_node_names_it_and_scans_without_it(
+    postgres, old_database, caplog
+):
+    postgres.execute(
+        f"""CREATE USER {old_database} PASSWORD '{PASSWORD}'; GRANT SELECT ON swimring_storage TO {old_database};
+        GRANT SELECT, INSERT, UPDATE, DELETE ON swimring_states TO {old_database}""",
+        database=old_database,
+    )
+    async with open_storage(postgres.url(old_database, f"{old_database}:{PASSWORD}"), cluster="c") as storage:
+        while not caplog.records:
+            assert await due_keys(storage) == [1, 2, 3, 4, 5]
+            await trio.sleep(0.05)
+        postgres.execute(caplog.records[0].message.partition("run: ")[2], database=old_database)
+        assert await storage._has_due_index()
