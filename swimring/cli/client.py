@@ -70,7 +70,8 @@ async def open_client(
                 *addresses,
                 cluster=cluster or options.cluster,
                 service=service,
-                secret=options.secret_keys(),
+                secret=options.secret if options.secret_file is None else None,
+                secret_file=options.secret_file,
                 encrypt=options.encrypt,
                 tls=options.tls.settings(),
             ) as mesh:

@@ -146,13 +146,20 @@ def test_the_image_has_what_its_commands_need() -> None:
 
 def test_the_unit_runs_a_node_with_valid_settings(secret: Path, tmp_path: Path) -> None:
     service = unit()["Service"]
-    command = service["ExecStart"].replace("%i", "n1").replace("%d", str(secret.parent)).replace("%S", str(tmp_path))
-    program, run, target, *options = shlex.split(command)
+    command = service["ExecStart"].replace("%i", "n1").replace("%S", str(tmp_path))
+    program, run, target, *options = shlex.split(command.replace("/etc/swimring", str(secret.parent)))
     assert (program.rpartition("/")[2], run, target) == ("swimring", "run", "ticker:app")
     check_settings("examples/ticker.py:app", *options)
-    assert service["LoadCredential"].startswith("ring.secret:")
     assert unit()["Unit"]["StartLimitIntervalSec"] == "0"
     assert service["StateDirectory"] == "swimring/%i"
+
+
+def test_a_reload_of_the_unit_reads_the_secret_that_its_page_installs() -> None:
+    service = unit()["Service"]
+    ((group, file),) = re.findall(r"^# install -m 640 -g (\S+) -D ring.secret (\S+)$", howto(), re.M)
+    assert f"--secret-file {file} " in service["ExecStart"]  # and no copy that systemd has made at the start
+    assert service["SupplementaryGroups"] == group
+    assert f"groupadd --system {group}" in howto()
 
 
 def test_nginx_passes_on_to_an_admin_port_that_takes_its_name() -> None:
