@@ -1,6 +1,8 @@
 """The newest committed state of one key, for the handlers that follow it.
 
-There is no queue: a handler that is slower than the checkpoints gets the newest state the next time.
+A handler that is slower than the checkpoints gets the newest state the next time. That is not enough for a state that
+holds a window of the last writes, such as the log of a topic: what has left the window meanwhile would be skipped. So
+such a key *pins* a state before the window can move past it, and a handler that is behind gets the pinned states first.
 """
 
 from __future__ import annotations
@@ -9,6 +11,8 @@ import datetime
 import decimal
 import enum
 import uuid
+import weakref
+from collections import deque
 from dataclasses import fields
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
@@ -26,6 +30,8 @@ if TYPE_CHECKING:
 
 S = TypeVar("S")
 
+MAX_BACKLOG: Final = 4 * 1024 * 1024
+"""Bytes of the pinned states that wait for one handler. Beyond that it loses the oldest, and delays no write."""
 _UNREAD: Final = object()
 _IMMUTABLE: Final = frozenset(
     {type(None), bool, int, float, str, bytes, decimal.Decimal, uuid.UUID}
@@ -52,6 +58,7 @@ class ChangeFeed(Generic[S]):
         self._shared: object = _UNREAD
         self._is_closed = False
         self._waiting = trio.lowlevel.ParkingLot()
+        self.readers: weakref.WeakSet[Changes[S]] = weakref.WeakSet()
         self.changes = 0
         """The number of states that replaced the first one."""
 
@@ -64,6 +71,12 @@ class ChangeFeed(Generic[S]):
                 self._shared = _UNREAD
                 self.changes += 1
                 self._waiting.unpark_all()
+
+    def pin(self) -> None:
+        """Let each handler get the newest state, even if a later one is published before it reads again."""
+        if self._newest is not None:
+            for reader in self.readers:
+                reader.add_backlog(self.changes, self._newest)
 
     def close(self) -> None:
         """Raise an error in all handlers that wait for a change, because the key moves."""
@@ -85,10 +98,11 @@ class ChangeFeed(Generic[S]):
     @property
     def version(self) -> ItemVersion:
         """The version of the newest committed state."""
-        if self._newest is None:
-            return NOTHING_KEPT
-        fence, sequence = self._newest.last_write
-        return fence.number, fence.owner, sequence
+        return NOTHING_KEPT if self._newest is None else _version_of(self._newest)
+
+    def read_pinned(self, copy: StateCopy) -> S | None:
+        """Return the state of an earlier copy."""
+        return None if copy.is_deleted else self._load(copy.state)
 
     def read(self) -> S | None:
         """Return the newest committed state, or None if there is none or the key was deleted.
@@ -114,16 +128,36 @@ class Changes(Generic[S]):
         """Begin with the newest committed state."""
         self._feed = feed
         self._seen = -1
+        self._backlog: deque[tuple[int, StateCopy]] | None = None
+        """Pinned states that the handler has not read, each with its `ChangeFeed.changes`."""
+        feed.readers.add(self)
+
+    def add_backlog(self, number: int, copy: StateCopy) -> None:
+        """Queue a pinned state, unless the handler has it already or has not begun to read."""
+        if 0 <= self._seen < number and not (self._backlog and self._backlog[-1][0] == number):
+            backlog = self._backlog = self._backlog or deque()
+            backlog.append((number, copy))
+            while sum(len(one.state) for _, one in backlog) > MAX_BACKLOG:
+                backlog.popleft()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> S | None:
         await self._feed.wait_changed(self._seen)
+        if self._backlog:
+            self._seen, copy = self._backlog.popleft()
+            note_version(_version_of(copy))
+            return self._feed.read_pinned(copy)
         self._seen = self._feed.changes
         state = self._feed.read()
         note_version(self._feed.version)
         return state
+
+
+def _version_of(copy: StateCopy) -> ItemVersion:
+    fence, sequence = copy.last_write
+    return fence.number, fence.owner, sequence
 
 
 def is_immutable(value: object) -> bool:
