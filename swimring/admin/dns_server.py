@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import socket
+import sys
 from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Final
@@ -10,7 +12,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 if TYPE_CHECKING:
-    import socket
     from collections.abc import AsyncIterator, Sequence
     from ipaddress import IPv4Network, IPv6Network
 
@@ -21,6 +22,8 @@ MOST_AT_ONCE: Final = 128
 IDLE_AFTER: Final = 5.0
 """Seconds that a connection has for each query and its answer."""
 _MAX_QUERY: Final = 4096
+_IP_PKTINFO: Final[int | None] = getattr(socket, "IP_PKTINFO", 8 if sys.platform == "linux" else None)  # from 3.12 on
+_ANY_INTERFACE: Final = bytes(4)
 
 _log = logging.getLogger("swimring.dns")
 
@@ -45,18 +48,18 @@ class _Server:
             return None
 
     async def serve_datagrams(self, bound: trio.socket.SocketType) -> None:
-        async def answer(query: bytes, sender: tuple[object, ...]) -> None:
+        async def answer(query: bytes, sender: tuple[object, ...], received: list[tuple[int, int, bytes]]) -> None:
             if (response := await self._respond(query, is_datagram=True)) is not None:
                 with suppress(OSError):
-                    await bound.sendto(response, sender)
+                    await bound.sendmsg([response], [*map(_as_source, received)], 0, sender)
             self._queries -= 1
 
         async with trio.open_nursery() as nursery:
             while True:
-                query, sender = await bound.recvfrom(_MAX_QUERY)
+                query, received, _, sender = await bound.recvmsg(_MAX_QUERY, socket.CMSG_SPACE(32))
                 if self._queries < MOST_AT_ONCE and self._allows(sender[0]):
                     self._queries += 1
-                    nursery.start_soon(answer, query, sender)
+                    nursery.start_soon(answer, query, sender, received)
 
     async def serve_connection(self, stream: trio.SocketStream) -> None:
         self._connections += 1
@@ -69,6 +72,24 @@ class _Server:
                         break
                     await stream.send_all(len(response).to_bytes(2) + response)
         self._connections -= 1
+
+
+def _report_destinations(udp: socket.socket) -> None:
+    """Let the kernel report to which address each query was sent.
+
+    A socket on 0.0.0.0 would answer from whichever address the route has. Clients drop an answer that does not come
+    from the address that they have asked (RFC 2181, section 4.1).
+    """
+    if udp.family == socket.AF_INET6:
+        udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
+    elif _IP_PKTINFO is not None:
+        udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+
+
+def _as_source(destination: tuple[int, int, bytes]) -> tuple[int, int, bytes]:
+    """Return the ``in_pktinfo`` or ``in6_pktinfo`` of a query for its answer, which may leave by any interface."""
+    level, kind, info = destination
+    return level, kind, info[:16] + _ANY_INTERFACE if level == socket.IPPROTO_IPV6 else _ANY_INTERFACE + info[4:]
 
 
 async def _receive(stream: trio.SocketStream, size: int) -> bytes:
@@ -86,6 +107,7 @@ async def open_dns_server(
 ) -> AsyncIterator[None]:
     """Answer on two bound sockets while the block runs: clients on loopback, and those of the ``allowed`` networks."""
     server = _Server(zone, allowed)
+    _report_destinations(udp)
     tcp.listen()
     with trio.socket.from_stdlib_socket(udp) as datagrams, trio.socket.from_stdlib_socket(tcp) as listening:
         async with trio.open_nursery() as nursery:

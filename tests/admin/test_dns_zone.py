@@ -1,6 +1,8 @@
 """What DNS answers about a simulated cluster."""
 
 import random
+import socket
+import time
 from contextlib import AsyncExitStack, asynccontextmanager
 from ipaddress import ip_network
 
@@ -8,13 +10,14 @@ import pytest
 import trio
 from dns import flags, message, opcode, rcode
 
-from swimring import Service
-from swimring.admin.dns_server import _Server
-from swimring.admin.dns_zone import DnsZone
+from swimring import Request, Service
+from swimring.admin.dns_server import _Server, open_dns_server
+from swimring.admin.dns_zone import MOST_RECORDS, DnsZone
 from swimring.recipes import Registry
 from swimring.testing import allow
 from tests.support.simulated_nodes import node_at, simulated
 
+clock = time.process_time  # taken before a simulation replaces it
 SHOP, OTHER, REGISTRY = Service("Shop"), Service("eu.billing"), Registry("registry")
 
 
@@ -113,6 +116,74 @@ async def test_registered_addresses_of_any_form_are_found_and_many_need_tcp(netw
         assert len((await ask(zone, name, payload=4096)).answer[0]) == 40
         assert (await ask(zone, name, "SRV", payload=4096)).flags & flags.TC
         assert len((await ask(zone, name, "SRV", is_datagram=False)).answer[0]) == 40
+
+
+@simulated
+async def test_the_name_above_a_registered_one_exists(network):
+    async with zone_of(network) as (zone, node, _), REGISTRY.announce(node, "eu.v2.api", "10.1.0.1:80"):
+        for name, code in [
+            ("v2.api", rcode.NOERROR), ("api", rcode.NOERROR), ("_tcp.api", rcode.NOERROR),
+            ("pi", rcode.NXDOMAIN), ("v1.api", rcode.NXDOMAIN), ("eu", rcode.NXDOMAIN),
+        ]:  # fmt: skip
+            found = await ask(zone, f"{name}.registry.prod.internal")
+            assert (found.rcode(), found.answer) == (code, []), name
+        async with REGISTRY.announce(node, "a.later", "10.1.0.1:80"):
+            await trio.sleep(2)
+            assert (await ask(zone, "later.registry.prod.internal")).rcode() == rcode.NOERROR
+
+
+@asynccontextmanager
+async def zone_with_many(network):
+    """Yield a zone whose registry has N instances under the name ``N``, and one more with IPv6."""
+    crowd = Service("registry")
+
+    @crowd.on("find", idempotent=True)
+    async def find(request: Request, name: str) -> list[dict[str, str]]:
+        hosts = [f"10.2.{number // 250}.{number % 250}" for number in range(int(name))]
+        return [{"address": f"{host}:80"} for host in (*hosts, "[fd00::1]")]
+
+    with allow("dnspython draws the ids of queries"):
+        async with node_at(network, "10.0.0.1", crowd, cluster="prod") as node:
+            yield DnsZone(node, ["registry"], http_tag="http")
+
+
+@simulated
+async def test_an_answer_for_very_many_instances_is_a_random_part_of_them(network):
+    name = "1500.registry.prod.internal"
+    async with zone_with_many(network) as zone:
+        for kind in ("A", "SRV"):
+            one, other = [texts((await ask(zone, name, kind, is_datagram=False)).answer) for _ in range(2)]
+            assert (len(set(one)), one != other) == (MOST_RECORDS, True)
+            short = await ask(zone, name, kind)
+            assert (bool(short.flags & flags.TC), len(texts(short.answer)) > 5) == (True, True)
+        assert texts((await ask(zone, name, "AAAA")).answer) == ["fd00::1"]
+
+
+@simulated
+async def test_the_cost_of_an_srv_answer_is_linear_at_most(network):
+    async def cost(instances):
+        query, began = message.make_query(f"{instances}.registry.prod.internal", "SRV").to_wire(), clock()
+        await zone.respond(query, is_datagram=False)
+        return clock() - began
+
+    async with zone_with_many(network) as zone:
+        few, many = [min([await cost(instances) for _ in range(3)]) for instances in (100, 1000)]
+    assert many < 10 * few
+
+
+@pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")])
+async def test_an_answer_comes_from_the_address_that_was_asked(family, host):
+    class Echo:
+        async def respond(self, wire, *, is_datagram):
+            return wire
+
+    with socket.socket(family, socket.SOCK_DGRAM) as udp, socket.socket(family) as tcp:
+        udp.bind((host, 0))
+        asked = "127.0.0.2", udp.getsockname()[1]
+        async with open_dns_server(Echo(), udp, tcp, []):
+            with trio.socket.socket(type=socket.SOCK_DGRAM) as client, trio.fail_after(60):
+                await client.sendto(b"query", asked)
+                assert await client.recvfrom(100) == (b"query", asked)
 
 
 @simulated
