@@ -1,0 +1,213 @@
+"""Calls and events over HTTP: ``swimring run --http`` beside release 0.3, and beside FastAPI on uvicorn.
+
+``nox -s bench -- http_door`` needs wrk, PostgreSQL and redis-server. Each system is one server process, and they take
+turns. All routes have a dependency. ``--soak MINUTES`` shows the memory of today's server under steady load instead.
+"""
+
+# ruff: noqa: T201, TID251 - a program that measures time, and prints
+import argparse
+import http.client
+import os
+import re
+import selectors
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+from statistics import median
+
+from benchmarks.chaos.fleet import free_addresses
+from benchmarks.http_door.login import COOKIE
+from benchmarks.rpc.installation import ROOT, extract_release
+from swimring.net import raise_descriptor_limit
+from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
+
+HERE = Path(__file__).parent
+RELEASE = "9f41d487"
+TODAY, BEFORE, PEER = "swimring", "swimring 0.3", "FastAPI on uvicorn"
+CALLS = {"plain": "/echo/plain", "durable": "/counter/add"}
+KEYS = PAGES = 1000
+PATIENCE = 120.0
+
+
+class System:
+    """A server, and the processes whose time counts for it. That of PostgreSQL does not."""
+
+    def __init__(self, port, *processes):
+        self.port, self._processes = port, processes
+
+    def processor_time(self):
+        return sum(time.clock_gettime(~one.pid << 3 | 2) for one in self._processes)  # clock_getcpuclockid of Linux
+
+    def memory(self):
+        """Return the resident KiB."""
+        pages = sum(int(Path(f"/proc/{one.pid}/statm").read_text().split()[1]) for one in self._processes)
+        return pages * os.sysconf("SC_PAGE_SIZE") / 1024
+
+    def add(self, key):
+        with closing(http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE)) as connection:
+            connection.request(
+                "POST", f"/counter/add?key={key}", "{}", {"Content-Type": "application/json", "Cookie": COOKIE}
+            )
+            return int(connection.getresponse().read())
+
+    def wait_serving(self):
+        until = time.monotonic() + PATIENCE
+        while time.monotonic() < until and all(one.poll() is None for one in self._processes):
+            with suppress(OSError, ValueError):
+                return self.add("first")
+            time.sleep(0.2)
+        sys.exit(f"{self._processes[-1].args} does not serve")
+
+    def load(self, path, connections, seconds):
+        """Run wrk; return the number of calls, their rate, and the µs of processor time of one."""
+        command = ["wrk", "-t1", f"-c{connections}", f"-d{seconds}s", "--timeout", "30s", "-s", HERE / "browser.lua"]
+        before = self.processor_time()
+        report = subprocess.check_output([*command, f"http://127.0.0.1:{self.port}{path}"], text=True)
+        used = self.processor_time() - before
+        assert not re.search("Non-2xx|Socket errors", report), report
+        count = int(re.search(r"(\d+) requests in", report)[1])
+        time.sleep(0.2)  # the calls in flight end. They were half done, on average.
+        return count, float(re.search(r"Requests/sec:\s+(\S+)", report)[1]), 1e6 * used / (count + connections / 2)
+
+
+@contextmanager
+def running(*command, source=ROOT, **variables):
+    """Run a program that imports swimring from ``source``."""
+    environment = os.environ | variables | {"PYTHONPATH": os.pathsep.join([str(source), str(HERE)])}
+    quiet = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.DEVNULL)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(command, env=environment, cwd=folder, **quiet) as process,
+    ):
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def free_port():
+    return free_addresses(1)[0].rpartition(":")[2]
+
+
+def start(stack, name, database):
+    port, url = free_port(), database.url(database.new_database())
+    if name == PEER:
+        bus = free_port()
+        redis = stack.enter_context(running("redis-server", "--bind", "127.0.0.1", "--port", bus, "--save", ""))
+        command = "uvicorn", "peer:web", "--port", port, "--loop", "uvloop", "--http", "httptools", "--no-access-log"
+        server = running(sys.executable, "-m", *command, DATABASE=url, REDIS=f"redis://127.0.0.1:{bus}")
+        return System(int(port), redis, stack.enter_context(server))
+    source = ROOT
+    if name == BEFORE:
+        source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "release")
+        if (reason := extract_release(source, RELEASE)) is not None:
+            sys.exit(reason)
+    command = "swimring", "run", "service:services", "--http", port, "--web", "service:web", "--storage", url
+    alone = "--cluster", f"door{port}", "--listen", "127.0.0.1:0", "--admin", "off"
+    return System(int(port), stack.enter_context(running(sys.executable, "-m", *command, *alone, source=source)))
+
+
+def show(title, found, *columns):
+    """Print the medians of each system. ``columns`` are formats; the last is a processor time."""
+    medians = {name: [median(column) for column in zip(*rounds, strict=True)] for name, rounds in found.items()}
+    print(title)
+    for name, figures in medians.items():
+        cells = [form.format(figure) for form, figure in zip(columns, figures, strict=True)]
+        ratio = f"{medians[BEFORE][-1] / figures[-1]:5.1f} times less than 0.3" if BEFORE in medians else ""
+        print(f"  {name:20}", *cells, ratio, flush=True)
+
+
+def measure_calls(systems, rounds, seconds, connections):
+    for system in systems.values():
+        opened = 0
+        while opened < KEYS:  # wrk begins with the first key each time
+            opened = system.load(CALLS["durable"], 100, seconds + 1 + bool(opened) * 3)[0]
+    for at_once in connections:
+        for kind, path in CALLS.items():
+            found = defaultdict(list)
+            for _ in range(rounds):
+                for name, system in systems.items():
+                    found[name].append(system.load(path, at_once, seconds)[1:])
+            show(f"{kind} calls, {at_once} connections", found, "{:7,.0f} a second,", "{:6,.0f} µs of processor time,")
+
+
+def wait_all(pages, count):
+    """Read until each page has the event with ``count``."""
+    event, left, until = b"data: %d\n" % count, set(pages.get_map()), time.monotonic() + PATIENCE
+    while left:
+        assert time.monotonic() < until, f"{len(left)} pages lack {event}"
+        for page, _ in pages.select(1):
+            page.data.extend(page.fileobj.recv(65536))
+            if event in page.data:
+                page.data.clear()
+                left.discard(page.fd)
+
+
+def measure_events(stack, systems, rounds):
+    request = f"GET /counter/watch?key=live HTTP/1.1\r\nHost: localhost\r\nCookie: {COOKIE}\r\n\r\n".encode()
+    pages, memory, found = {}, {}, defaultdict(list)
+    for name, system in systems.items():
+        pages[name], before, count = selectors.DefaultSelector(), system.memory(), system.add("live")
+        for _ in range(PAGES):
+            page = stack.enter_context(socket.create_connection(("127.0.0.1", system.port)))
+            page.sendall(request)
+            pages[name].register(page, selectors.EVENT_READ, bytearray())
+        wait_all(pages[name], count)
+        memory[name] = (system.memory() - before) / PAGES
+    for _ in range(3 * rounds):
+        for name, system in systems.items():
+            before, began = system.processor_time(), time.perf_counter()
+            wait_all(pages[name], system.add("live"))
+            took = time.perf_counter() - began
+            time.sleep(0.2)  # what follows an event counts, too
+            found[name].append((memory[name], 1e3 * took, 1e3 * (system.processor_time() - before)))
+    columns = "{:4.0f} KiB a page,", "all have it after {:5.0f} ms,", "{:5.0f} ms of processor time,"
+    show(f"one event for {PAGES:,} pages", found, *columns)
+
+
+def soak(system, minutes):
+    """Print the memory under calls that leave cyclic garbage, and fail if it grows."""
+    samples, calls = [], 0
+    while len(samples) < max(4, 6 * minutes):
+        calls += sum(system.load(path, 100, 5)[0] for path in ("/echo/litter", CALLS["plain"]))
+        samples.append(system.memory() / 1024)
+        print(f"{10 * len(samples):5} s {calls:10,} calls {samples[-1]:6.0f} MiB", flush=True)
+    early, late = max(samples[: len(samples) // 2]), max(samples[len(samples) // 2 :])
+    print(f"at most {early:.0f} MiB in the first half, and {late:.0f} MiB in the second")
+    sys.exit(late > 1.25 * early)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--quick", action="store_true", help="three short rounds, with 100 connections only")
+    parser.add_argument("--only", choices=["calls", "events"])
+    parser.add_argument("--soak", type=float, metavar="MINUTES")
+    options = parser.parse_args()
+    if find_programs() is None:
+        sys.exit(NO_SERVER)
+    if missing := [name for name in ("wrk", "redis-server") if shutil.which(name) is None]:
+        sys.exit(f"not installed: apt-get install {' '.join(missing)}")
+    raise_descriptor_limit()
+    rounds, seconds, connections = (3, 2, [100]) if options.quick else (5, 3, [100, 1])
+    with ExitStack() as stack:
+        database = stack.enter_context(run_postgres())
+        systems = {name: start(stack, name, database) for name in ([TODAY] if options.soak else [BEFORE, TODAY, PEER])}
+        for system in systems.values():
+            system.wait_serving()
+        if options.soak:
+            soak(systems[TODAY], options.soak)
+        if options.only != "events":
+            measure_calls(systems, rounds, seconds, connections)
+        if options.only != "calls":
+            measure_events(stack, systems, rounds)
+    print(f"load of the machine: {os.getloadavg()[0]:.1f}")
+
+
+if __name__ == "__main__":
+    main()
