@@ -2,8 +2,9 @@
 
 A caller that follows a key opens the handler again when its stream breaks. It compares the versions of the items to
 skip those that it has. They travel on a stream of their own, `swimring.mux.VERSIONS`, one entry ahead of each item. An
-entry is the number of the item, counted from 0, and its version, or null for an item without one. The caller answers
-the entry of an item that has a version with its number, when it asks for the next item.
+entry is the number of the item, counted from 0, and its version, or null for an item without one. A third part, true,
+marks a snapshot: an item that every caller with the same message would get. The caller answers the entry of an item
+that has a version with its number, when it asks for the next item.
 
 `swimring.ownership` notes the version of each state that a handler reads. The endpoint takes it for the next item that
 the same task yields.
@@ -29,6 +30,12 @@ NOTHING_KEPT: Final[ItemVersion] = (0, "", 0)
 """The version of the item that says that a key has no state, and has no record of a deletion either."""
 
 _read: Final[ContextVar[ItemVersion | None]] = ContextVar("swimring_version_read", default=None)
+_has_middleware: Final = ContextVar("swimring_has_middleware", default=False)
+
+
+def note_middleware() -> None:
+    """Note that the call of this task has passed middleware, which may treat each caller differently."""
+    _has_middleware.set(True)
 
 
 def note_version(version: ItemVersion) -> None:
@@ -43,8 +50,9 @@ class VersionedSender(Generic[T]):
     that it reads is the newest one, and not one of many that wait on the way to a slow caller.
     """
 
-    def __init__(self, items: ItemStream[Any, T], entries: ItemStream[Any, Any]) -> None:
-        """Send items over ``items`` and their versions over ``entries``."""
+    def __init__(self, items: ItemStream[Any, T], entries: ItemStream[Any, Any], *, snapshots: bool = False) -> None:
+        """Send items over ``items`` and their versions over ``entries``. ``snapshots`` is the handler's option."""
+        self._mark = [True] if snapshots and not _has_middleware.get() else []
         self._items = items
         self._entries = entries
         self._taken: float = -1
@@ -58,7 +66,7 @@ class VersionedSender(Generic[T]):
         """
         version, number = _read.get(), self._items.begun
         _read.set(None)
-        await self._entries.send([number, None if version is None else [*version]])
+        await self._entries.send([number, None] if version is None else [number, [*version], *self._mark])
         await self._items.send(item)
         while version is not None and self._taken < number:
             taken = await anext(self._entries, math.inf)
@@ -79,3 +87,8 @@ def read_entry(entry: object) -> tuple[int, ItemVersion | None]:
         case [int(number), [int(fence), str(owner), int(sequence), *_], *_]:
             return number, (fence, owner, sequence)
     raise RemoteProtocolError("malformed version of an item")
+
+
+def marks_snapshot(entry: list[Any]) -> bool:
+    """Return whether an entry that `read_entry` has accepted belongs to a snapshot."""
+    return len(entry) > 2 and entry[1] is not None and entry[2] is True

@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
+from swimring.calls.item_versions import note_middleware
 from swimring.errors import ConfigError
 
 from .endpoint import Request
@@ -59,6 +60,8 @@ class Chain:
     def __call__(self, request: Request, /) -> Awaitable[object]:
         """As `CallNext`."""
         if self._at == len(self._middleware):
+            if self.is_stream:
+                note_middleware()
             return self._handle(request)
         rest = Chain(self._middleware, self._handle, is_stream=self.is_stream, at=self._at + 1)
         return self._middleware[self._at](request, rest)

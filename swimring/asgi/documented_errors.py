@@ -1,0 +1,88 @@
+"""The errors of a route in the OpenAPI document, by status.
+
+An error has one of two forms: a `CallProblem`, or the `Refusal` of FastAPI and of the program's dependencies, which may
+use any status. Generators such as openapi-python-client read only the first media type of a status, and parse every
+answer by its schema. So ``application/json`` comes first, and allows each form that the status can have.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING, Any, Final, Union
+
+from swimring.codec import Schemas
+
+from .json_types import documented_as
+from .problems import MEDIA_TYPE, CallProblem, Refusal
+
+if TYPE_CHECKING:
+    from swimring.codec import JsonSchema
+    from swimring.service import BaseEndpoint
+
+_OF_CALLS: Final = {
+    400: "The request is wrong, or the handler raised `ValueError`.",
+    401: "The client is not signed in.",
+    403: "The client or its site may not make this call, or the handler raised `PermissionError`.",
+    404: "The handler raised `FileNotFoundError`.",
+    409: "The handler raised an error that its service declares, or `FileExistsError`.",
+    413: "The body, or the state that the call would store, is larger than its limit.",
+    415: "The body is not JSON.",
+    422: "Fields are missing, unknown or wrong.",
+    429: "The service is overloaded, or a limit is reached. See `Retry-After`.",
+    500: "The handler failed.",
+    502: "The node of the handler was lost.",
+    503: "No node takes this call at the moment. See `Retry-After`.",
+    504: "No answer came in time.",
+}
+_OF_STREAMS: Final = {status: _OF_CALLS[status] for status in (401, 422)} | {
+    403: "The client or its site may not make this call."
+}
+"""The errors of their calls are events."""
+_ONLY_REFUSALS: Final = frozenset({401, 415, 422})
+
+
+def error_responses(endpoint: BaseEndpoint[...]) -> dict[int | str, dict[str, Any]]:
+    """Return the argument ``responses`` of FastAPI for the route of ``endpoint``."""
+    schemas = Schemas()
+    declared = {} if endpoint.has_items else _declared_problems(endpoint, schemas)
+    responses: dict[int | str, dict[str, Any]] = {}
+    for status, description in (_OF_STREAMS if endpoint.has_items else _OF_CALLS).items():
+        problems = [] if status in _ONLY_REFUSALS else [*(declared if status == 409 else ()), CallProblem.__name__]
+        responses[status] = {"description": description, "content": _content(problems)}
+    # FastAPI puts a schema among the components only if it is the model of an entry. It adds the model to the media
+    # type of the route, which for a call with one result is JSON.
+    definitions = schemas.definitions | declared
+    models = [documented_as({"$ref": f"#/$defs/{name}"}, definitions) for name in declared]
+    responses["default"] = {
+        "description": "Any other refusal of the program.",
+        "model": Union[*models, CallProblem, Refusal],
+        "content": _content([CallProblem.__name__]) | ({} if endpoint.has_items else {"application/json": {}}),
+    }
+    return responses
+
+
+def _declared_problems(endpoint: BaseEndpoint[...], schemas: Schemas) -> dict[str, JsonSchema]:
+    """Return the schema of the `CallProblem` of each declared error, by its name in the document."""
+    found: dict[str, JsonSchema] = {}
+    for name, content in endpoint.errors.describe_all(schemas).items():
+        members = {
+            "title": {"type": "string", "const": name.rpartition(".")[2]},
+            "status": {"type": "integer"},
+            "detail": {"type": "string"},
+            "code": {"type": "string"},
+            "maybe_executed": {"type": "boolean"},
+            "error": content,
+        }
+        in_document = re.sub(r"\W", "_", f"{endpoint.service}_{name}_problem", flags=re.ASCII)
+        found[in_document] = {"type": "object", "properties": members, "required": [*members]}
+    return found
+
+
+def _content(problems: list[str]) -> dict[str, Any]:
+    content = {"application/json": _any_of([*problems, Refusal.__name__])}
+    return content | {MEDIA_TYPE: _any_of(problems)} if problems else content
+
+
+def _any_of(names: list[str]) -> dict[str, Any]:
+    references = [{"$ref": f"#/components/schemas/{name}"} for name in names]
+    return {"schema": references[0] if len(references) == 1 else {"anyOf": references}}

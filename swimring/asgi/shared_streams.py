@@ -1,0 +1,196 @@
+"""One call and one encoded event for all pages of a process that follow the same key with the same fields.
+
+A shared call is older than most of its pages, and may lag. A page must not begin with its newest event:
+
+    shared call:  has state 5 . . . . . . . . . . . . . . . gets state 6
+    user:                     writes 6, reloads the page, and sees 5
+
+So each page begins with a call of its own, and leaves that only when the shared call has reached the version that the
+page has seen. From then on it repeats the events of the shared call, and has the guarantees of `follow`.
+
+A page that joined sooner, and skipped older versions instead, could be stuck for good. It has seen B, the key returns
+to A, and the shared call, which went from A to A, takes that for no news.
+
+The node that runs the handler decides whether a call may be shared, with each item: see `FollowedStream.is_snapshot`.
+Only that node has the middleware, and a key can move to a node with another program.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.calls import NOTHING_KEPT
+from swimring.codec import encode
+from swimring.tracing import use_trace
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Hashable, Iterator, Mapping
+
+    from swimring.calls import FollowedStream, ItemVersion
+    from swimring.identity import Key
+    from swimring.service import StreamingEndpoint, TypedCaller
+
+    Write = Callable[[bytes], Awaitable[None]]
+
+
+class SharedStreams:
+    """The shared calls of one route."""
+
+    def __init__(self, endpoint: StreamingEndpoint[..., Any], to_event: Callable[[Any], bytes]) -> None:
+        """Share the calls of ``endpoint``. ``to_event`` encodes an item."""
+        self._endpoint, self._to_event = endpoint, to_event
+        self._streams: dict[Hashable, _SharedStream] = {}
+
+    @contextmanager
+    def open_page(self, caller: TypedCaller, key: Key, fields: Mapping[str, Any], write: Write) -> Iterator[Page]:
+        """Count a page among the followers of ``key`` while the block runs. The last one ends the shared call."""
+        # Encoded, since 1 equals True in Python, and a list has no hash.
+        identity = caller, key, encode(self._endpoint.message((), fields))
+        stream = self._streams.get(identity)
+        if stream is None or stream.has_ended:
+            stream = _SharedStream(caller, lambda: caller.follow(self._endpoint, key, **fields), self._to_event)
+            self._streams[identity] = stream
+        stream.pages += 1
+        page = Page(stream, write)
+        try:
+            yield page
+        finally:
+            stream.waiting.pop(page, None)
+            stream.joined.pop(page, None)
+            stream.pages -= 1
+            if not stream.pages:
+                stream.scope.cancel()
+                if self._streams.get(identity) is stream:
+                    del self._streams[identity]
+
+
+class _SharedStream:
+    """A shared call with its newest event. There is no queue: a slow page skips events, as a slow follower does.
+
+    Attributes:
+        waiting: the pages that have a call of their own and nothing to write, with the version that each has seen.
+        joined: the pages that repeat this call's events.
+        ending: how the call has ended: True by the end of the handler, else by an error. None while it runs, and if
+            its pages have to make their own calls again.
+    """
+
+    def __init__(self, caller: TypedCaller, follow: Callable[[], Any], to_event: Callable[[Any], bytes]) -> None:
+        self.event_loop: Final = caller.event_loop
+        self.scope: Final = self.event_loop.scope()
+        self.pages = 0
+        self.waiting: dict[Page, ItemVersion] = {}
+        self.joined: dict[Page, None] = {}
+        self.event = b""
+        self.version: ItemVersion = NOTHING_KEPT
+        self.has_ended = False
+        self.ending: Exception | bool | None = None
+        self._caller, self._follow, self._to_event = caller, follow, to_event
+        self._has_begun = False
+        self._items: FollowedStream[Any] | None = None
+
+    def offer(self, page: Page, seen: ItemVersion) -> None:
+        """Let ``page`` join as soon as this call has reached ``seen``."""
+        if self._has_reached(seen):
+            self._admit(page)
+            return
+        self.waiting[page] = seen
+        if self.pages > 1 and not self._has_begun:  # a page that is alone, as for the key of one user, needs one call
+            self._has_begun = True
+            self._caller.detach(self._run)
+
+    def _has_reached(self, seen: ItemVersion) -> bool:
+        if self._items is None or not self._items.is_snapshot or (reached := self._items.version) is None:
+            return False
+        # That a key has no state can be newer than any version: it may have expired.
+        return reached == seen or NOTHING_KEPT < seen < reached
+
+    def _admit(self, page: Page) -> None:
+        self.waiting.pop(page, None)
+        self.joined[page] = None
+        page.own_call.cancel()
+
+    async def _run(self) -> None:
+        try:
+            with self.scope, use_trace(None):  # it does not belong to the request that has started it
+                async with self._follow() as items:
+                    async for item in items:
+                        if not items.is_snapshot:
+                            return
+                        self._publish(self._to_event(item), items)
+                self.ending = True
+        except Exception as error:  # noqa: BLE001 - each page raises it
+            self.ending = error
+        finally:
+            self.has_ended, self._items = True, None
+            for page in self.joined:
+                page.wakeup.wake()
+
+    def _publish(self, event: bytes, items: FollowedStream[Any]) -> None:
+        self.event, self.version, self._items = event, items.version or NOTHING_KEPT, items
+        for page in self.joined:
+            page.wakeup.wake()
+        for page in [page for page, seen in self.waiting.items() if self._has_reached(seen)]:
+            self._admit(page)
+
+
+class Page:
+    """One key of one event stream.
+
+    Attributes:
+        own_call: the scope for the page's own call. It is cancelled when the page has joined the shared one.
+    """
+
+    def __init__(self, stream: _SharedStream, write: Write) -> None:
+        """Made by `SharedStreams.open_page`."""
+        self._stream, self._write = stream, write
+        self.own_call: Final = stream.event_loop.scope()
+        self.wakeup: Final = stream.event_loop.wakeup()
+        self._event = b""
+        self._shared_until: ItemVersion | None = None
+        """The version at which the shared call has ended, until the next own call has caught up."""
+
+    @property
+    def has_joined(self) -> bool:
+        """Whether `follow_shared` has to go on where the own call has ended."""
+        return self in self._stream.joined
+
+    async def take(self, event: bytes, items: FollowedStream[Any]) -> None:
+        """Write an event of the page's own call, ``items``."""
+        version = items.version
+        if self.has_joined:  # the shared call brings this state, too
+            return
+        if self._shared_until is not None and version is not None:
+            if NOTHING_KEPT < version < self._shared_until:
+                return
+            self._shared_until = None
+            if event == self._event:
+                return
+        self._stream.waiting.pop(self, None)  # joining cancels, which must not happen in the middle of a write
+        self._event = event
+        await self._write(event)
+        if items.is_snapshot and version is not None and not self._stream.has_ended:
+            self._stream.offer(self, version)
+
+    async def follow_shared(self) -> bool:
+        """Write the events of the shared call. Return True at its end; False if the page needs its own call again.
+
+        Raises:
+            Exception: the error of the shared call.
+        """
+        stream = self._stream
+        if stream.event == self._event:
+            self._event = stream.event
+        while True:
+            if stream.event is not self._event:
+                self._event = stream.event
+                await self._write(self._event)
+            elif stream.has_ended:
+                break
+            else:
+                await self.wakeup.wait()
+        if isinstance(stream.ending, Exception):
+            raise stream.ending.with_traceback(None)  # or it would collect the frames of all pages
+        del stream.joined[self]
+        self._shared_until = stream.version
+        return stream.ending is True

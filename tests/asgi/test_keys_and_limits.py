@@ -1,0 +1,146 @@
+"""Keys that the server decides, the limits of a key, and the errors in the OpenAPI document."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import jsonschema
+import pytest
+from fastapi import HTTPException
+from fastapi import Request as WebRequest
+
+from swimring import Channel, ConfigError, Reminder, Request, Service, asgi
+from swimring.recipes import KeyValue
+from tests.support.asgi_program import running_program
+from tests.support.simulated_nodes import simulated
+from tests.support.web_shop import offered, program_of, shop, signed_in
+
+notes = Service("notes")
+pages = notes.own_keys(list[str])
+
+
+@pages.on_reminder("ring")
+async def ring(request: Request, reminder: Reminder) -> None: ...
+
+
+@notes.on("add", once=True)
+async def add(request: Request, line: str) -> int:
+    pages.of(request).state.append(line)
+    return len(pages.of(request).state)
+
+
+@notes.on("add_twice")
+async def add_twice(request: Request, line: str) -> None:
+    for _ in range(2):
+        pages.of(request).state.append(line)
+        await pages.of(request).checkpoint()
+
+
+@notes.on("remind", once=True)
+async def remind(request: Request, count: int) -> None:
+    for number in range(count):
+        await pages.of(request).remind("ring", after=3600, id=number)
+
+
+@notes.on("pretend", once=True)
+async def pretend(request: Request) -> None:
+    raise RuntimeError("a state of 1 bytes; at most 0 are stored")
+
+
+@notes.on("watch", idempotent=True, snapshots=True)
+async def watch(request: Request) -> AsyncIterator[list[str]]:
+    async for lines in pages.of(request).changes():
+        yield lines or []
+
+
+@notes.on("talk")
+async def talk(channel: Channel[str, str]) -> str:
+    return str(channel.request.key)
+
+
+@asynccontextmanager
+async def served(network, *services, **arguments):
+    lifespan = asgi.lifespan(*services, cluster="test", network=network.at("a"), host=network.host("a"))
+    async with running_program(program_of(lifespan, *services, **arguments)) as web:
+        yield web
+
+
+@simulated
+async def test_the_server_decides_the_key_of_calls_streams_and_channels(network):
+    async with served(network, notes, given={"key": signed_in}) as web:
+        for user in ("ada", "bob"):
+            assert (await web.post("/api/notes/add", {"line": f"of {user}"}, x_user=user)).json == 1
+            async with web.connect("GET", "/api/notes/watch", x_user=user) as stream:
+                assert (await stream.event()).data == [f"of {user}"]
+            async with web.connect("WS", "/api/notes/talk", x_user=user) as socket:
+                assert await socket.receive() == {"result": user}
+        assert (await web.post("/api/notes/add?key=ada", {"line": "of eve"}, x_user="eve")).status == 422
+        assert (await web.post("/api/notes/add", {"line": "of eve", "key": "ada"}, x_user="eve")).status == 422
+        assert (await web.fetch("GET", "/api/notes/watch?key=ada", x_user="eve")).status == 422
+        async with web.connect("WS", "/api/notes/talk?key=ada", x_user="eve") as socket:
+            assert (await socket.receive())["problem"]["status"] == 400
+        for path in (await web.fetch("GET", "/openapi.json")).json["paths"].values():
+            assert "key" not in [one["name"] for operation in path.values() for one in operation["parameters"]]
+
+
+@simulated
+async def test_the_dependency_of_the_key_may_read_the_url_and_has_to_return_a_key(network):
+    async def own_folder(key: str) -> str | None:
+        return f"ada/{key}" if key else None
+
+    async with served(network, notes, given={"key": own_folder}) as web:
+        async with web.connect("WS", "/api/notes/talk?key=diary") as socket:
+            assert await socket.receive() == {"result": "ada/diary"}
+        with pytest.raises(ConfigError, match="key: not set"):
+            await web.post("/api/notes/add?key=", {"line": ""})
+
+
+@simulated
+async def test_too_much_for_a_key_is_a_413_that_names_the_limit(network):
+    async def refusal(url, content):
+        found = (await web.post(f"/api/{url}", content)).json
+        return found["status"], found["maybe_executed"], found["detail"].rpartition("at most ")[2]
+
+    long = "x" * 300_000
+    async with served(network, notes, KeyValue("texts", str)) as web:
+        assert await refusal("texts/put?key=k", {"value": 2 * long}) == (413, False, "524288 are stored")
+        assert (await web.post("/api/notes/add?key=k", {"line": long})).json == 1
+        assert await refusal("notes/add?key=k", {"line": long}) == (413, False, "524288 are stored")
+        assert (await web.post("/api/notes/add?key=k", {"line": "short"})).json == 2
+        assert await refusal("notes/add_twice?key=l", {"line": long}) == (413, True, "524288 are stored")
+        assert await refusal("notes/remind?key=m", {"count": 1001}) == (413, False, "1000")
+        assert (await refusal("notes/pretend?key=m", {}))[:2] == (500, True)
+
+
+@simulated
+async def test_each_error_fits_the_entry_of_its_status_in_the_document(network):
+    async def guard(request: WebRequest) -> str:
+        if status := request.headers.get("x-refuse"):
+            raise HTTPException(int(status))
+        return "ada"
+
+    async with served(network, shop, given={"user": guard}) as web:
+        document = (await web.fetch("GET", "/openapi.json")).json
+        entries = document["paths"]["/api/shop/buy"]["post"]["responses"]
+        answers = [
+            await web.post("/api/shop/buy", {"item": "none"}),
+            await web.post("/api/shop/buy", {}),
+            await web.post("/api/shop/buy", {"item": "x" * 2**20}),
+            await web.post("/api/shop/buy", {"item": "tea"}, content_type="text/plain"),
+            await web.post("/api/shop/buy", {"item": "tea"}, origin="http://other.example"),
+            await web.post("/api/shop/buy", {"item": "tea"}, idempotency_key="a"),
+            *[await web.post("/api/shop/buy", {"item": "tea"}, x_refuse=status) for status in ("401", "403")],
+        ]
+    assert [one.status for one in answers] == [409, 422, 413, 415, 403, 400, 401, 403]
+    for answer in answers:
+        content = entries[str(answer.status)]["content"]
+        for media_type in (answer.headers["content-type"], next(iter(content))):  # generators read only the first
+            jsonschema.validate(answer.json, content[media_type]["schema"] | {"components": document["components"]})
+    declared = entries["409"]["content"]["application/problem+json"]["schema"]["anyOf"][0]["$ref"].rpartition("/")[2]
+    members = document["components"]["schemas"][declared]["properties"]
+    assert (members["title"]["const"], members["error"]["required"]) == ("SoldOut", ["item"])
+
+
+def test_each_route_lists_its_errors_by_status():
+    for path in program_of(None, *offered).openapi()["paths"].values():
+        for method, operation in path.items():
+            assert {"401", "403", "422", *["409", "413", "429"] * (method == "post")} <= operation["responses"].keys()
