@@ -67,9 +67,15 @@ class OnceCall:
 
     async def look_up_answer(self, key: Activation) -> bytes | None:
         """As `find_answer`, after an attempt that still runs has ended, and with the receipts of a durable key."""
-        call = self.id
+        call, answers = self.id, key.call_answers
         while key.attempts is not None and (call.caller, call.number) in key.attempts:
             await key.attempts[call.caller, call.number].wait()
+        if answers.may_have_receipt(call) and (records := key.lease.records) is not None:
+            # Without turns, another attempt could run during the read, and leave a receipt that the read has missed.
+            with only_attempt(key, call):
+                receipt = await records.read_receipt(answers.receipt_id(call.caller, call.number))
+            if receipt is not None:
+                return receipt
         return self.find_answer(key)
 
     async def repeat(self, key: Activation, answer: bytes, *, passed_turn: int) -> Any:

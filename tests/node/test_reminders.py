@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from swimring.errors import ConfigError, HandlerFailed
-from swimring.ownership import reminder_runner
 from swimring.service import KeyState, Reminder, Request, Service
 from swimring.swim import ServingState
 from swimring.testing import open_sim_cluster, run_simulation
@@ -23,8 +22,8 @@ if TYPE_CHECKING:
 class Alarms:
     """A service with one handler that does what a test passes, and a record of the reminders that ran."""
 
-    def __init__(self) -> None:
-        self.service = Service("alarms")
+    def __init__(self, *, at_once: int = 64) -> None:
+        self.service = Service("alarms", reminders_at_once=at_once)
         self.alarms = self.service.own_keys(int)
         self.ran: list[tuple[float, object, str, int, int]] = []
         """Time, key, name, attempt and state of each run."""
@@ -245,10 +244,7 @@ def test_reminders_are_refused_while_a_member_runs_an_earlier_release(seed: int)
     run_simulation(main, seed=seed)
 
 
-def test_a_backlog_runs_in_the_order_in_which_it_was_due_and_a_few_at_a_time(
-    seed: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reminder_runner, "MAX_RUNNING", 4)
+def test_a_backlog_runs_in_the_order_in_which_it_was_due_and_a_few_at_a_time(seed: int) -> None:
     running = [0, 0]
 
     async def work(own: KeyState[int], _: Reminder) -> None:
@@ -262,7 +258,7 @@ def test_a_backlog_runs_in_the_order_in_which_it_was_due_and_a_few_at_a_time(
             await node.call(later, f"k{number:02}", 10 + number / 100)
         await trio.sleep(30)
 
-    app = Alarms()
+    app = Alarms(at_once=4)
     app.does = work
 
     @app.service.on("later")
@@ -274,9 +270,8 @@ def test_a_backlog_runs_in_the_order_in_which_it_was_due_and_a_few_at_a_time(
     assert running == [0, 4]
 
 
-def test_a_reminder_of_a_busy_key_does_not_keep_others_waiting(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reminder_runner, "MAX_RUNNING", 1)
-    app = Alarms()
+def test_a_reminder_of_a_busy_key_does_not_keep_others_waiting(seed: int) -> None:
+    app = Alarms(at_once=1)
 
     @app.service.on("occupy")
     async def occupy(request: Request) -> None:

@@ -256,14 +256,14 @@ def test_a_lease_that_had_a_row_does_not_bring_it_back(planted, monkeypatch):
     assert simulate(write_after_a_purge) == (2 if planted else 1)
 
 
-def test_rows_of_deleted_and_expired_keys_are_purged_a_day_later(monkeypatch):
+def test_rows_of_deleted_and_expired_keys_are_purged_eight_days_later(monkeypatch):
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node
         for key in ("deleted", "expired", "reminded"):
             await node.call(counters.add, key)
         await node.call(counters.delete, "deleted")
         await node.call(counters.remind, "reminded", 10**6)
-        await cluster.power_cut(86_000)
+        await cluster.power_cut(8 * 86_400 - 400)
         await trio.sleep(100)
         assert len(cluster.database.rows) == 3
         await cluster.power_cut(1_000)
