@@ -1,0 +1,132 @@
+"""The four ways to use a cluster, behind one blocking interface: a node, a client, the blocking client, and HTTP."""
+
+import json
+import socket
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from functools import partial
+
+import anyio
+import httpx
+from anyio.from_thread import start_blocking_portal
+from fastapi import FastAPI
+
+from swimring import asgi, open_node
+from swimring.asgi.web_server import open_web_server
+from swimring.client import connect, connect_blocking
+from tests.support.asgi_program import read_event
+from tests.support.crossed_features import Item, services
+
+WAYS = ("node", "client", "blocking", "http")
+WITHIN = 90.0
+"""Seconds after which one call has hung, also on a busy machine."""
+
+
+class Typed:
+    """Calls the methods of services. ``run`` and ``enter`` pass a caller to a function, and block."""
+
+    def __init__(self, run, enter):
+        self.run, self._enter = run, enter
+
+    def put(self, feature, service, key, fields):
+        return (self._enter if feature.holds else self.run)(partial(feature.put, service), key, Item(**fields))
+
+    def get(self, feature, service, key):
+        return self.run(partial(feature.get, service), key)
+
+
+def through_portal(portal, caller):
+    async def run(function, *arguments):
+        with anyio.fail_after(WITHIN):
+            return await function(caller, *arguments)
+
+    def enter(function, *arguments):
+        return portal.wrap_async_context_manager(function(caller, *arguments))
+
+    return Typed(partial(portal.call, run), enter)
+
+
+class Web:
+    """Calls the routes of one service."""
+
+    def __init__(self, client, service=""):
+        self._client, self.service = client, service
+
+    def of(self, service):
+        return Web(self._client, service.name)
+
+    def put(self, feature, service, key, fields):
+        return feature.web_put(self.of(service), key, fields)
+
+    def get(self, feature, service, key):
+        return feature.web_get(self.of(service), key)
+
+    def post(self, command, key=None, /, **fields):
+        answer = self._client.post(f"/{self.service}/{command}", params={"key": key} if key else {}, json=fields)
+        assert answer.status_code == 200, answer.text
+        return answer.json()
+
+    @contextmanager
+    def events(self, command, /, **fields):
+        """Open a stream, and wait for its first item, which the block gets."""
+        query = {name: value if isinstance(value, str) else json.dumps(value) for name, value in fields.items()}
+        with self._client.stream("GET", f"/{self.service}/{command}", params=query) as answer:
+            assert answer.status_code == 200, answer.read()
+            lines = answer.iter_lines()
+            events = filter(None, iter(lambda: read_event("\n".join(iter(partial(next, lines), ""))), ...))
+            event = next(one for one in events if one.name != "position")
+            assert event.name == "message", event
+            yield event.data
+
+    def first_event(self, command, /, **fields):
+        with self.events(command, **fields) as item:
+            return item
+
+
+@asynccontextmanager
+async def _node_with_routes(bound, offered, settings):
+    program = FastAPI()
+    program.include_router(asgi.routes(*services))
+    async with open_node(*offered, **settings) as node, open_web_server(program, bound, node):
+        yield node
+
+
+class Ways:
+    """A node with a web server on Trio, a client on asyncio and a blocking one, each in a thread of this process."""
+
+    def __init__(self, stack, offered, settings):
+        self._stack, self._settings = stack, {**settings, "listen": "127.0.0.1:0"}
+        self._trio = stack.enter_context(start_blocking_portal("trio"))
+        bound = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        url = f"http://127.0.0.1:{bound.getsockname()[1]}"
+        self.node = self._enter(_node_with_routes(bound, offered, {**self._settings, "join": ["127.0.0.1:1"]}))
+        self.address = str(self.node.me.address)
+        on_asyncio = stack.enter_context(start_blocking_portal("asyncio"))
+        client = stack.enter_context(on_asyncio.wrap_async_context_manager(connect(self.address)))
+        blocking = stack.enter_context(connect_blocking(self.address))
+        self._by_name = {
+            "node": through_portal(self._trio, self.node),
+            "client": through_portal(on_asyncio, client),
+            "blocking": Typed(blocking.within(WITHIN).run, blocking.enter),
+            "http": Web(stack.enter_context(httpx.Client(base_url=url, timeout=WITHIN, trust_env=False))),
+        }
+        self._waiting = [self._by_name["node"].run, self._by_name["client"].run, blocking.run]
+
+    def __getitem__(self, name):
+        return self._by_name[name]
+
+    def _enter(self, block):
+        return self._stack.enter_context(self._trio.wrap_async_context_manager(block))
+
+    def add_node(self):
+        """Start another node with all services in this process."""
+        self._enter(open_node(*services, **self._settings, join=[self.address]))
+
+    def wait_ring(self, service, *, nodes):
+        for run in self._waiting:
+            run(lambda caller: caller.wait_ring(service, nodes=nodes))
+
+
+@contextmanager
+def open_ways(*offered, **settings):
+    with ExitStack() as stack:
+        yield Ways(stack, offered, settings)
