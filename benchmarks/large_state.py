@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import os
 import subprocess
 import sys
@@ -115,6 +116,7 @@ def main() -> None:
     parser.add_argument("--measure", action="store_true", help="print the figures of this process as JSON")
     asked = parser.parse_args()
     if asked.measure:
+        logging.disable(logging.WARNING)  # such a state blocks the event loop
         print(json.dumps({name: trio.run(measure, *shape) for name, shape in SHAPES.items()}))
         return
     with tempfile.TemporaryDirectory() as released:

@@ -8,8 +8,10 @@ import subprocess
 import sys
 from dataclasses import replace
 
-from . import value_bytes
-from .conftest import RELEASES, extract
+import pytest
+
+from . import drawn_states, value_bytes
+from .conftest import RELEASES, ROOT, extract
 from .value_bytes import FORM, NINE, SHOW
 
 
@@ -30,3 +32,22 @@ def test_arguments_and_members_keep_their_bytes_and_each_release_opens_the_state
     back = FORM.load(bytes.fromhex(released["written again"][0]))
     assert (back.sold, back.seats, back.points) == (7, expected.seats, expected.points)
     assert back.seats[0].since.tzinfo is back.points[0].at.tzinfo is NINE.tzinfo
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+def test_what_the_releases_have_stored_reads_as_before_and_classes_keep_their_bytes(tmp_path, seed):
+    seeds, stored = list(range(300 * seed, 300 * (seed + 1))), {}
+    for commit in RELEASES:
+        path = os.pathsep.join(map(str, (extract(commit, tmp_path / commit, "swimring"), ROOT)))
+        done = subprocess.run(
+            [sys.executable, "-P", drawn_states.__file__],
+            env={**os.environ, "PYTHONPATH": path},
+            input=json.dumps([seeds, stored]), capture_output=True, text=True, check=True,
+        )  # fmt: skip
+        released = json.loads(done.stdout)
+        stored[commit] = released["written"]
+    assert 10 < len(stored[RELEASES[0]]) < len(stored.pop(RELEASES[-1])) == len(seeds)
+    today = drawn_states.report(seeds, stored)
+    assert today["written"] == released["written"]
+    assert today["read"] == released["read"]
