@@ -348,7 +348,7 @@ async def test_a_resource_of_two_services_opens_once(network: SimulatedNetwork) 
 
 
 @in_virtual_time
-async def test_every_node_and_every_life_has_resources_of_its_own_and_a_killed_one_waits_for_none() -> None:
+async def test_every_node_and_every_life_has_resources_of_its_own_and_a_killed_one_closes_none() -> None:
     shop = Shop()
     fake = shop.stock.opened_by(shop.opener("fake"))
     async with open_sim_cluster(seed=1) as cluster:
@@ -358,8 +358,7 @@ async def test_every_node_and_every_life_has_resources_of_its_own_and_a_killed_o
         shop.diary.clear()
         first.crash()
         await first.restart()
-        assert shop.diary[:2] == ["close fake", "close pool"]
-        assert shop.diary[2:] == ["open pool", "open fake"]
+        assert shop.diary == ["open pool", "open fake"]
 
 
 def test_a_unit_test_gives_its_node_the_resources() -> None:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import trio
 
 from swimring import Reminder, Request, Service
+from swimring.testing import also_on_kill
 
 
 @dataclass
@@ -81,11 +82,9 @@ class DurableCounters:
         async def run_job(request: Request, reminder: Reminder) -> None:
             run = Run(request.key, reminder.attempt, trio.current_time())
             self.runs.append(run)
-            try:
+            with also_on_kill(lambda: setattr(run, "left", trio.current_time())):
                 await trio.sleep(job)
                 run.has_ended = True
-            finally:
-                run.left = trio.current_time()
 
         if reminders:
             counters.on_reminder("job")(run_job)

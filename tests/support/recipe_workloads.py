@@ -29,7 +29,7 @@ from swimring.recipes import (
     SortedSets,
     Topics,
 )
-from swimring.testing import CounterModel, SetModel, current_seed, dice, operation
+from swimring.testing import CounterModel, SetModel, also_on_kill, current_seed, dice, operation
 from tests.support.recipe_models import LockModel, Refused, SortedSetModel, TopicModel, VersionsModel
 
 LAST = -1
@@ -328,10 +328,8 @@ class Holders(Workload):
             self.wrong.append(f"two lead at {now():.3f} s")
         self.terms.append(lock.fence.number)
         self.leaders.value |= {node.name}
-        try:
+        with also_on_kill(lambda: setattr(self.leaders, "value", self.leaders.value - {node.name})):
             await trio.sleep_forever()
-        finally:
-            self.leaders.value -= {node.name}
 
     async def finish(self, node):
         with trio.move_on_after(self.service.lease + 2):
@@ -533,10 +531,8 @@ class People(Workload):
         stay = self.stays[name] = Stay(node)
         async with self.join(node, name):
             stay.began = now()
-            try:
+            with also_on_kill(lambda: setattr(stay, "ended", now())):
                 yield name
-            finally:
-                stay.ended = now()
 
     async def call(self, node, key, number, rng):
         async with self.staying(node) as name:

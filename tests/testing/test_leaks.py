@@ -86,9 +86,7 @@ def test_a_task_that_outlives_a_drained_node_is_found_at_once() -> None:
     assert "n1 has ended, and its task trio.sleep_forever (" in error.wrong[0]
 
 
-def test_a_task_that_outlives_a_killed_node_is_found_at_once() -> None:
-    moments: list[float] = []
-
+def test_a_task_that_a_handler_starts_elsewhere_dies_with_a_killed_node_and_outlives_a_drained_one() -> None:
     async def rule(cluster: SimCluster) -> None:
         async with trio.open_nursery() as nursery:
             service = Service("later")
@@ -99,15 +97,14 @@ def test_a_task_that_outlives_a_killed_node_is_found_at_once() -> None:
 
             one, two = await cluster.start(2, service)
             await two.node.peer("n1").call(do)
+            await one.node.peer("n2").call(do)
             two.crash()
-            await trio.sleep(1)
-            one.crash()
-            moments.append(trio.current_time())
-            await trio.sleep(30)
+            await trio.sleep(10)
+            assert len(nursery.child_tasks) == 1
+            await one.drain()
 
-    error = broken_by(rule)
-    assert error.at == pytest.approx(moments[0])
-    assert "n1 has ended, and its task trio.sleep (" in error.wrong[0]
+    [wrong] = broken_by(rule).wrong
+    assert "n1 has ended, and its task trio.sleep (" in wrong
 
 
 def test_a_listener_that_outlives_a_drained_node_is_found() -> None:
@@ -133,18 +130,19 @@ def test_a_listener_that_outlives_a_drained_node_is_found() -> None:
 
 
 def test_the_end_of_the_cluster_is_checked_for_leaks() -> None:
-    """A task of the system ends with the run at the earliest, whichever task started it."""
-
     async def rule(cluster: SimCluster) -> None:
         async def beside(node: Node) -> None:
-            trio.lowlevel.spawn_system_task(trio.sleep_forever, context=trio.lowlevel.current_task().context.copy())
+            await cluster.network.at(node.name).bind(Address(node.name, 8080))
 
-        await cluster.start(1, app, beside=beside)
+        [one] = await cluster.start(1, app, beside=beside)
+        await trio.sleep(1)
+        cluster.stop_checks()
+        await one.drain()
 
-    assert "n1 has ended, and its task" in broken_by(rule).wrong[0]
+    assert "n1 has left, and has not closed" in broken_by(rule).wrong[0]
 
 
-def test_a_killed_node_whose_tasks_shield_themselves_is_found_after_the_grace() -> None:
+def test_tasks_of_a_killed_node_are_no_leak_even_if_they_shield_themselves() -> None:
     async def rule(cluster: SimCluster) -> None:
         async def beside(_node: Node) -> None:
             with trio.CancelScope(shield=True):
@@ -153,11 +151,11 @@ def test_a_killed_node_whose_tasks_shield_themselves_is_found_after_the_grace() 
         one, _two = await cluster.start(2, app, beside=beside)
         await cluster.settled()
         one.crash()
-        await trio.sleep(50)
+        await one.restart()
+        assert trio.current_time() < 5
+        await trio.sleep(10)
 
-    error = broken_by(rule)
-    assert 5 <= error.at <= 7
-    assert any("n1 was killed at 0." in what and "beside" in what for what in error.wrong)
+    simulate(rule)
 
 
 # ------------------------------------------------------------------------------------------------- what calls leave

@@ -16,6 +16,7 @@ import trio
 from swimring.rpc import Loopback, Pool
 from swimring.testing.network.sockets import SimulatedDatagrams, SimulatedListener
 from swimring.testing.network.streams import SimulatedStream
+from swimring.testing.runtime.killed_tasks import count_living_tasks
 from swimring.testing.runtime.task_gate import host_of
 from swimring.testing.runtime.trio_internals import scheduler
 
@@ -203,8 +204,8 @@ def work_of(node: Node) -> int:
 
 
 def count_tasks() -> int:
-    """Count all tasks of this event loop."""
-    return len(scheduler.GLOBAL_RUN_CONTEXT.runner.tasks)
+    """Count the tasks of this event loop, without those of killed processes."""
+    return count_living_tasks()
 
 
 def sockets_of(life: Life) -> list[str]:

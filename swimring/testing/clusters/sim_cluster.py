@@ -33,14 +33,17 @@ from swimring.testing.network.network import LAN, open_simulated_network
 from swimring.testing.runtime.determinism_guard import refusing
 from swimring.testing.runtime.history import AttemptRecorder, History
 from swimring.testing.runtime.sim_host import Clock
-from swimring.testing.runtime.simulation import dice
-from swimring.testing.runtime.task_gate import TaskGate, belonging_to
+from swimring.testing.runtime.simulation import dice, limiting_time
+from swimring.testing.runtime.system_tasks import run_process
+from swimring.testing.runtime.task_gate import TaskGate
+from swimring.testing.runtime.virtual_clock import VirtualClock
 from swimring.testing.storage.database import SimulatedDatabase
 from swimring.testing.storage.disk import Disks
 
 from .cluster_faults import Faults, names_of
 from .cluster_node import BaseCluster
 from .fault_plans import ALL_AT_ONCE, FAULT_KINDS, FaultKind, FaultStep, Plan, Scenario, StepSource, plan_faults
+from .killed_node import close_recipes, end_waits_in
 from .load import open_load
 from .resource_report import count_tasks, leftovers, sockets_of, suspected_leaks, tasks_by_host, tasks_of, work_of
 
@@ -157,14 +160,13 @@ class SimNode:
         self._node: Node | None = None
         self._killed = False
         self.killed_at: float | None = None
-        """The virtual time at which the current life was killed, while its tasks still end."""
+        """The virtual time at which the last life was killed; None from the next start on."""
         self.left_behind: list[str] = []
-        """Tasks and sockets that outlived the last life, a sentence each; see `swimring.testing.nothing_leaks`."""
+        """Tasks and sockets that outlived the last drain, a sentence each; see `swimring.testing.nothing_leaks`."""
         self._life: Life | None = None
         self._paused = False
         self._drain_requested = trio.Event()
         self._ended = trio.Event()
-        self._scope = trio.CancelScope()
 
     def __repr__(self) -> str:
         return f"<SimNode {self.name}, {'paused' if self.paused else 'running' if self.running else 'down'}>"
@@ -198,14 +200,14 @@ class SimNode:
     def crash(self) -> None:
         """Kill the process, as SIGKILL does: it sends no farewell, peers get resets and new connections are refused.
 
-        The machine runs on and keeps everything written to its disk, synced or not.
+        No ``finally`` block of its handlers runs. The machine runs on and keeps all writes to its disk, synced or not.
         """
-        self._kill("killed")
+        self._check_running()
         self._cluster.network.crash(self.name)
 
     def freeze(self) -> None:
         """Lose the machine: peers receive nothing, not even resets, and unsynced writes are lost."""
-        self._kill("machine lost")
+        self._check_running()
         self._cluster.network.freeze(self.name)
 
     def pause(self) -> None:
@@ -216,8 +218,7 @@ class SimNode:
         Raises:
             ConfigError: the node is not running.
         """
-        if not self.running:
-            raise _not_running(self.name)
+        self._check_running()
         if not self._paused:
             self._paused = True
             self._cluster.gate.stop(self.name)
@@ -250,8 +251,7 @@ class SimNode:
         Raises:
             ConfigError: the node is not running.
         """
-        if not self.running:
-            raise _not_running(self.name)
+        self._check_running()
         self._cluster.history.note_fault(f"drain {self.name}")
         self._drain_requested.set()
         await self._ended.wait()
@@ -277,33 +277,37 @@ class SimNode:
         await self._cluster.launch(self)
         return self.node
 
-    def _kill(self, how: str) -> None:
-        # Cancel the node before its sockets close: it then ends by cancellation, not by socket errors.
-        self.node.hurry()
-        self._killed, self.killed_at = True, trio.current_time()
-        self._scope.cancel()
-        self._paused = False
-        self._cluster.gate.resume(self.name)  # the tasks of a stopped process could not end
+    def _check_running(self) -> None:
+        if not self.running:
+            raise _not_running(self.name)
+
+    def abort(self, *, silently: bool) -> None:
+        """Kill all tasks; the network calls this when the life of the host ends."""
+        node, self._node = self._node, None
+        self._killed, self.killed_at, self._paused = True, trio.current_time(), False
+        self._cluster.gate.kill(self.name, spared=() if node is None else close_recipes(node))
+        if node is not None:
+            end_waits_in(node)
+        self._ended.set()
         self._cluster.history.end(self.name, "life", "pause")
-        self._cluster.history.note_fault(f"{self.name} {how}")
+        self._cluster.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
 
     async def live(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run one life from start to end."""
         self._drain_requested, self._ended = trio.Event(), trio.Event()
-        self._killed, self.left_behind = False, []
+        self._killed, self.killed_at, self.left_behind = False, None, []
+        life = self._cluster.network.at(self.name).life
+        life.process = self
         try:
-            with trio.CancelScope() as self._scope:
-                await self._run_node(task_status)
-        except* Exception:
-            if not self._killed:  # errors of a killed process have no effect outside of it
-                raise
+            await run_process(self.name, lambda: self._run_node(task_status))
         finally:
-            self._node = self.killed_at = None
-            if self._killed or self._drain_requested.is_set():  # otherwise the node failed, which fails the test
-                self.left_behind = left_behind(self.name, self._life, drained=not self._killed)
-            self._ended.set()
-            self._cluster.history.end(self.name, "life")
-            self._cluster.history.stir()
+            if life.alive:  # a life that was killed unwinds after the test, and must not touch a later one
+                self._node = life.process = None
+                if self._drain_requested.is_set():  # otherwise the node failed, which fails the test
+                    self.left_behind = left_behind(self.name, life)
+                self._ended.set()
+                self._cluster.history.end(self.name, "life")
+                self._cluster.history.stir()
 
     async def _run_node(self, task_status: trio.TaskStatus[None]) -> None:
         setup, cluster = self.setup, self._cluster
@@ -516,8 +520,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
 
     async def launch(self, node: SimNode) -> None:
         """Start one life of ``node``."""
-        with belonging_to(node.name):
-            await self._nursery.start(node.live, name=f"simulated {node.name}")
+        await self._nursery.start(node.live, name=f"simulated {node.name}")
 
     async def power_cut(self, seconds: Duration = 1.0) -> None:
         """Lose all running machines at once, and start them after ``seconds``, each at a random moment of a second.
@@ -776,6 +779,8 @@ class SimCluster(BaseCluster[SimNode], Faults):
         return [] if agree else list(self._views())
 
     async def _check_every_second(self) -> None:
+        if isinstance(clock := trio.lowlevel.current_clock(), VirtualClock):
+            clock.own_tasks.add(trio.lowlevel.current_task())
         with self._ticker:
             while True:
                 await trio.sleep(1)
@@ -854,6 +859,7 @@ async def open_sim_cluster(
     seal: str = "require",
     rules: Iterable[Invariant] | None = None,
     strict: bool = False,
+    time_limit: Duration | None = None,
 ) -> AsyncIterator[SimCluster]:
     """Open a cluster without nodes on its own network; the end of the block kills the nodes that still run.
 
@@ -866,11 +872,12 @@ async def open_sim_cluster(
         rules: invariants that hold from the start, as for `SimCluster.check`, and after all nodes have ended; None for
             `nothing_leaks`.
         strict: whether clocks, random numbers and Trio's sockets are refused instead of simulated.
+        time_limit: virtual seconds after which the simulation fails with `Deadlock`; see `run_simulation`.
     """
     chosen: tuple[Invariant, ...] = (nothing_leaks(),) if rules is None else tuple(rules)
     async with open_simulated_network(seed=seed, latency=latency) as network:
         gate = TaskGate(network.core.deliveries)
-        with gate.installed(), refusing(strict=strict):
+        with gate.installed(), refusing(strict=strict), limiting_time(time_limit):
             async with trio.open_nursery() as nursery:
                 cluster = SimCluster(network, gate, nursery, name=name, secret=secret, seal=seal)
                 if chosen:
@@ -898,10 +905,8 @@ def nothing_leaks(*, grace: Duration = 5.0, tasks: int = 1000) -> Invariant:
 
     Every simulated cluster has this rule from the start, unless `open_sim_cluster(rules=...)` replaces it. It means:
 
-    - **A node that has ended has left nothing.** When it ends, no task that one of its tasks started runs anywhere. A
-      drained node has also closed its sockets, its listener and its ends of connections; those of a killed process are
-      closed by the kernel.
-    - **A killed node ends.** Its tasks end within the grace.
+    - **A node that was drained has left nothing.** No task that one of its tasks started runs anywhere, and it has
+      closed its sockets, its listener and its ends of connections. A killed process can leave nothing.
     - **A call that has ended is gone on both ends.** Both ends of a connection have the same calls and streams, and a
       task waits for or serves each of them. Differences disappear within the grace. They are looked for once a virtual
       second, while both ends run, nothing is in transit between them and the cluster is quiet (`SimCluster.quiet_for`).
@@ -922,11 +927,10 @@ def nothing_leaks(*, grace: Duration = 5.0, tasks: int = 1000) -> Invariant:
     return nothing_leaks
 
 
-def left_behind(host: str, life: Life | None, *, drained: bool) -> list[str]:
-    """List the tasks and sockets of ``host`` that outlive it; the current task is the last of the node."""
+def left_behind(host: str, life: Life) -> list[str]:
+    """List the tasks and sockets of ``host`` that outlive its drain; the current task is the last of the node."""
     left = [f"{host} has ended, and its task {task} has not" for task in tasks_of(host)]
-    if drained and life is not None:
-        left += [f"{host} has left, and has not closed {socket}" for socket in sockets_of(life)]
+    left += [f"{host} has left, and has not closed {socket}" for socket in sockets_of(life)]
     return _shorten(left)
 
 
@@ -944,15 +948,9 @@ class _LeakCheck:
         now, due = trio.current_time(), False
         if now >= self._next:
             self._next, due = now + _CHECK_INTERVAL, True
-            yield from _shorten([*self._killed(cluster, now), *self._lasting_leaks(cluster, now)])
+            yield from _shorten(list(self._lasting_leaks(cluster, now)))
         if due or count_tasks() > self._count_tasks_above:
             yield from self._too_many_tasks(cluster)
-
-    def _killed(self, cluster: SimCluster, now: float) -> Iterator[str]:
-        for node in cluster.nodes:
-            if node.killed_at is not None and now - node.killed_at >= self._grace:
-                for task in tasks_of(node.name):
-                    yield f"{node.name} was killed at {node.killed_at:.3f} s, and its task {task} goes on"
 
     def _lasting_leaks(self, cluster: SimCluster, now: float) -> Iterator[str]:
         before, self._since = self._since, {}

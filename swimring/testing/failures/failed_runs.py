@@ -16,6 +16,7 @@ import trio
 
 from swimring.testing.clusters.fault_plans import Scenario
 from swimring.testing.clusters.sim_cluster import InvariantBroken
+from swimring.testing.runtime.watchdog import Deadlock
 
 from .picture import draw
 from .reduction import MOST_ITERATIONS, Reduction, describe
@@ -82,6 +83,8 @@ def _leaves(error: BaseException | None) -> list[BaseException]:
 def _signature(error: BaseException) -> str:
     if isinstance(error, InvariantBroken):
         return f"rule {error.name}"
+    if isinstance(error, Deadlock):
+        return f"deadlock {error.waits[:1]}"
     places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
     own = [place for place in places if not place[0].startswith(_LIBRARIES)]
     return f"{type(error).__qualname__} {own} {places[-1:]}"

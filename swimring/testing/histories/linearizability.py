@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from swimring.errors import CallError, ConfigError
+from swimring.testing.runtime.killed_tasks import time_of_process
 from swimring.testing.runtime.task_gate import current_host
 
 from .models import UNKNOWN, Model, Operation
@@ -142,7 +143,7 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
         call.mistake = error
         raise
     finally:
-        call.latency = trio.current_time() - call.time
+        call.latency = time_of_process() - call.time
         if history.drawn and call in history.calls:
             drawn_calls().append(call)
     call.ended = history.next_moment()

@@ -29,7 +29,8 @@ from swimring.testing.runtime.history import History
 from swimring.testing.runtime.host_answers import register
 from swimring.testing.runtime.sim_host import Clock, SimulatedHost
 from swimring.testing.runtime.simulation import current_seed, dice
-from swimring.testing.runtime.task_gate import TaskGate, belonging_to
+from swimring.testing.runtime.system_tasks import run_process
+from swimring.testing.runtime.task_gate import TaskGate
 
 from .network_core import Counters, HostStatistics, Life, NetworkCore, Trace
 from .packet_faults import (
@@ -541,7 +542,6 @@ class SimProcess:
         self._args = args
         self._running = self._paused = False
         self._result: Any = None
-        self._scope = trio.CancelScope()
         self._ended = trio.Event()
         self._ended.set()
 
@@ -559,7 +559,7 @@ class SimProcess:
         return self._paused
 
     def crash(self) -> None:
-        """Kill the process, as SIGKILL does: peers get resets, and new connections are refused."""
+        """Kill the process, as SIGKILL does: no ``finally`` block runs, peers get resets, connections are refused."""
         self._check_running()
         self._table.network.crash(self.name)
 
@@ -605,37 +605,40 @@ class SimProcess:
             raise ConfigError("process", self.name, "this process is not running")
 
     def abort(self, *, silently: bool) -> None:
-        """Cancel all tasks; the network calls this when the life of the host ends."""
+        """Kill all tasks; the network calls this when the life of the host ends."""
         if self._running:
-            self._running = self._paused = False
-            self._scope.cancel()
-            self._table.gate.resume(self.name)  # the tasks of a stopped process could not end
+            self._table.gate.kill(self.name)
+            self._end()
             self._table.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
+
+    def _end(self) -> None:
+        self._running = self._paused = False
+        self._table.history.end(self.name, "life", "pause")
+        self._ended.set()
 
     async def live(self, *, task_status: trio.TaskStatus[Any]) -> None:
         """Run one life from start to end."""
         network = self._table.network
         network.host(self.name).clock = self.clock
         life = network.at(self.name).life
-        life.opened(self)  # before its sockets: the tasks then end by cancellation, not by socket errors
+        life.process = self
         self._running, self._result, self._ended = True, None, trio.Event()
         self._table.history.begin("life", self.name, f"{self.name} runs")
+
+        async def main() -> Any:
+            if "task_status" in inspect.signature(self._function).parameters:
+                return await self._function(*self._args, task_status=task_status)
+            task_status.started()
+            return await self._function(*self._args)
+
+        result = None
         try:
-            with trio.CancelScope() as self._scope:
-                if "task_status" in inspect.signature(self._function).parameters:
-                    self._result = await self._function(*self._args, task_status=task_status)
-                else:
-                    task_status.started()
-                    self._result = await self._function(*self._args)
-        except Exception:
-            if self._running:  # errors of a killed process have no effect outside of it
-                raise
+            result = await run_process(self.name, main)
         finally:
-            self._running = False
-            self._table.history.end(self.name, "life", "pause")
-            if life.alive:
+            if life.alive:  # a life that was killed unwinds after the test, and must not touch a later one
+                self._result = result
+                self._end()
                 life.end(silently=False)
-            self._ended.set()
 
 
 class ProcessTable:
@@ -657,19 +660,18 @@ class ProcessTable:
         self._undo = undo
 
     async def launch(self, process: SimProcess) -> None:
-        """Start a life of ``process``, after the tasks of the last process on its host have ended."""
+        """Start a life of ``process``."""
         current_seed()  # raises outside of a simulation, where the sockets of the program would be real
         before = self.by_host.get(process.name, process)
         if before.running:
             raise ConfigError("host", process.name, "a process runs there: crash it first, or choose another host")
-        await before.wait()
+        await trio.lowlevel.checkpoint()
         if self.gate is self._unused_gate:  # only on demand, since Trio has one run queue for all networks
             self._undo.enter_context(self.gate.installed())
             self._unused_gate = None
         self.network.at(process.name)  # raises if no host can have this name
         self.by_host[process.name] = process
-        with belonging_to(process.name):
-            process.started = await self._nursery.start(process.live, name=f"simulated {process.name}")
+        process.started = await self._nursery.start(process.live, name=f"simulated {process.name}")
 
     def kill_all(self) -> None:
         """Kill the processes that still run."""

@@ -120,6 +120,8 @@ class Life:
         self.number = number
         self.counters = counters
         self.alive = True
+        self.process: Resource | None = None
+        """The program or node that runs in this life, and is killed at its end."""
         self._sockets: dict[Resource, None] = {}  # a dict keeps the order of opening, in which they end
 
     def __repr__(self) -> str:
@@ -134,11 +136,13 @@ class Life:
         self._sockets.pop(resource, None)
 
     def end(self, *, silently: bool) -> None:
-        """Abort all open resources."""
+        """Abort all open resources, and then the process: whatever its end sets off can send nothing."""
         self.alive = False
         for resource in list(self._sockets):
             resource.abort(silently=silently)
         self._sockets.clear()
+        if self.process is not None:
+            self.process.abort(silently=silently)
 
 
 class NetworkCore:

@@ -170,6 +170,11 @@ def find_waiting_call(primitive: str) -> CallSite | None:
     return None
 
 
+def runs_code_of_user(task: trio.lowlevel.Task) -> bool:
+    """Return whether ``task`` waits inside of a function of the user."""
+    return any(origin_of(frame.f_code.co_filename) is Origin.USER for frame, _ in task.iter_await_frames())
+
+
 def _find_in(task: trio.lowlevel.Task, primitive: str) -> CallSite | None:
     called = primitive
     for frame, line in reversed(list(task.iter_await_frames())):

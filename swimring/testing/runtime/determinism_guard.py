@@ -38,6 +38,7 @@ import trio
 from swimring.errors import ConfigError
 
 from .call_sites import Origin, find_refused_call, find_waiting_call, origin_of
+from .killed_tasks import is_unwinding
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -126,7 +127,8 @@ class DeterminismGuard:
             culprit = find_waiting_call(primitive) or (None if forgiving else culprit)
         if culprit is not None:
             refusal = NotRepeatable(culprit, instead)
-            self.caught = self.caught or refusal
+            if not is_unwinding():
+                self.caught = self.caught or refusal
             raise refusal
 
 
@@ -155,6 +157,11 @@ def allow(reason: str) -> Iterator[None]:
         yield
     finally:
         _allowed.reset(token)
+
+
+def is_allowed_in(task: trio.lowlevel.Task) -> bool:
+    """Return whether ``task`` is within `allow`."""
+    return task.context.get(_allowed, False)
 
 
 def ask(primitive: str, instead: str = _THREAD) -> None:

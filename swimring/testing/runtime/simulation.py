@@ -23,11 +23,15 @@ from .call_sites import note_start
 from .determinism_guard import ask, guarded, refusing
 from .host_answers import answered
 from .sim_host import dice as dice
+from .system_tasks import spawn_system_task
 from .trio_internals import check_trio, scheduler, threads
 from .virtual_clock import VirtualClock
+from .watchdog import Watchdog
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator, MutableSequence
+
+    from swimring._internal.durations import Duration
 
 Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
@@ -41,7 +45,9 @@ _running: list[int] = []
 """The seed of the running simulation, if there is one. There cannot be two: the replaced names are global."""
 
 
-def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int, strict: bool = False) -> T:
+def run_simulation(
+    main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int, strict: bool = False, time_limit: Duration | None = None
+) -> T:
     """Run ``main(*args)`` to its end in virtual time, and return what it returns.
 
     Whenever every task waits, the clock jumps to the next deadline, so that hours take milliseconds. Clocks, random
@@ -49,6 +55,8 @@ def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int, s
     not repeat (real files, sockets, threads, processes) are refused where they are made, except within `allow`.
 
     Raises:
+        Deadlock: nothing is left that could wake a task, or ``main`` runs for more than ``time_limit`` virtual seconds.
+            The default is six hours, of which only the seconds count in which a timer fires.
         NotRepeatable: such a call was made, even if the code under test has caught the refusal.
         ConfigError: this version of Trio cannot run simulations, or a simulation is running already.
         BaseException: what ``main`` raises, with a note that names the seed.
@@ -57,11 +65,12 @@ def run_simulation(main: Callable[[*Ts], Awaitable[T]], *args: *Ts, seed: int, s
     if _running:
         raise ConfigError("seed", seed, "one simulation at a time in a process: Trio's scheduler is global")
     _running.append(seed)
-    clock = VirtualClock()
+    clock = VirtualClock(watchdog := Watchdog())
     try:
         with (
             _seeded_scheduler(seed), _seeded_random(seed), _no_threads(), _cheap_sleep(clock), _cheap_scheduler(clock),
-            _few_system_calls(), _few_collections(), answered(seed, run_simulation.__code__) as dates,
+            _own_system_tasks(), _ended_by(watchdog), watchdog.limited(time_limit, now=0.0),
+            _few_system_calls(watchdog), _few_collections(), answered(seed, run_simulation.__code__) as dates,
             guarded(run_simulation.__code__, dates), refusing(strict=strict),
         ):  # fmt: skip
             return trio.run(main, *args, clock=clock)
@@ -81,6 +90,39 @@ def current_seed() -> int:
     if not _running:
         raise ConfigError("seed", None, "outside run_simulation a seed has to be given")
     return _running[0]
+
+
+def limiting_time(time_limit: Duration | None) -> contextlib.AbstractContextManager[None]:
+    """Return a block that fails with `Deadlock` after ``time_limit`` virtual seconds; None changes nothing.
+
+    Raises:
+        ConfigError: the limit is not above 0, or no simulation is running.
+    """
+    clock = trio.lowlevel.current_clock()
+    if isinstance(clock, VirtualClock) and clock.watchdog is not None:
+        return clock.watchdog.limited(time_limit, now=clock.current_time())
+    if time_limit is not None:
+        raise ConfigError("time_limit", time_limit, "only inside of run_simulation")
+    return contextlib.nullcontext()
+
+
+@contextlib.contextmanager
+def _ended_by(watchdog: Watchdog) -> Iterator[None]:
+    """Raise the failure of ``watchdog``, if it has cancelled the run, in place of whatever came of that."""
+    try:
+        yield
+    except BaseException as error:
+        if watchdog.failure is None or isinstance(error, KeyboardInterrupt):
+            raise
+    if watchdog.failure is not None:
+        raise watchdog.failure from None
+
+
+@contextlib.contextmanager
+def _own_system_tasks() -> Iterator[None]:
+    with contextlib.ExitStack() as undo:
+        _replace(undo, scheduler.Runner, "spawn_system_task", new=spawn_system_task)
+        yield
 
 
 @contextlib.contextmanager
@@ -261,7 +303,7 @@ class _DeadlineChange:
 
 
 @contextlib.contextmanager
-def _few_system_calls() -> Iterator[None]:
+def _few_system_calls(watchdog: Watchdog) -> Iterator[None]:
     """Ask the operating system for events only now and then while tasks can run: only `allow` lets events occur."""
     manager: Any = vars(scheduler)["TheIOManager"]
     if sys.platform == "win32":
@@ -270,8 +312,11 @@ def _few_system_calls() -> Iterator[None]:
     original, iterations = manager.get_events, itertools.count()
 
     def get_events(self: Any, timeout: float) -> Any:
-        if not timeout and next(iterations) % _ITERATIONS_PER_SYSTEM_CALL and scheduler.GLOBAL_RUN_CONTEXT.runner.runq:
-            return []
+        if not timeout:
+            if not next(iterations) % _ITERATIONS_PER_SYSTEM_CALL:
+                watchdog.count_iterations(_ITERATIONS_PER_SYSTEM_CALL)
+            elif scheduler.GLOBAL_RUN_CONTEXT.runner.runq:
+                return []
         return original(self, timeout)
 
     with contextlib.ExitStack() as undo:

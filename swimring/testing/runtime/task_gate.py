@@ -16,10 +16,11 @@ import trio
 
 from swimring.errors import ConfigError
 
+from .killed_tasks import is_killed, kill_tasks, living_tasks
 from .trio_internals import scheduler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Container, Iterator
 
     from .delivery_queue import DeliveryQueue
 
@@ -35,6 +36,7 @@ class TaskGate:
         self._queue = _RunQueue()
         self._stopped: dict[str, list[trio.lowlevel.Task]] = {}
         self._delays: dict[str, float] = {}
+        self._delayed: dict[trio.lowlevel.Task, str] = {}
 
     @contextlib.contextmanager
     def installed(self) -> Iterator[None]:
@@ -60,6 +62,14 @@ class TaskGate:
         for task in self._stopped.pop(host, ()):
             self._queue.admit(task)
         self._update_filter()
+
+    def kill(self, host: str, *, spared: Container[trio.lowlevel.Task] = ()) -> None:
+        """Run no further step of the tasks that ``host`` has now, but for those ``spared``; see `killed_tasks`."""
+        kill_tasks(lambda: [task for task in living_tasks() if host_of(task) == host and task not in spared])
+        # They unwind when this gate is gone, so it must not keep them.
+        self.resume(host)
+        for task in [task for task, its_host in self._delayed.items() if its_host == host]:
+            self._run_delayed(task)
 
     @contextlib.contextmanager
     def delay(self, host: str, seconds: float) -> Iterator[None]:
@@ -92,10 +102,14 @@ class TaskGate:
         delay = self._delays.get(host)
         if delay is None:
             return True
-        self._deliveries.schedule(trio.current_time() + delay, lambda: self._run_delayed(host, task))
+        self._delayed[task] = host
+        self._deliveries.schedule(trio.current_time() + delay, lambda: self._run_delayed(task))
         return False
 
-    def _run_delayed(self, host: str, task: trio.lowlevel.Task) -> None:
+    def _run_delayed(self, task: trio.lowlevel.Task) -> None:
+        host = self._delayed.pop(task, None)
+        if host is None:
+            return  # it was killed meanwhile
         if host in self._stopped:
             self._stopped[host].append(task)
         else:
@@ -118,13 +132,13 @@ class _RunQueue(deque[trio.lowlevel.Task]):
 
 
 def host_of(task: trio.lowlevel.Task) -> str | None:
-    """Return the host to which ``task`` belongs; None if it belongs to no simulated node.
+    """Return the host to which ``task`` belongs; None if it belongs to no simulated process, or was killed.
 
     These are the tasks that a task of the host has started, wherever they run, and those inside of nurseries of the
     host, whatever has started them: when the test makes a call, the connection that it dials belongs to the node.
     """
     ancestor: trio.lowlevel.Task | None = task
-    while ancestor is not None:
+    while ancestor is not None and not is_killed(ancestor):
         host = ancestor.context.get(_host)
         if host is not None:
             return host
@@ -140,6 +154,11 @@ def current_host() -> str | None:
 def parent_host(task: trio.lowlevel.Task) -> str | None:
     """Return the host whose tasks have started ``task``."""
     return task.context.get(_host)
+
+
+def assign_to(host: str) -> None:
+    """Assign the current task, and the tasks that it starts, to ``host``."""
+    _host.set(host)
 
 
 @contextlib.contextmanager

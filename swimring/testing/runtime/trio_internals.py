@@ -23,6 +23,9 @@ _USED: Final = {
         "_r", "_ALLOW_DETERMINISTIC_SCHEDULING", "GLOBAL_RUN_CONTEXT", "Runner.runq", "Runner.tasks",
         "Runner.waiting_for_idle", "Task._counter", "CancelStatus.__init__", "TheIOManager.get_events",
         "current_time", "Value", "Instruments.add_instrument", "CancelScope._might_change_registered_deadline",
+        "WaitTaskRescheduled", "Runner.spawn_impl", "Runner.spawn_system_task", "Runner.system_nursery",
+        "Runner.main_task_outcome", "Task._attempt_abort", "Task._activate_cancel_status",
+        "Nursery._check_nursery_closed", "EntryQueue.size",
     ),
     "trio._threads": ("start_thread_soon",),
 }  # fmt: skip

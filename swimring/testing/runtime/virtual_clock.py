@@ -22,19 +22,23 @@ from .trio_internals import scheduler
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+    from .watchdog import Watchdog
+
 _LONG_SLEEP: Final = 999_999_999.0
 
 
 class Alarm:
     """A function that the clock calls at a time, which can be set repeatedly."""
 
-    __slots__ = ("due", "ring")
+    __slots__ = ("due", "is_own", "ring")
 
-    def __init__(self, ring: Callable[[], None]) -> None:
+    def __init__(self, ring: Callable[[], None], *, is_own: bool = False) -> None:
         """Create an unset alarm. The clock calls ``ring`` between iterations of the event loop. It must not raise."""
         self.due = math.inf
         """The time of the next call. The call resets it to infinity."""
         self.ring = ring
+        self.is_own = is_own
+        """Whether it only watches the test, so that it cannot end a deadlock."""
 
 
 class _Sleeper:
@@ -57,7 +61,11 @@ class _Sleeper:
 class VirtualClock(trio.abc.Clock):
     """A clock that starts at zero and moves from deadline to deadline."""
 
-    def __init__(self) -> None:
+    def __init__(self, watchdog: Watchdog | None = None) -> None:
+        """Create a clock that asks ``watchdog`` before it jumps, or waits for ever."""
+        self.watchdog = watchdog
+        self.own_tasks: set[trio.lowlevel.Task | None] = set()
+        """Tasks that only watch the test, so that their timers cannot end a deadlock."""
         self._now = 0.0
         self._alarms: list[Alarm] = []
         self._sleepers: list[tuple[float, int, _Sleeper]] = []
@@ -66,9 +74,9 @@ class VirtualClock(trio.abc.Clock):
     def __repr__(self) -> str:
         return f"<VirtualClock, time={self._now:.7f}>"
 
-    def alarm(self, ring: Callable[[], None]) -> Alarm:
+    def alarm(self, ring: Callable[[], None], *, is_own: bool = False) -> Alarm:
         """Add an alarm. Every jump looks at all alarms, so there should be few."""
-        alarm = Alarm(ring)
+        alarm = Alarm(ring, is_own=is_own)
         self._alarms.append(alarm)
         return alarm
 
@@ -107,11 +115,31 @@ class VirtualClock(trio.abc.Clock):
         """Jump, because no task can run, unless a task waits for that (`trio.testing.wait_all_tasks_blocked`)."""
         due = min(deadline, self._next())
         if due > self._now:
-            if due == math.inf or scheduler.GLOBAL_RUN_CONTEXT.runner.waiting_for_idle:
+            runner = scheduler.GLOBAL_RUN_CONTEXT.runner
+            if runner.entry_queue.size():  # a function of `run_sync_soon` is due now, and its wake-up is on the way
+                return 0.0
+            if runner.waiting_for_idle:
+                return _LONG_SLEEP
+            if self.watchdog is not None and self._is_stopped(self.watchdog, due, deadline):
+                return 0.0
+            if due == math.inf:
                 return _LONG_SLEEP
             self._now = due
         self._wake()
         return 0.0
+
+    def _is_stopped(self, watchdog: Watchdog, due: float, deadline: float) -> bool:
+        """Return whether ``watchdog`` ends the run instead of a jump to ``due``. Trio's next timer is ``deadline``."""
+        sleepers = self._sleepers
+        if (
+            deadline == math.inf
+            and all(sleeper.task is None or sleeper.task in self.own_tasks for _, _, sleeper in sleepers)
+            and all(alarm.is_own or alarm.due == math.inf for alarm in self._alarms)
+            and watchdog.stops_wait()
+        ):
+            return True
+        is_own = bool(sleepers) and sleepers[0][0] == due and sleepers[0][2].task in self.own_tasks
+        return due != math.inf and watchdog.stops_jump(due, is_own=is_own)
 
     def _next(self) -> float:
         """Return the time of the next alarm or sleeper."""

@@ -10,7 +10,7 @@ import trio
 
 from swimring import CallError, NodeClosed
 from swimring.recipes import Conflict, KeyValue, LockLost, Locks, Message, Schedule, Sets, SortedSets, Topics
-from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import also_on_kill, current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.quick_profile import QUICK
 
 
@@ -66,10 +66,8 @@ async def hold_in_a_partition(*, durable):
                     overlaps.extend(trio.current_time() for _ in inside)
                     inside.add(node.name)
                     fences.append(lock.fence.number)
-                    try:
+                    with also_on_kill(inside.discard, node.name):
                         await trio.sleep(rng.choice([0.2, 4]))
-                    finally:
-                        inside.discard(node.name)
             await trio.sleep(0.1)
 
     async with open_sim_cluster() as cluster:

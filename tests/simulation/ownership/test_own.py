@@ -12,7 +12,7 @@ import trio
 
 from swimring.errors import NodeClosed, OwnershipLost
 from swimring.service import Reminder, Request, Service
-from swimring.testing import SimCluster, current_seed, dice, open_sim_cluster, run_simulation
+from swimring.testing import SimCluster, also_on_kill, current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.counter_cluster import one_owner_at_a_time
 
 if TYPE_CHECKING:
@@ -58,10 +58,8 @@ class Cron:
             while True:
                 async with node.own("job", Runs, replicas=1) as own:
                     self.running.add(node.name)
-                    try:
+                    with also_on_kill(self.running.discard, node.name):
                         await self._work(own)
-                    finally:
-                        self.running.discard(node.name)
 
     async def _work(self, own: Own[Runs]) -> None:
         state = await own.restore() or Runs()

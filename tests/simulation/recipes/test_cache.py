@@ -11,7 +11,7 @@ import trio
 from swimring import NodeClosed
 from swimring.recipes import Cache
 from swimring.recipes.cache.shared_loads import SharedLoads
-from swimring.testing import current_seed, dice
+from swimring.testing import also_on_kill, current_seed, dice
 from tests.support.counter_cluster import fail_one, grown
 from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
@@ -42,12 +42,10 @@ class Source:
             self.wrong.append(f"{trio.current_time():.2f}: a second load of {key}")
         self.loading[key] += 1
         self.loads += 1
-        try:
+        with also_on_kill(self.loading.subtract, [key]):
             found = len(self.changed[key]) - 1
             await trio.sleep(self.rng.choice([0, 0.1, 1.5]))
             return found
-        finally:
-            self.loading[key] -= 1
 
     async def read(self, node: SimNode) -> None:
         """Read all the time through one node."""

@@ -15,7 +15,7 @@ from swimring import SwimringError
 from swimring.recipes import Run, Schedule
 from swimring.recipes.schedule import _now
 from swimring.recipes.schedule.job_clock import JobTimes
-from swimring.testing import SimCluster, current_seed, dice
+from swimring.testing import SimCluster, also_on_kill, current_seed, dice
 from tests.support.counter_cluster import fail_one, grown
 from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
@@ -49,13 +49,11 @@ class Journal:
         self._check(run)
         self.running.add(run.name)
         self.runs[run.name].append(run)
-        try:
+        with also_on_kill(self.running.discard, run.name):
             for step in range(run.saved or 0, 3):
                 await trio.sleep(rng.uniform(0, EVERY))
                 await run.save(step + 1)
                 self.kept[run.name, run.due] = step + 1
-        finally:
-            self.running.discard(run.name)
 
     def _check(self, run: Run) -> None:
         if run.name in self.running:

@@ -1,0 +1,64 @@
+"""End the waits of the test inside of a node that was killed.
+
+The tasks of a killed node never run again, so nothing would wake a task of the test that waits for a call, a stream or
+an event of that node. This module closes the same tables as the node's own ``finally`` blocks, and no more.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swimring.testing.runtime.call_sites import runs_code_of_user
+
+from .resource_report import connections_of
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    import trio
+
+    from swimring.node import Node
+
+
+def close_recipes(node: Node) -> set[trio.lowlevel.Task]:
+    """Cancel the resources of swimring's recipes on ``node``; return their tasks, which have to run to their end.
+
+    A subscription of the test waits in such a resource. These tasks run no code of the user, and reach the outside only
+    through the node, which is closed.
+    """
+    resources, names = node._wiring._resources, set()
+    if resources is None:
+        return set()
+    for resource, life in resources._lives.items():
+        if getattr(resource.opener, "__module__", "").startswith("swimring.recipes."):
+            names.add(f"swimring resource {resource}")
+            life.closing.set()
+            life.scope.cancel()
+    return {task for root in resources._nursery.child_tasks if root.name in names for task in _own_tasks(root)}
+
+
+def _own_tasks(task: trio.lowlevel.Task) -> Iterator[trio.lowlevel.Task]:
+    if not runs_code_of_user(task):
+        yield task
+        for nursery in task.child_nurseries:
+            for child in nursery.child_tasks:
+                yield from _own_tasks(child)
+
+
+def end_waits_in(node: Node) -> None:
+    """Fail the calls that other tasks make through ``node``, now and later. Its sockets have to be closed already."""
+    node._instruments._set_observers(())  # they are code of the killed process
+    node.hurry()
+    node._wiring.has_left = True
+    assert node._wiring.router is not None
+    node._wiring.router.close()
+    pool, loopback = connections_of(node)
+    pool.close()
+    loopback.close()
+    for connection in (*pool.connections, *filter(None, [loopback._calling])):
+        connection._end()
+    node.ownership.close()
+    node.ownership.stop()
+    node._wiring.tracking.close()
+    node._rebalancer.close()
+    node._gossiper.close()

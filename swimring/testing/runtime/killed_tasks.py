@@ -1,0 +1,209 @@
+"""Take the tasks of a killed process out of the run, so that none of its code runs after the kill.
+
+SIGKILL runs no ``finally`` block. A cancellation runs all of them, and a server that saves its buffer there would pass:
+
+    write acknowledged -> crash -> finally: save the buffer -> restart: nothing is lost
+
+Trio cannot discard a task, so a killed task is held. Trio runs each step of a task as ``task.context.run(step)``, and
+a held task gets a stand-in for its context that keeps the step instead. That also catches a task that is in the
+scheduler's current batch, and costs other tasks nothing. When the main task has ended, the held tasks are cancelled
+and unwind, because Trio cannot end before they have.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+import trio
+
+from .trio_internals import scheduler
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Iterator
+    from contextvars import Context
+
+_held: Final = trio.lowlevel.RunVar["_HeldTasks"]("swimring_held_tasks")
+_at_kill: Final[dict[contextlib.ExitStack, trio.lowlevel.Task]] = {}
+"""What the open blocks of `also_on_kill` call, each with its task."""
+
+
+@contextlib.contextmanager
+def also_on_kill(function: Callable[..., object], /, *args: object) -> Iterator[None]:
+    """Call ``function(*args)`` at the end of the block, or at the kill of its process, whichever comes first.
+
+    This is a ``finally`` for the bookkeeping of a test, and for fakes of what outlives a process: a database releases
+    the locks of a connection that breaks.
+    """
+    with contextlib.ExitStack() as once:
+        once.callback(function, *args)
+        once.callback(_at_kill.pop, once)
+        _at_kill[once] = trio.lowlevel.current_task()
+        yield
+
+
+def is_killed(task: trio.lowlevel.Task) -> bool:
+    """Return whether ``task`` belongs to a process that was killed."""
+    return isinstance(task.context, _HeldContext)
+
+
+def living_tasks() -> Iterator[trio.lowlevel.Task]:
+    """Yield the tasks of this event loop that were not killed."""
+    return (task for task in scheduler.GLOBAL_RUN_CONTEXT.runner.tasks if not is_killed(task))
+
+
+def count_living_tasks() -> int:
+    """Count the tasks of this event loop that were not killed."""
+    held = _held.get(None)
+    return len(scheduler.GLOBAL_RUN_CONTEXT.runner.tasks) - (0 if held is None else len(held.tasks))
+
+
+def is_unwinding() -> bool:
+    """Return whether the main task has ended, and killed tasks unwind. Nothing that they do then counts."""
+    held = _held.get(None) if trio.lowlevel.in_trio_run() else None
+    return held is not None and held.is_unwinding
+
+
+def time_of_process() -> float:
+    """Return the virtual time; for a killed task that unwinds, the time of its kill."""
+    context: object = trio.lowlevel.current_task().context if trio.lowlevel.in_trio_task() else None
+    return context.killed_at if isinstance(context, _HeldContext) else trio.current_time()
+
+
+def kill_tasks(find: Callable[[], Iterable[trio.lowlevel.Task]]) -> None:
+    """Hold the tasks that ``find`` returns. If the current task is among them, it is held from its next wait on."""
+    held = _held.get(None)
+    if held is None:
+        _held.set(held := _HeldTasks())
+        scheduler.GLOBAL_RUN_CONTEXT.runner.spawn_impl(held.unwind_at_the_end, (), _system(), None, system_task=True)
+    tasks = list(find())
+    current = trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else None
+    if current in tasks:  # it may start further tasks before it waits, so all are looked up again then
+        trio.lowlevel.add_instrument(_AfterThisStep(lambda: held.add(find())))
+    else:
+        held.add(tasks)
+
+
+def interrupt(task: trio.lowlevel.Task) -> bool:
+    """Cancel the wait of ``task`` even inside of a shield; return whether that has woken it."""
+    waiting: Any = task
+    if waiting._abort_func is None:
+        return False
+    waiting._attempt_abort(_raise_cancelled)
+    return waiting._next_send_fn is not None
+
+
+def _raise_cancelled() -> NoReturn:
+    raise trio.Cancelled._create(source="explicit", reason="the simulation has ended this task")
+
+
+def _system() -> Any:
+    return scheduler.GLOBAL_RUN_CONTEXT.runner.system_nursery
+
+
+class _AfterThisStep(trio.abc.Instrument):
+    """Calls a function when the current task waits or ends."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:  # noqa: ARG002 - Trio's signature
+        trio.lowlevel.remove_instrument(self)
+        self._function()
+
+
+class _HeldTasks:
+    """The killed tasks of one event loop."""
+
+    def __init__(self) -> None:
+        self.tasks: dict[trio.lowlevel.Task, _HeldContext] = {}
+        self.is_unwinding = False
+        self._all_ended = trio.Event()
+
+    def add(self, found: Iterable[trio.lowlevel.Task]) -> None:
+        tasks = sorted(found, key=lambda task: task._counter)
+        for task in tasks:
+            task.context = self.tasks[task] = _HeldContext(task, self)  # type: ignore[assignment]
+        for task in tasks:
+            if task.parent_nursery is not None and not is_killed(task.parent_nursery.parent_task):
+                self.tasks[task].is_root = True
+                _move_to_system_nursery(task)  # a nursery of the test must not wait for it
+        for task in tasks:
+            interrupt(task)  # a task that stayed in the queue of a lock or a channel would take from living ones
+        for once in [once for once, task in reversed(_at_kill.items()) if is_killed(task)]:
+            once.close()
+
+    def forget(self, task: trio.lowlevel.Task) -> None:
+        del self.tasks[task]
+        if not self.tasks:
+            self._all_ended.set()
+
+    async def unwind_at_the_end(self) -> None:
+        try:
+            await trio.sleep_forever()  # Trio cancels the system nursery when the main task has ended
+        finally:
+            self.is_unwinding = True
+            for context in list(self.tasks.values()):
+                context.release()
+            disabled = logging.root.manager.disable
+            logging.disable(logging.CRITICAL)  # a killed process writes no log
+            try:
+                with trio.CancelScope(shield=True):
+                    if self.tasks:
+                        await self._all_ended.wait()
+            finally:
+                logging.disable(disabled)
+
+
+class _HeldContext:
+    """Takes the place of the context of a killed task, and keeps its next step until `release`."""
+
+    def __init__(self, task: trio.lowlevel.Task, held: _HeldTasks) -> None:
+        self.killed_at = trio.current_time()
+        self.is_root = False
+        """Whether the parent of the task was not killed with it."""
+        self._task, self._held = task, held
+        self._context: Context = task.context
+        self._step: tuple[Callable[[Any], Any], Any] | None = None
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def run(self, send: Callable[[Any], Any], value: Any) -> Any:
+        if not self._held.is_unwinding:
+            self._step = send, value
+            return scheduler.WaitTaskRescheduled(lambda _raise_cancel: trio.lowlevel.Abort.FAILED)
+        step, self._step = self._step or (send, value), None
+        try:
+            return self._context.run(*step)
+        except BaseException as end:
+            self._held.forget(self._task)
+            if self.is_root and not isinstance(end, KeyboardInterrupt):
+                raise StopIteration from None  # errors of a killed process have no effect outside of it
+            raise
+        finally:
+            if self._task.context is not self:  # `trio.from_thread.run` exchanges the context of a task
+                self._context, self._task.context = self._task.context, self  # type: ignore[assignment]
+
+    def release(self) -> None:
+        if self._step is not None:
+            trio.lowlevel.reschedule(self._task)
+
+
+def _move_to_system_nursery(task: Any) -> None:
+    """Give ``task`` another parent, as ``task_status.started`` does."""
+    old, new = task._parent_nursery, _system()
+    if old is new:
+        return
+    status = task._cancel_status
+    if status is old._cancel_status:
+        task._activate_cancel_status(new._cancel_status)
+    else:
+        while status.parent is not old._cancel_status:
+            status = status.parent
+        status.parent = new._cancel_status
+    old._children.remove(task)
+    new._children.add(task)
+    task._parent_nursery, task._eventual_parent_nursery = new, None
+    old._check_nursery_closed()

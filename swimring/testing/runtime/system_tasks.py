@@ -1,0 +1,51 @@
+"""Give each simulated process its own system nursery, as a real process has in its own `trio.run`.
+
+Otherwise a task from `trio.lowlevel.spawn_system_task` would belong to no host: it would send through a partition, and
+outlive its process.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import trio
+
+from .task_gate import assign_to, current_host
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from contextvars import Context
+
+T = TypeVar("T")
+
+_nurseries: Final = trio.lowlevel.RunVar[dict[str | None, trio.Nursery]]("swimring_system_nurseries")
+
+
+async def run_process(host: str, main: Callable[[], Awaitable[T]]) -> T:
+    """Run ``main`` as the main task of a process on ``host``. Its system tasks are cancelled when it ends."""
+    assign_to(host)
+    nurseries = _nurseries.get({})
+    _nurseries.set(nurseries)
+    async with trio.open_nursery() as nursery:
+        nurseries[host] = nursery
+        try:
+            return await main()
+        except BaseException as error:  # noqa: BLE001 - raised below, where the nursery puts it into no group
+            failure = error
+        finally:
+            nursery.cancel_scope.cancel()
+    raise failure
+
+
+def spawn_system_task(
+    runner: Any, function: Callable[..., Any], *args: Any, name: object = None, context: Context | None = None
+) -> Any:
+    """Replace the method of Trio's runner: start the task in the process of the caller, if that has one."""
+    host, nursery = current_host(), runner.system_nursery
+    if host is not None:
+        context = (runner.system_context if context is None else context).copy()
+        context.run(assign_to, host)
+        own: Any = _nurseries.get({}).get(host)
+        if own is not None and not own._closed:  # noqa: SLF001
+            nursery = own
+    return runner.spawn_impl(function, args, nursery, name, system_task=True, context=context)

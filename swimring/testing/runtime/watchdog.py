@@ -1,0 +1,169 @@
+"""Fail a simulation that would never end, and say where its tasks wait.
+
+A deadlock is certain when every task waits and no timer is left that could wake one. Nodes and heartbeats always have
+timers, so such a run fails at a limit of virtual time. Tasks that never wait keep the clock still, so the iterations
+of the event loop are counted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections import Counter, defaultdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring.errors import ConfigError
+
+from .call_sites import Origin, origin_of
+from .determinism_guard import is_allowed_in
+from .killed_tasks import interrupt, is_killed, is_unwinding, living_tasks
+from .task_gate import host_of
+from .trio_internals import scheduler
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+BUSY_SECONDS: Final = 6 * 3600
+"""The default limit. It counts only the virtual seconds in which a timer fires, so that a long sleep is no hang."""
+ITERATIONS_AT_ONE_MOMENT: Final = 10_000_000
+"""Iterations of the scheduler without a move of the clock, after which tasks count as spinning."""
+
+_GRACE: Final = 600.0
+"""Virtual seconds that cancelled tasks get for their cleanup, before their shields are ignored."""
+_ROUNDS: Final = 100
+"""How often shields are ignored before the event loop is abandoned."""
+_MOST_LINES: Final = 100
+_PLUMBING: Final = (str(Path(trio.__file__).parent), str(Path(__file__).parent), contextlib.__file__)
+"""Code that says nothing about what a task waits for."""
+
+
+class Deadlock(AssertionError):
+    """The simulation would never end. The text says why, and where each task waits.
+
+    Attributes:
+        reason: how that was found.
+        at: the virtual second.
+        waits: a line for each place at which tasks wait; that of the test is the first.
+    """
+
+    def __init__(self, reason: str, at: float, waits: list[str]) -> None:
+        """Report that at virtual second ``at`` the tasks wait at ``waits``."""
+        super().__init__(reason, at, waits)
+        self.reason = reason
+        self.at = at
+        self.waits = waits
+
+    def __str__(self) -> str:
+        return "\n    ".join([f"at {self.at:.3f} s {self.reason}. Tasks wait at:", *self.waits])
+
+
+class Watchdog:
+    """Ends one simulation if it is stuck.
+
+    Attributes:
+        failure: the reason for which it has ended the simulation.
+        limit: the virtual time at which it does so; None for the default of `BUSY_SECONDS`.
+    """
+
+    def __init__(self) -> None:
+        self.failure: Deadlock | None = None
+        self.limit: float | None = None
+        self._threads = set(threading.enumerate())
+        self._second, self._busy_seconds = -1, 0
+        self._moment, self._iterations = 0.0, 0
+        self._rounds = 0
+
+    @contextlib.contextmanager
+    def limited(self, time_limit: Duration | None, *, now: float) -> Iterator[None]:
+        """Fail ``time_limit`` virtual seconds from ``now`` if the block still runs then; None changes nothing.
+
+        Raises:
+            ConfigError: the limit is not above 0.
+        """
+        before = self.limit
+        if time_limit is not None:
+            seconds = to_seconds(time_limit, "time_limit")
+            if not seconds > 0:
+                raise ConfigError("time_limit", time_limit, "virtual seconds above 0, or math.inf")
+            self.limit = now + seconds
+        try:
+            yield
+        finally:
+            self.limit = before if self.failure is None else self.limit
+
+    def stops_jump(self, due: float, *, is_own: bool) -> bool:
+        """Return whether the run ends instead of a jump to ``due``; ``is_own`` if that timer is the simulation's."""
+        if self.limit is not None:
+            return due > self.limit and self._end("the test has not ended within its time_limit")
+        if not is_own and (second := int(due)) != self._second:
+            self._second, self._busy_seconds = second, self._busy_seconds + 1
+        return self._busy_seconds > BUSY_SECONDS and self._end(
+            f"the test has not ended within {BUSY_SECONDS} busy seconds; time_limit= sets another limit"
+        )
+
+    def stops_wait(self) -> bool:
+        """Return whether the run ends instead of waiting, because no task can run and none has a timer."""
+        if any(map(is_allowed_in, living_tasks())) or not self._threads.issuperset(threading.enumerate()):
+            return False  # the real world may wake a task
+        return self._end("every task waits, and no timer or packet is left that could wake one")
+
+    def count_iterations(self, iterations: int) -> None:
+        """Add ``iterations`` of the scheduler, and end the run if too many have passed at one virtual moment."""
+        now = trio.current_time()
+        self._moment, self._iterations = now, self._iterations + iterations if now == self._moment else 0
+        if self._iterations > ITERATIONS_AT_ONE_MOMENT:
+            self._iterations = 0
+            self._end("tasks run on and on without waiting, so virtual time stands still")
+
+    def _end(self, reason: str) -> bool:
+        """Cancel the test, or interrupt the tasks that have outlasted its cancellation."""
+        runner, now = scheduler.GLOBAL_RUN_CONTEXT.runner, trio.current_time()
+        self.limit = now + _GRACE
+        if self.failure is None and not is_unwinding():
+            self.failure = Deadlock(reason, now, _describe_waits())
+            if runner.main_task_outcome is None:
+                runner.main_task.parent_nursery.cancel_scope.cancel()
+                return True
+        self._rounds += 1
+        if self._rounds > _ROUNDS:
+            self.failure = self.failure or Deadlock("killed tasks do not end when they are cancelled", now, [])
+            raise self.failure
+        for task in sorted(runner.tasks, key=hash):
+            if not _is_plumbing(task) and (is_unwinding() or not is_killed(task)):
+                interrupt(task)
+        return True
+
+
+def _is_plumbing(task: trio.lowlevel.Task) -> bool:
+    """Return whether ``task`` is one of Trio's own, or the one that waits for killed tasks."""
+    return task.name.startswith(("<init>", "<TrioToken", "swimring.testing.runtime.killed_tasks"))
+
+
+def _describe_waits() -> list[str]:
+    """Return a line for each place at which tasks wait, with the user's code first."""
+    places: defaultdict[tuple[bool, str], Counter[str]] = defaultdict(Counter)
+    for task in sorted(living_tasks(), key=hash):
+        if not _is_plumbing(task):
+            places[_place_of(task)][host_of(task) or "the test"] += 1
+    lines = [
+        f"{place} ({', '.join(host if count == 1 else f'{count} tasks of {host}' for host, count in hosts.items())})"
+        for (_, place), hosts in sorted(places.items(), key=lambda item: item[0][0])
+    ]
+    return lines if len(lines) <= _MOST_LINES else [*lines[:_MOST_LINES], f"{len(lines) - _MOST_LINES} more places"]
+
+
+def _place_of(task: trio.lowlevel.Task) -> tuple[bool, str]:
+    """Return whether ``task`` runs no code of the user, and its innermost line there with what that line awaits."""
+    frames = [(frame.f_code, line) for frame, line in task.iter_await_frames()]
+    of_user = [index for index, (code, _) in enumerate(frames) if origin_of(code.co_filename) is Origin.USER]
+    telling = [index for index, (code, _) in enumerate(frames) if not code.co_filename.startswith(_PLUMBING)]
+    if not telling:
+        return True, task.name
+    index = (of_user or telling)[-1]
+    code, line = frames[index]
+    awaited = f", awaits {frames[index + 1][0].co_qualname}" if index + 1 < len(frames) else ""
+    return not of_user, f"{code.co_filename}:{line}, in {code.co_qualname}{awaited}"
