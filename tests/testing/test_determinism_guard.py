@@ -114,7 +114,7 @@ CULPRITS: dict[str, tuple[Callable[[], Any], str, str]] = {
     "bare thread": (lambda: _thread.start_new_thread(int, ()), r"_thread\.start_new_thread", "await instead"),
     "executor": (
         lambda: concurrent.futures.ThreadPoolExecutor(1).submit(int),
-        r"concurrent\.futures\.thread\.ThreadPoolExecutor\.submit \(threading\.Thread\.start\)",
+        r"concurrent\.futures\.thread\.ThreadPoolExecutor\.submit",
         "await instead",
     ),
     "process": (lambda: subprocess.run(["true"], check=False), r"subprocess\.run", "await instead"),
@@ -391,6 +391,8 @@ def test_a_simulation_restores_everything_that_it_replaces() -> None:
             time.time, time.sleep, os.urandom, uuid.uuid4, threading.Thread.start, random.Random.seed, random.seed,
             time.strftime, time.process_time, os.stat, os.pipe, socket.socketpair, _thread.start_new_thread,
             vars(datetime.datetime)["now"], vars(clocks_by_name)["monotonic"],
+            socket.socket.send, socket.socket.__new__,
+            concurrent.futures.ThreadPoolExecutor.submit, trio.to_thread.current_default_thread_limiter,
         ]  # fmt: skip
 
     before = watched()

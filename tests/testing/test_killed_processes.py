@@ -241,7 +241,7 @@ async def test_subscriptions_of_the_test_end_with_a_killed_node(cluster):
     await cluster.settled()
 
     async def follow(block):
-        with pytest.raises(NodeClosed):  # noqa: PT012 - wherever it is raised
+        with pytest.raises(NodeClosed):
             async with block as items:
                 async for _ in items:
                     pass

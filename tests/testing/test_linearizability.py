@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service
+from swimring.errors import CallError
 from swimring.recipes import Sets
 from swimring.testing import (
     FAULT_KINDS,
@@ -206,6 +207,35 @@ def test_the_picture_has_the_calls_of_programs_and_the_report_only_the_faults_of
     ]
     assert "<b>" not in page
     assert failure_report(cluster, "", hash_seed_known=True).endswith("faults:\n     1.000 s  ann killed")
+
+
+async def test_a_block_vanishes_only_if_its_first_call_was_not_executed(cluster):
+    app = Service("app")
+
+    @app.on("ping")
+    async def ping(request: Request) -> None:
+        pass
+
+    one, two = await cluster.start(2, app)
+    here, there = one.node.peer("n1"), one.node.peer("n2")
+
+    async def block(name, *steps):
+        with pytest.raises(CallError) as failure, operation(name, "k"):
+            for step in steps:
+                await step.call(ping) if step else await trio.sleep(1)
+        assert not failure.value.maybe_executed
+
+    await cluster.settled()
+    two.crash()
+    await trio.sleep(0.1)
+    with record_operations() as calls:
+        await block("unsent", there)
+        await block("after a call", here, there)
+        await block("after any other wait", None, there)
+    assert [(call.operation.name, call.ended) for call in calls] == [
+        ("after a call", math.inf),
+        ("after any other wait", math.inf),
+    ]
 
 
 def test_a_plan_follows_from_the_seed_and_keeps_its_bounds():

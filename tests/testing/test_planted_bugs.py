@@ -33,7 +33,8 @@ def program(name, pytester, monkeypatch):
 @pytest.fixture
 def run(program, pytester):
     def run(form, seed, *options):
-        options = "-k", f"[{form}]", f"--swimring-seed={seed}", "--swimring-processes=1", *options
+        options = "-k", f"[{form}]", "--swimring-processes=1", *options
+        options += () if seed is None else (f"--swimring-seed={seed}",)
         return str(pytester.runpytest_inprocess("-pswimring.testing.plugin", *options).stdout)
 
     return run
@@ -68,5 +69,5 @@ def test_the_bug_of_a_trio_program_is_reduced_to_lines_that_repeat_it(run, progr
     assert 1 <= report.steps <= 3
     assert ("swimring_order" in report.text) == (name == "lost_wake_up")
     program.write_text(report.paste(program.read_text()))
-    assert report.is_repeated_by(run("planted", seed))
+    assert report.is_repeated_by(run("planted", None))
     assert "1 passed" in run("mended", seed)

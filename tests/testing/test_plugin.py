@@ -419,3 +419,51 @@ async def test_calls(cluster):
     await trio.to_thread.run_sync(len, "a simulation has no threads")
 """
     assert "1 passed" in project.run(source)
+
+
+SOMETIMES = """
+from swimring.testing import sometimes
+
+@pytest.mark.swimring_sometimes("a late seed")
+async def test_it(cluster, swimring_seed):
+    (await cluster.run("shop", trio.sleep_forever)).crash()
+    if swimring_seed >= 2:
+        sometimes("a late seed")
+"""
+
+
+@pytest.mark.slow
+def test_a_sweep_counts_faults_and_situations_and_fails_if_one_never_occurs(project: Project) -> None:
+    reached = project.run(SOMETIMES, "--swimring-seeds=4", "--swimring-processes=2")
+    assert "\n    faults: 4 crash\n    in 2 of 4 runs: a late seed\n" in reached
+    assert "1 passed" in reached
+    missed = project.run(SOMETIMES, "--swimring-seeds=2", "--swimring-processes=1")
+    assert "NeverReached: in none of 2 runs did this occur: a late seed" in missed
+    assert "1 failed" in missed
+    assert "1 passed" in project.run(SOMETIMES)
+
+
+COUNTS_ITS_RUNS = """
+import itertools
+runs = itertools.count()
+
+async def test_it(cluster, swimring_seed):
+    with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as own:
+        await own.sendto(b"order %d" % (next(runs) if swimring_seed == 1 else 0), ("localhost", 9))
+    await trio.sleep(1)
+"""
+
+
+@pytest.mark.slow
+def test_a_seed_that_runs_twice_shows_the_first_event_that_differs(project: Project) -> None:
+    assert "1 passed" in project.run(COUNTS_ITS_RUNS, "--swimring-twice")
+    for options in (["--swimring-seed=1"], ["--swimring-seeds=3", "--swimring-processes=1"]):
+        out = project.run(COUNTS_ITS_RUNS, "--swimring-twice", *options)
+        assert "seed 1: two runs of one seed differ" in out
+        assert re.search(r"in the first: .* b'order 0'\n.*in the second: .* b'order 1'", out)
+
+
+def test_a_mark_gives_a_test_its_seed_unless_the_command_gives_one(project: Project) -> None:
+    source = "@pytest.mark.swimring_seed(7)\nasync def test_it(cluster):\n    assert cluster.seed != 7\n"
+    assert "seed 7; to see it again" in project.run(source)
+    assert "1 passed" in project.run(source, "--swimring-seed=0")

@@ -114,11 +114,11 @@ def run(pytester, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # the processes start sooner
     monkeypatch.setattr(failed_runs, "_BUDGET", HANGS)  # a busy machine must not cut a reduction short
 
-    def run(source, *arguments):
+    def run(source, *arguments, seed=("--swimring-seed=1",)):
         pytester.makepyfile(test_it=HEAD + source)
         return str(
             pytester.runpytest_inprocess(
-                "-pswimring.testing.plugin", "test_it.py", "--swimring-seed=1", "--swimring-processes=1", *arguments
+                "-pswimring.testing.plugin", "test_it.py", *seed, "--swimring-processes=1", *arguments
             ).stdout
         )
 
@@ -156,7 +156,9 @@ def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source
     assert any(re.search(r"n\d calls n\d: app ", text) for text in page.texts)
 
     report = Report.read(out)
-    again = run(report.paste(source), f"--swimring-seed={report.seed}")
+    assert any(re.search(r"add\('k', 1\) does not fit|^lost$", text) for text in page.texts)
+    assert "swimring_order" not in report.text  # only swimring's own tasks could be blamed
+    again = run(report.paste(source), seed=())
     assert report.is_repeated_by(again)
     assert "fails in the same way" not in again
 

@@ -154,12 +154,12 @@ def test_a_version_of_trio_without_a_private_name_that_simulations_need_is_refus
         run_simulation(trio.sleep, 1, seed=0)
 
 
-def test_threads_are_refused() -> None:
+def test_a_strict_simulation_refuses_threads() -> None:
     async def main() -> None:
         await trio.to_thread.run_sync(int)
 
     with pytest.raises(NotRepeatable, match="threads"):
-        run_simulation(main, seed=0)
+        run_simulation(main, seed=0, strict=True)
 
 
 def test_there_is_one_simulation_at_a_time() -> None:

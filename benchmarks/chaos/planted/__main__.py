@@ -49,7 +49,8 @@ def try_bug(name: str, folder: Path, *, first_seed: int, mended_seeds: int) -> l
     if report.steps > MOST_STEPS:  # the reduction stops by itself after a minute
         wrong.append(f"more than {MOST_STEPS} steps are left:\n{report.text}")
     file.write_text(report.paste(file.read_text()))
-    if not report.is_repeated_by(output := run(report.seed, *planted, "--swimring-no-shrink")[1]):
+    _, output = run_pytest(folder, file.name, f"--basetemp={folder / 'tmp'}", *planted, "--swimring-no-shrink")
+    if not report.is_repeated_by(output):
         wrong.append(f"the pasted lines give another result than\n{report.text}\n{output}")
     return wrong
 

@@ -20,9 +20,8 @@ class Report:
 
     @classmethod
     def read(cls, output: str) -> Self:
-        found = re.search(
-            r"it fails in the same way with (.*):\n(?s:.*?)--swimring-seed (\d+) gives:\n((?: .*\n)+)", output
-        )
+        seed, error = r"(?s:.*?)swimring_seed\((\d+)\)", r"(?s:.*?)the test gives:\n((?: .*\n)+)"
+        found = re.search(rf"it fails in the same way with (.*):\n{seed}{error}", output)
         assert found, output
         return cls(text=found[0], left=found[1], seed=int(found[2]), error=textwrap.dedent(found[3]).strip())
 
@@ -41,7 +40,7 @@ class Report:
             source = source.replace(" rate=", f" {only[0]}, rate=")
         if mark := re.search(r"@pytest\.mark\.swimring_order\((?s:.*?)\n +}\)", self.text):
             source = source.replace("async def test_", f"{mark[0]}\nasync def test_")
-        return source
+        return source.replace("async def test_", f"@pytest.mark.swimring_seed({self.seed})\nasync def test_")
 
     def is_repeated_by(self, output: str) -> bool:
         """Return whether pytest's ``output`` has the error of this report, with all its values and times."""

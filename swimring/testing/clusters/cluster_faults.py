@@ -74,28 +74,28 @@ class Faults(ABC):
 
     def inject(self, fault: Fault) -> FaultBlock:
         """Apply a fault of your own to the network: see `swimring.testing.Fault`."""
-        return self._named(self.network.inject(fault), repr(fault))
+        return self._named("your own", self.network.inject(fault), repr(fault))
 
     def inject_disk(self, fault: DiskFault) -> FaultBlock:
         """Apply a fault of your own to the disks: see `swimring.testing.DiskFault`."""
-        return self._named(self.disks.inject(fault), repr(fault))
+        return self._named("your own", self.disks.inject(fault), repr(fault))
 
     # -------------------------------------------------------------------------------------------------- partitions
 
     def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Cut the two groups from each other; the remaining nodes reach both."""
         a, b = names_of(one), names_of(other)
-        return self._named(self.network.partition(a, b), f"partition {_listed(a)} | {_listed(b)}")
+        return self._named("partition", self.network.partition(a, b), f"partition {_listed(a)} | {_listed(b)}")
 
     def isolate(self, nodes: Nodes) -> FaultBlock:
         """Cut ``nodes`` from all others."""
         names = names_of(nodes)
-        return self._named(self.network.isolate(names), f"isolate {_listed(names)}")
+        return self._named("partition", self.network.isolate(names), f"isolate {_listed(names)}")
 
     def one_way(self, source: Nodes, target: Nodes) -> FaultBlock:
         """Cut the direction from ``source`` to ``target``; the other direction works."""
         a, b = names_of(source), names_of(target)
-        return self._named(self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
+        return self._named("one way", self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
 
     @contextlib.asynccontextmanager
     async def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AsyncIterator[None]:
@@ -110,7 +110,7 @@ class Faults(ABC):
                 await trio.sleep(interval)
 
         text = f"partition {_listed(a)} | {_listed(b)} that flaps every {interval:g} s"
-        with self.history.during(text):
+        with self.history.during(text, "flapping"):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(flap)
                 yield
@@ -121,47 +121,55 @@ class Faults(ABC):
     def loss(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Lose datagrams with this probability; segments and handshakes arrive late, after retransmission."""
         hosts = _hosts(nodes)
-        return self._named(self.network.loss(probability, hosts), f"loss {probability:g}", hosts)
+        return self._named("loss", self.network.loss(probability, hosts), f"loss {probability:g}", hosts)
 
     def duplication(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Deliver datagrams twice with this probability."""
         hosts = _hosts(nodes)
-        return self._named(self.network.duplication(probability, hosts), f"duplication {probability:g}", hosts)
+        return self._named(
+            "duplication", self.network.duplication(probability, hosts), f"duplication {probability:g}", hosts
+        )
 
     def reordering(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Delay datagrams by up to 50 ms with this probability, so that later ones overtake them."""
         hosts = _hosts(nodes)
-        return self._named(self.network.reordering(probability, hosts), f"reordering {probability:g}", hosts)
+        return self._named(
+            "reordering", self.network.reordering(probability, hosts), f"reordering {probability:g}", hosts
+        )
 
     def corruption(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Flip a bit of a datagram with this probability; checksums detect it in segments, which are sent again."""
         hosts = _hosts(nodes)
-        return self._named(self.network.corruption(probability, hosts), f"corruption {probability:g}", hosts)
+        return self._named(
+            "corruption", self.network.corruption(probability, hosts), f"corruption {probability:g}", hosts
+        )
 
     def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None, *, tail: Duration = 0.0) -> FaultBlock:
         """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
         low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
         text = f"latency {low:g} to {high:g} s" + (f" and {tail:g} s on average" if tail else "")
         hosts = _hosts(nodes)
-        return self._named(self.network.latency(low, high, hosts, tail=tail), text, hosts)
+        return self._named("latency", self.network.latency(low, high, hosts, tail=tail), text, hosts)
 
     def bandwidth(self, bytes_per_second: float, nodes: Nodes | None = None) -> FaultBlock:
         """Limit each direction between two nodes to ``bytes_per_second``."""
         text = f"bandwidth {bytes_per_second:g} B/s"
         hosts = _hosts(nodes)
-        return self._named(self.network.bandwidth(bytes_per_second, hosts), text, hosts)
+        return self._named("bandwidth", self.network.bandwidth(bytes_per_second, hosts), text, hosts)
 
     # ------------------------------------------------------------------------------------------------- connections
 
     def refuse(self, nodes: Nodes) -> FaultBlock:
         """Let ``nodes`` refuse new connections; existing ones and datagrams work."""
         hosts = names_of(nodes)
-        return self._named(self.network.refuse(hosts), "connections refused", hosts)
+        return self._named("refusal", self.network.refuse(hosts), "connections refused", hosts)
 
     def half_open(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Silently drop everything on connections that are open between the groups; new connections work."""
         a, b = names_of(one), names_of(other)
-        return self._named(self.network.half_open(a, b), f"half-open connections {_listed(a)} | {_listed(b)}")
+        return self._named(
+            "half open", self.network.half_open(a, b), f"half-open connections {_listed(a)} | {_listed(b)}"
+        )
 
     # ------------------------------------------------------------------------------------------------------ clocks
 
@@ -172,63 +180,65 @@ class Faults(ABC):
         """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
         seconds, names = to_seconds(seconds, "seconds"), names_of(nodes)
         clocks = [self._clock_of(name) for name in names]
-        return self._named(_skewed(clocks, seconds), f"wall clock {seconds:+g} s", names)
+        return self._named("clock", _skewed(clocks, seconds), f"wall clock {seconds:+g} s", names)
 
     def clock_drift(self, rate: float, nodes: Nodes) -> FaultBlock:
         """Let the boot clocks of ``nodes`` gain ``rate`` seconds a second: 0.001 gains 1 ms a second."""
         names = names_of(nodes)
         clocks = [self._clock_of(name) for name in names]
-        return self._named(_drifting(clocks, rate), f"boot clock {rate:+g} s/s", names)
+        return self._named("drift", _drifting(clocks, rate), f"boot clock {rate:+g} s/s", names)
 
     # ------------------------------------------------------------------------------------------------------- disks
 
     def full_disk(self, nodes: Nodes | None = None) -> FaultBlock:
         """Let writing and appending raise `swimring.StoreFull`."""
-        return self._disk(DiskVerdict(full=True), "disk full", nodes)
+        return self._disk("full disk", DiskVerdict(full=True), "disk full", nodes)
 
     def failing_disk(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Let operations raise `swimring.StoreError` with this probability."""
         verdict = DiskVerdict(failing=chance(probability, "failing_disk"))
-        return self._disk(verdict, f"disk fails {probability:g}", nodes)
+        return self._disk("failing disk", verdict, f"disk fails {probability:g}", nodes)
 
     def slow_disk(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
         """Let operations take ``low`` to ``high`` seconds."""
         low, high = to_seconds(low, "low"), to_seconds(high, "high")
-        return self._disk(DiskVerdict(latency=Latency(low=low, high=high)), f"disk takes {low:g} to {high:g} s", nodes)
+        return self._disk(
+            "disk", DiskVerdict(latency=Latency(low=low, high=high)), f"disk takes {low:g} to {high:g} s", nodes
+        )
 
     def torn_writes(self, nodes: Nodes | None = None) -> FaultBlock:
         """Keep only part of an append that a crash interrupts, or zeros; and of unsynced data of lost machines."""
-        return self._disk(DiskVerdict(torn=True), "torn writes", nodes)
+        return self._disk("torn writes", DiskVerdict(torn=True), "torn writes", nodes)
 
     def forgetful_disk(self, nodes: Nodes | None = None) -> FaultBlock:
         """Let a killed process lose its unsynced data, as a lost machine does."""
-        return self._disk(DiskVerdict(forgets=True), "what is not synced is lost in a crash", nodes)
+        return self._disk("forgetful disk", DiskVerdict(forgets=True), "what is not synced is lost in a crash", nodes)
 
-    def _disk(self, verdict: DiskVerdict, text: str, nodes: Nodes | None) -> FaultBlock:
+    def _disk(self, kind: str, verdict: DiskVerdict, text: str, nodes: Nodes | None) -> FaultBlock:
         hosts = _hosts(nodes)
         trouble = DiskTrouble(verdict, None if hosts is None else frozenset(hosts))
-        return self._named(self.disks.inject(trouble), text, hosts)
+        return self._named(kind, self.disks.inject(trouble), text, hosts)
 
     # ----------------------------------------------------------------------------------------------------- storage
 
     def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
         """Cut ``nodes`` from the database of durable keys. Requests that are in flight lose their answers."""
-        return self._storage(StorageTrouble(away=True), "storage away", nodes)
+        return self._storage("storage", StorageTrouble(away=True), "storage away", nodes)
 
     def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
         """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
         low, high = to_seconds(low, "low"), to_seconds(high, "high")
         trouble = StorageTrouble(latency=Latency(low=low, high=high))
-        return self._storage(trouble, f"storage takes {low:g} to {high:g} s", nodes)
+        return self._storage("slow storage", trouble, f"storage takes {low:g} to {high:g} s", nodes)
 
     def failing_storage(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Lose requests to the database, and its answers, with this probability. Some of the requests arrive late."""
         trouble = StorageTrouble(loss=chance(probability, "failing_storage"))
-        return self._storage(trouble, f"storage fails {probability:g}", nodes)
+        return self._storage("failing storage", trouble, f"storage fails {probability:g}", nodes)
 
-    def _storage(self, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
+    def _storage(self, kind: str, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
         hosts = _hosts(nodes)
-        return self._named(self.database.inject(trouble, hosts), text, hosts)
+        return self._named(kind, self.database.inject(trouble, hosts), text, hosts)
 
     # ---------------------------------------------------------------------------------------------- steps of plans
 
@@ -261,13 +271,15 @@ class Faults(ABC):
         }
         return blocks[step.fault]()
 
-    def _named(self, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None) -> FaultBlock:
+    def _named(
+        self, kind: str, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None
+    ) -> FaultBlock:
         where = "" if hosts is None else f" at {_listed(hosts)}"
-        return FaultBlock(self._recorded(fault, text + where))
+        return FaultBlock(self._recorded(kind, fault, text + where))
 
     @contextlib.contextmanager
-    def _recorded(self, fault: AbstractContextManager[None], text: str) -> Iterator[None]:
-        with self.history.during(text), fault:
+    def _recorded(self, kind: str, fault: AbstractContextManager[None], text: str) -> Iterator[None]:
+        with self.history.during(text, kind), fault:
             yield
 
 

@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Protocol, TypeAlias, Type
 import trio
 
 from swimring.errors import CallError, ConfigError, NodeClosed
-from swimring.testing.histories.linearizability import STEPS, NotDecided, Operations, check_linearizable, recording
+from swimring.testing.histories.linearizability import (
+    STEPS,
+    NotDecided,
+    Operations,
+    asking,
+    check_linearizable,
+    recording,
+)
 from swimring.testing.runtime.simulation import dice
 
 if TYPE_CHECKING:
@@ -138,6 +145,11 @@ class Load(Generic[T]):
         """The number of acknowledged calls whose check failed. The checks run after the block."""
         return len(self.lost_numbers)
 
+    def lost_records(self) -> list[Record[T]]:
+        """Return the records of the acknowledged calls whose check failed."""
+        lost = set(self.lost_numbers)
+        return [record for record in self.records if record.number in lost]
+
     def latencies(self) -> list[float]:
         """Return the latencies of acknowledged calls in virtual seconds, in ascending order."""
         return sorted(record.latency for record in self.records if record.outcome is Outcome.ACKNOWLEDGED)
@@ -159,6 +171,7 @@ class Load(Generic[T]):
         outcome, value = Outcome.UNFINISHED, None
         error: Exception | None = None
         recording.set(self.operations)  # each call has a task of its own
+        asking.set(asker.name)
         try:
             with trio.move_on_after(self._patience):
                 value = await self._action(node, number)

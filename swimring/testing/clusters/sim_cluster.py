@@ -26,6 +26,7 @@ from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
 from swimring.node import NodeSettings, open_node
 from swimring.placement import RangesGained, RangesLost
+from swimring.service import running_node
 from swimring.state import DEFAULT_CAPACITY
 from swimring.swim import Profile, Resynced, Status
 from swimring.testing.histories.linearizability import drawn_calls
@@ -34,6 +35,7 @@ from swimring.testing.runtime.determinism_guard import refusing
 from swimring.testing.runtime.history import AttemptRecorder, History
 from swimring.testing.runtime.sim_host import Clock
 from swimring.testing.runtime.simulation import dice, limiting_time
+from swimring.testing.runtime.sweep_summary import count_fault
 from swimring.testing.runtime.system_tasks import run_process
 from swimring.testing.runtime.task_gate import TaskGate
 from swimring.testing.runtime.virtual_clock import VirtualClock
@@ -223,7 +225,7 @@ class SimNode:
             self._paused = True
             self._cluster.gate.stop(self.name)
             self._cluster.history.begin("pause", self.name, f"pause {self.name}")
-            self._cluster.history.note_fault(f"pause {self.name}")
+            self._cluster.history.note_fault(f"pause {self.name}", "pause")
 
     def resume(self) -> None:
         """Continue a stopped process. Does nothing if it is not stopped."""
@@ -242,7 +244,7 @@ class SimNode:
         """
         seconds = to_seconds(seconds, "seconds")
         delay = self._cluster.gate.delay(self.name, seconds)
-        with self._cluster.history.during(f"{self.name} is {seconds:g} s slow"), delay:
+        with self._cluster.history.during(f"{self.name} is {seconds:g} s slow", "slow"), delay:
             yield
 
     async def drain(self) -> None:
@@ -252,7 +254,7 @@ class SimNode:
             ConfigError: the node is not running.
         """
         self._check_running()
-        self._cluster.history.note_fault(f"drain {self.name}")
+        self._cluster.history.note_fault(f"drain {self.name}", "drain")
         self._drain_requested.set()
         await self._ended.wait()
         if not self._killed:
@@ -271,7 +273,9 @@ class SimNode:
             raise ConfigError("node", self.name, "this node is running: crash it first, or let it leave")
         await self._ended.wait()
         await trio.sleep(STARTS_WITHIN)
-        self._cluster.history.note_fault(f"restart {self.name}{'' if data else ' without its data'}")
+        self._cluster.history.note_fault(
+            f"restart {self.name}{'' if data else ' without its data'}", "" if data else "wipe"
+        )
         if not data:
             self.disk.wipe()
         await self._cluster.launch(self)
@@ -290,7 +294,7 @@ class SimNode:
             end_waits_in(node)
         self._ended.set()
         self._cluster.history.end(self.name, "life", "pause")
-        self._cluster.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
+        self._cluster.history.note_end(self.name, silently=silently)
 
     async def live(self, *, task_status: trio.TaskStatus[None]) -> None:
         """Run one life from start to end."""
@@ -300,6 +304,8 @@ class SimNode:
         life.process = self
         try:
             await run_process(self.name, lambda: self._run_node(task_status))
+        except* Exception:
+            raise
         finally:
             if life.alive:  # a life that was killed unwinds after the test, and must not touch a later one
                 self._node = life.process = None
@@ -356,6 +362,7 @@ class SimNode:
 
             nursery.start_soon(record_events)
             if setup.beside is not None:
+                running_node.set(node)  # the lifespan of a web program uses this node
                 nursery.start_soon(setup.beside, node)
             self._node = node
             cluster.history.begin("life", self.name, f"{self.name} runs")
@@ -528,6 +535,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
         Returns when all have joined. Keys in memory are gone then, and so are writes to disks that were not synced.
         """
         seconds = to_seconds(seconds, "seconds")
+        count_fault(ALL_AT_ONCE)
         nodes, rng = self.running, dice("power cut", self.seed, trio.current_time())
         for node in nodes:
             node.freeze()
@@ -644,6 +652,7 @@ class SimCluster(BaseCluster[SimNode], Faults):
                         undo.enter_context(node.slow(0.05))
                 case "join":
                     for node in nodes:
+                        count_fault("join")
                         await self.launch(self._add_node(node.setup))
                 case "weight":
                     for node in nodes:
@@ -835,6 +844,7 @@ async def _end_and_restart(target: SimNode | SimProcess, step: FaultStep) -> Non
 
 @asynccontextmanager
 async def _heavier(node: Node, factor: int) -> AsyncIterator[None]:
+    count_fault("weight")
     weight = node.me.metadata.weight
     await node.update(weight=weight * factor)
     yield

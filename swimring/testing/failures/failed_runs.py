@@ -16,6 +16,7 @@ import trio
 
 from swimring.testing.clusters.fault_plans import Scenario
 from swimring.testing.clusters.sim_cluster import InvariantBroken
+from swimring.testing.histories.linearizability import NotLinearizable
 from swimring.testing.runtime.watchdog import Deadlock
 
 from .picture import draw
@@ -71,7 +72,9 @@ class Run:
 
     def picture(self, title: str) -> str:
         """Return the run as a page of HTML."""
-        return draw(self.cluster, title=f"{title}, seed {self.cluster.seed}", error=self.message, ended=self.ended)
+        blamed = [error for error in _leaves(self.error) if isinstance(error, NotLinearizable)]
+        title = f"{title}, seed {self.cluster.seed}"
+        return draw(self.cluster, title=title, error=self.message, ended=self.ended, violations=blamed)
 
 
 def _leaves(error: BaseException | None) -> list[BaseException]:
@@ -110,9 +113,9 @@ def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str, end
         except WorkerEnded as error:
             notes = [stopped if workers.out_of_time.is_set() else f"a process of the reduction has ended:\n{error}"]
     if reducer.best is not None and reducer.original is not None:
-        lines += ["", *describe(reducer.best, reducer.original)]
+        lines += ["", *describe(reducer.best, reducer.original, seed=seed)]
     if last is not None:
-        lines += [f"with these lines, --swimring-seed {seed} gives:"]
+        lines += ["with these lines, the test gives:"]
         lines += [f"    {line}" for line in last.message.splitlines()]
         lines += [_save(item, last.picture, seed=seed, suffix="-reduced")]
     return "\n".join([*lines, *notes])
@@ -166,10 +169,10 @@ class _Reducer:
         recorded = self._failures([replace(self._plain, scenario=best, records_order=True)])[0]
         if recorded is not None and recorded.scenario is not None:
             for best in itertools.chain([recorded.scenario], reduction.of_order(recorded.scenario)):
-                if len(best.order or ()) <= MOST_ITERATIONS:
+                if len(best.order or ()) <= MOST_ITERATIONS and all(one.explains for one in best.order or ()):
                     self.best = best
         if self.best.order is None:
-            return f"it needs the order of tasks of this seed at more than {MOST_ITERATIONS} iterations"
+            return "it also needs the order of tasks of this seed, which no few iterations of your own tasks explain"
         return "it does not fail in this way if all tasks run in the order of their creation"
 
     def draw(self) -> Answer | None:

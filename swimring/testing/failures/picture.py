@@ -13,14 +13,16 @@ from typing import TYPE_CHECKING, Final
 from swimring.testing.clusters.load import Outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from swimring.testing.clusters.sim_cluster import SimCluster
+    from swimring.testing.histories.linearizability import NotLinearizable
 
 _LANE: Final = 56
 _AXIS: Final = 24
 _MOST_CALLS: Final = 5_000
 """Calls of loads in a picture. Beyond that, the earliest acknowledged ones are left out."""
+_MOST_MARKS: Final = 20
 _FAULTS: Final = "all nodes"
 _VALUES: Final = reprlib.Repr()  # it bounds the text, and survives a `__repr__` that raises
 _VALUES.maxstring = _VALUES.maxother = 300
@@ -41,11 +43,14 @@ text { font-size: 11px; fill: #1f2933; pointer-events: none } .grid { stroke: #e
 .ok { --c: #17864b } .failed { --c: #d92d20 } .unknown { --c: #9a6700 } .moment { --c: #1f2933 }
 rect, circle { fill: var(--c) } line:not(.grid) { stroke: var(--c); stroke-width: 1.2; stroke-linecap: round }
 line.call:not(.grid) { stroke-width: 6 } line.end:not(.grid) { stroke-width: 2; --c: #d92d20; stroke-dasharray: 5 }
+.blamed { --c: #c210a8 } circle.blamed { r: 9px; fill: transparent; stroke: var(--c); stroke-width: 3 }
+text.blamed { fill: var(--c); font-weight: 700; paint-order: stroke; stroke: #fff; stroke-width: 3 }
 span { border-left: 12px solid var(--c); padding: 0 12px 0 4px; white-space: nowrap }
 </style>"""
 _LEGEND: Final = """<span class="life">running</span> <span class="pause">paused</span> <span class="fault">fault</span>
 <span class="event">event</span> <span class="ok">call returned</span> <span class="failed">call failed</span>
-<span class="unknown">no answer</span> <label>zoom <input id="zoom" type="range" min="0" max="9" value="0"></label>"""
+<span class="unknown">no answer</span> <span class="blamed">call that breaks a check</span>
+<label>zoom <input id="zoom" type="range" min="0" max="9" value="0"></label>"""
 _TAIL: Final = """<pre id="details">Click a bar, a line or a dot for its details.</pre>
 <script>
 const svg = document.querySelector("svg"), lanes = document.getElementById("lanes");
@@ -61,10 +66,12 @@ document.getElementById("zoom").oninput = event => {
 </script></html>"""
 
 
-def draw(cluster: SimCluster, *, title: str, error: str, ended: float) -> str:
+def draw(
+    cluster: SimCluster, *, title: str, error: str, ended: float, violations: Iterable[NotLinearizable] = ()
+) -> str:
     """Return the page for a simulation that has ``ended`` at that virtual second, with ``error`` unless it is empty."""
     lanes = _Lanes([_FAULTS, *(node.name for node in cluster.nodes), *cluster.network.processes.by_host], ended)
-    shapes = [*lanes.grid(), *_states(cluster, lanes), *_calls(cluster, lanes)]
+    shapes = [*lanes.grid(), *_states(cluster, lanes), *_calls(cluster, lanes), *_blamed(cluster, violations, lanes)]
     if error:
         shapes.append(lanes.line("end", error, (ended, _AXIS), (ended, lanes.height)))
     return "\n".join(
@@ -123,6 +130,13 @@ class _Lanes:
         place = f'x1="{self._x(start[0])}" y1="{start[1]}" x2="{self._x(end[0])}" y2="{end[1]}"'
         return f'<line class="{kind}" {place}><title>{start[0]:.3f} s: {escape(text)}</title></line>'
 
+    def mark(self, label: str, text: str, time: float, lane: str | None, *, below: bool = True) -> str:
+        """Draw a ring with a label around the call that begins at ``time``."""
+        y = self.top.get(lane or _FAULTS, _AXIS) + 30
+        anchor = "end" if time > self.ended / 2 else "start"  # the label stays inside of the picture
+        place = f'x="{self._x(time)}" y="{y + (21 if below else -12)}" text-anchor="{anchor}"'
+        return f'{self.dot("blamed", text, time, y)}<text class="blamed" {place}>{escape(label)}</text>'
+
     def label(self, text: str, time: float, y: int) -> str:
         return f'<text x="{self._x(time)}" dx="5" y="{y}">{escape(text)}</text>'
 
@@ -174,3 +188,14 @@ def _calls(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
         )
         y = lanes.top.get(record.asker, _AXIS) + 30
         yield lanes.line(f"call {kind}", text, (record.began, y), (record.began + record.latency, y))
+
+
+def _blamed(cluster: SimCluster, violations: Iterable[NotLinearizable], lanes: _Lanes) -> Iterator[str]:
+    """Mark the calls at which a history stops fitting its model, and those whose effect a load has found lost."""
+    for violation in violations:
+        for number, call in enumerate(violation.calls):
+            label = f"{call.operation} does not fit" if number == 0 else f"after {call.operation}"
+            yield lanes.mark(label, f"{label}: {call}", call.time, call.host, below=number == 0)
+    lost = [record for load in cluster.loads for record in load.lost_records()]
+    for record in lost[:_MOST_MARKS]:
+        yield lanes.mark("lost", f"call {record.number} was acknowledged, and is lost", record.began, record.asker)

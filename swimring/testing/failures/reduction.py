@@ -179,7 +179,7 @@ def _fewer_iterations(scenario: Scenario) -> Iterator[Scenario]:
         yield replace(scenario, order=iterations)
 
 
-def describe(scenario: Scenario, original: Scenario) -> list[str]:
+def describe(scenario: Scenario, original: Scenario, *, seed: int) -> list[str]:
     """Say what is left of ``original``, in words and as lines of a test."""
     sizes = zip(_sizes(scenario), _sizes(original), ("faults", "nodes", "calls"), strict=True)
     counts = [f"{left} of {before} {what}" for left, before, what in sizes if before]
@@ -202,6 +202,7 @@ def describe(scenario: Scenario, original: Scenario) -> list[str]:
         is_range = len(calls) > 1 and calls == tuple(range(calls[0], calls[-1] + 1))
         lines += [f"as an argument of {_nth('cluster.load(...)', index, len(scenario.calls))}:"]
         lines += [f"    only={range(calls[0], calls[-1] + 1) if is_range else list(calls)}"]
+    lines += ["above the test, for the delays and the order of tasks:", f"    @pytest.mark.swimring_seed({seed})"]
     if scenario.order:
         lines += ["above the test, so that tasks run in the order of their creation at all other iterations:"]
         lines += ["    @pytest.mark.swimring_order({"]

@@ -67,8 +67,8 @@ def _read(line: str) -> dict[str, Any]:
             for plan in data["plans"]
         )
         iterations = (
-            Iteration(tuple(tasks), number, int(decision, 16), at)
-            for tasks, number, decision, at in data["order"] or ()
+            Iteration(tuple(tasks), number, int(decision, 16), *rest)
+            for tasks, number, decision, *rest in data["order"] or ()
         )
         order = None if data["order"] is None else tuple(iterations)
         fields["scenario"] = Scenario(tuple(plans), tuple(map(tuple, data["calls"])), tuple(data["nodes"]), order)
@@ -79,7 +79,9 @@ def _write(message: Request | Answer) -> str:
     fields = asdict(message)
     if message.scenario is not None and message.scenario.order is not None:
         # The decision for 2,000 tasks has more digits than Python converts to decimal.
-        fields["scenario"]["order"] = [(t.tasks, t.number, hex(t.decision), t.at) for t in message.scenario.order]
+        fields["scenario"]["order"] = [
+            (t.tasks, t.number, hex(t.decision), t.at, t.of_user) for t in message.scenario.order
+        ]
     return json.dumps(fields) + "\n"
 
 

@@ -21,6 +21,7 @@ import pytest
 from _pytest.runner import runtestprotocol
 
 from swimring.errors import ConfigError
+from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -74,12 +75,14 @@ class Swept:
         seeds: how many seeds were run, up to the lowest that failed.
         digest: a hash of the traces in the order of the seeds. Equal digests mean equal simulations.
         findings: what the process of the reports has added to them.
+        summary: what these seeds have reached.
     """
 
     reports: list[pytest.TestReport]
     seeds: int
     digest: str
     findings: dict[str, Any]
+    summary: SweepSummary
 
 
 def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
@@ -105,11 +108,16 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
     chosen = min(failed, key=lambda result: result["failed"]) if failed else results[0]
     last = chosen["failed"] if failed else seeds.stop  # how far the processes got beyond it depends on their speed
     traces = sorted((seed, digest) for result in results for seed, digest in result["traces"] if seed <= last)
+    summary = SweepSummary()
+    for seed, counts in (each for result in results for each in result["reached"]):
+        if seed <= last:
+            summary.add(SweepSummary(**counts))
     return Swept(
         reports=[_read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
         seeds=len(traces),
         digest=hashlib.blake2b(json.dumps(traces).encode(), digest_size=16).hexdigest(),
         findings=chosen["findings"],
+        summary=summary,
     )
 
 
@@ -178,12 +186,14 @@ def sweep_share(
     ``findings`` returns JSON data about the last run.
     """
     reports, traces = list[pytest.TestReport](), list[tuple[int, str]]()
-    failed = None
+    failed, reached = None, list[tuple[int, dict[str, Any]]]()
     for seed in range(share.first, share.end, share.step):
         if seed > share.lowest_failure:
             break
         prepare(seed)
-        reports = run_again(item, nextitem)
+        with collected_in(summary := SweepSummary()):
+            reports = run_again(item, nextitem)
+        reached.append((seed, summary.to_json()))
         traces.append((seed, trace()))
         if any(report.failed for report in reports):
             failed = seed
@@ -192,14 +202,19 @@ def sweep_share(
     hook = item.config.hook
     written = [hook.pytest_report_to_serializable(config=item.config, report=report) for report in reports]
     share.result.write_text(
-        json.dumps({"failed": failed, "reports": written, "traces": traces, "findings": findings()})
+        json.dumps({"failed": failed, "reports": written, "traces": traces, "reached": reached, "findings": findings()})
     )
     return reports
 
 
 def run_again(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
     """Run ``item`` without the fixtures and the captured output of its last run, and log nothing."""
+    forget_run(item)
+    return runtestprotocol(item, log=False, nextitem=nextitem)
+
+
+def forget_run(item: pytest.Item) -> None:
+    """Prepare ``item`` for another run."""
     assert isinstance(item, pytest.Function)
     item._initrequest()  # noqa: SLF001 - pytest has no public way; plugins that rerun tests do the same
     item._report_sections.clear()  # noqa: SLF001
-    return runtestprotocol(item, log=False, nextitem=nextitem)

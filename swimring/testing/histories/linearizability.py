@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import itertools
 import math
+import traceback
 from collections import defaultdict, deque
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -18,13 +19,14 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from swimring.errors import CallError, ConfigError
-from swimring.testing.runtime.killed_tasks import time_of_process
+from swimring.testing.runtime.killed_tasks import after_this_step, time_of_process
 from swimring.testing.runtime.task_gate import current_host
 
 from .models import UNKNOWN, Model, Operation
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Generator, Hashable, Iterable, Iterator
+    from types import FrameType
 
 STEPS: Final = 5_000_000
 """Steps of a model after which a search gives up: about half a minute. A count gives equal results on all machines."""
@@ -32,12 +34,19 @@ _BATCH: Final = 1_000
 """Steps for one key before the next one is searched, so that a hard key hides no violation in an easy one."""
 _SHOWN: Final = 3
 """Calls that a violation shows before the one that does not fit."""
+_ROUTING: Final = ("swimring.calls", "swimring.rpc", "swimring.client")
 _DRAWN: Final = 5_000
 """The last calls of `record_operations` that a run keeps for its picture."""
 
 
 class NotLinearizable(AssertionError):
-    """No order of the calls of a key fits the model. The text shows where the best order ends."""
+    """No order of the calls of a key fits the model. The text shows where the best order ends.
+
+    Attributes:
+        calls: the call that does not fit, and then the last one of that order, if it has any.
+    """
+
+    calls: tuple[RecordedCall, ...] = ()
 
 
 class NotDecided(AssertionError):
@@ -59,7 +68,7 @@ class RecordedCall:
     latency: float = 0.0
     """The virtual seconds that its block took."""
     host: str | None = None
-    """The simulated host that made it; None for the test."""
+    """The simulated host that made it, or the node from which a load did; None for the test."""
     mistake: Exception | None = None
     """An error of its block that only a mistake in a program explains."""
 
@@ -88,6 +97,8 @@ class Operations:
 
 
 recording: Final[ContextVar[Operations]] = ContextVar("swimring_operations")
+asking: Final[ContextVar[str]] = ContextVar("swimring_asking")
+"""The node from which the current task of a load makes its call."""
 _drawn: Final = trio.lowlevel.RunVar[deque[RecordedCall]]("swimring_drawn_calls")
 
 
@@ -115,8 +126,9 @@ def record_operations() -> Iterator[Collection[RecordedCall]]:
 def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCall]:
     """Record the call in the block, for a load or for `record_operations`. The block sets the ``result`` of its value.
 
-    A block that raises or is cancelled has an unknown outcome, unless a `CallError` says that nothing was executed. To
-    let the model see an error of the handler, catch it inside and make it the result.
+    A block that raises or is cancelled has an unknown outcome. It vanishes from the history only if its first call
+    fails with a `CallError` that says that nothing was executed. To let the model see an error of the handler, catch it
+    inside and make it the result.
 
     Raises:
         ConfigError: this is outside of the action and the block of a load, and of `record_operations`.
@@ -130,13 +142,14 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
         operation=Operation(name, key, arguments),
         began=history.next_moment(),
         time=trio.current_time(),
-        host=current_host(),
+        host=current_host() or asking.get(None),
     )
     history.calls[call] = None
+    first_call = _FirstCall()
     try:
         yield call
     except CallError as error:
-        if not error.maybe_executed:
+        if not error.maybe_executed and first_call.has_raised(error):
             del history.calls[call]
         raise
     except (NameError, AttributeError, TypeError) as error:  # as unknown outcomes, all such calls would fit
@@ -147,6 +160,29 @@ def operation(name: str, key: Hashable, *arguments: Any) -> Iterator[RecordedCal
         if history.drawn and call in history.calls:
             drawn_calls().append(call)
     call.ended = history.next_moment()
+
+
+class _FirstCall:
+    """Finds out whether an error comes from the first thing that a block awaits: whatever came before it has run.
+
+    A call is identified by its outermost frame in the packages that route calls, which includes all its attempts.
+    """
+
+    def __init__(self) -> None:
+        self._task = trio.lowlevel.current_task()
+        self._has_waited = False
+        self._frame: FrameType | None = None
+        after_this_step(self._note_wait)
+
+    def _note_wait(self) -> None:
+        self._has_waited, self._frame = True, _call_among(self._task.iter_await_frames())
+
+    def has_raised(self, error: CallError) -> bool:
+        return not self._has_waited or self._frame is _call_among(traceback.walk_tb(error.__traceback__))
+
+
+def _call_among(frames: Iterable[tuple[FrameType, int]]) -> FrameType | None:
+    return next((frame for frame, _ in frames if frame.f_globals.get("__package__") in _ROUTING), None)
 
 
 def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model], *, steps: int = STEPS) -> None:
@@ -213,8 +249,8 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
                     break
         stack.extend(reversed(following))
     first, placed, state, path = furthest
-    text = _describe(calls[first], path, [calls[i] for i in running[first] if not placed >> i & 1])
-    raise NotLinearizable(f"{text}\nAfter that order, {type(model).__name__} has the state {state!r:.200}")
+    left = [calls[i] for i in running[first] if not placed >> i & 1]
+    raise _violation(calls[first], path, left, f"After that order, {type(model).__name__} has the state {state!r:.200}")
 
 
 def _step(model: Model, state: Any, call: RecordedCall) -> Any:
@@ -277,7 +313,7 @@ def _running_at_ends(calls: list[RecordedCall], known: int) -> list[list[int]]:
     return found
 
 
-def _describe(stuck: RecordedCall, path: Any, left: list[RecordedCall]) -> str:
+def _violation(stuck: RecordedCall, path: Any, left: list[RecordedCall], state: str) -> NotLinearizable:
     before: list[RecordedCall] = []
     while path is not None and len(before) < _SHOWN:
         call, path = path
@@ -287,4 +323,6 @@ def _describe(stuck: RecordedCall, path: Any, left: list[RecordedCall]) -> str:
     lines += ["and cannot go on with", f"  {stuck}"]
     if others := [f"  {call}" for call in left if call is not stuck]:
         lines += ["whatever became of", *others[-2 * _SHOWN :]]
-    return "\n".join(lines)
+    error = NotLinearizable("\n".join([*lines, state]))
+    error.calls = (stuck, *before[-1:])
+    return error

@@ -257,7 +257,7 @@ class SimulatedNetwork:
             self._latest[host] = HostNetwork(self, life)
         own = self._latest[host]
         return HostSockets(
-            name=host, bind_listener=own.bind_listener, bind_datagrams=own.bind_datagrams, connect=own.connect
+            name=host, bind_listener=own.bind_listener, bind_datagrams=own.bind_datagrams, connect=own.connect_from
         )
 
     def first_host(self, name: str) -> str:
@@ -357,6 +357,10 @@ class SimulatedNetwork:
         accepted = found is not None and target.host not in self.core.silent_hosts and found.deliver(payload, source)
         what = "datagram" if accepted else "undelivered"
         self.trace.record(trio.current_time(), f"{what} {source}>{target}", payload)
+        if found is None and self.knows(target.host):
+            sender = self._datagrams.get(Address(source_host, source.port))
+            if sender is not None and sender.peer is not None and sender.peer.port == target.port:
+                self._transmit(b"", sender.refuse, source_host=target.host, target_host=source_host)
 
 
 class HostNetwork(Network):
@@ -427,6 +431,10 @@ class HostNetwork(Network):
 
     async def connect(self, address: Address) -> SimulatedStream:
         """Connect to ``address``, of a name to its first host. A cut lets the attempt hang for at most 127 s."""
+        return await self.connect_from(0, address)
+
+    async def connect_from(self, port: int, address: Address) -> SimulatedStream:
+        """Connect as `connect` does, from the local ``port``; from a free one if that is 0."""
         await trio.lowlevel.checkpoint()
         self._check_alive()
         target = self._place(Address(self._network.first_host(address.host), address.port))
@@ -434,7 +442,7 @@ class HostNetwork(Network):
             raise OSError(errno.EHOSTUNREACH, f"no route to host: {address}")
         self.life.counters.connections_dialled += 1
         with trio.move_on_after(CONNECT_GIVES_UP_AFTER):
-            return await self._shake_hands(target, address)
+            return await self._shake_hands(target, address, port)
         raise TimeoutError(errno.ETIMEDOUT, f"no answer from {address}")
 
     async def join_group(self, group: Address, *, interface: str) -> Datagrams:
@@ -458,7 +466,7 @@ class HostNetwork(Network):
         await trio.lowlevel.checkpoint()
         return [Address(host, address.port) for host in self._network.resolve(address.host)]
 
-    async def _shake_hands(self, target: Address, dialled: Address) -> SimulatedStream:
+    async def _shake_hands(self, target: Address, dialled: Address, port: int) -> SimulatedStream:
         core = self._network.core
         here, there = self.life.host, target.host
         while True:
@@ -470,7 +478,7 @@ class HostNetwork(Network):
             if not listener.full:
                 break
             await trio.sleep(_BACKLOG_RETRY)
-        local = Address(dialled.host if dialled.host in _LOOPBACK else here, self._free_port())
+        local = Address(dialled.host if dialled.host in _LOOPBACK else here, port or self._free_port())
         stream, accepted = self._stream(self.life, local), self._stream(listener.life, dialled)
         connect_streams(stream, accepted)
         listener.deliver(accepted, local)
@@ -575,7 +583,7 @@ class SimProcess:
             self._paused = True
             self._table.gate.stop(self.name)
             self._table.history.begin("pause", self.name, f"pause {self.name}")
-            self._table.history.note_fault(f"pause {self.name}")
+            self._table.history.note_fault(f"pause {self.name}", "pause")
 
     def resume(self) -> None:
         """Continue a stopped process. Does nothing if it is not stopped."""
@@ -609,7 +617,7 @@ class SimProcess:
         if self._running:
             self._table.gate.kill(self.name)
             self._end()
-            self._table.history.note_fault(f"{self.name} {'machine lost' if silently else 'killed'}")
+            self._table.history.note_end(self.name, silently=silently)
 
     def _end(self) -> None:
         self._running = self._paused = False

@@ -40,6 +40,8 @@ class Trace:
         self._hash = hashlib.blake2b(digest_size=16)
         self._last: deque[str] = deque(maxlen=_TRACE_KEEPS)
         self._count = 0
+        self.events: list[tuple[float, str, bytes]] | None = None
+        """A list that gets all further deliveries, to compare two runs."""
 
     def __repr__(self) -> str:
         return f"<Trace of {self._count} deliveries, {self.digest}>"
@@ -51,6 +53,8 @@ class Trace:
         self._hash.update(payload)
         self._last.append(line)
         self._count += 1
+        if self.events is not None:
+            self.events.append((now, what, payload))
 
     @property
     def digest(self) -> str:

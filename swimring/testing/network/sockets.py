@@ -40,6 +40,9 @@ class SimulatedDatagrams(Datagrams):
         self._receiving = False
         self._receiver: trio.lowlevel.Task | None = None
         self._closed = False
+        self.peer: Address | None = None
+        """The port to which a program has connected this socket. Only then does it learn that a port is closed."""
+        self._is_refused = False
         life.opened(self)
 
     def __repr__(self) -> str:
@@ -53,6 +56,7 @@ class SimulatedDatagrams(Datagrams):
         """Send at once. The sender does not notice if the datagram is lost."""
         if self._closed:
             raise trio.ClosedResourceError("this socket was closed")
+        self._raise_refusal()
         if len(payload) > LARGEST_DATAGRAM:
             raise OSError(errno.EMSGSIZE, f"a datagram of {len(payload)} bytes is too long")
         self._life.counters.datagrams_sent += 1
@@ -66,7 +70,7 @@ class SimulatedDatagrams(Datagrams):
         self._receiving = True
         try:
             parked = False
-            while not self._queue and not self._closed:
+            while not (self._queue or self._closed or self._is_refused):
                 self._receiver = trio.lowlevel.current_task()
                 await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
                 parked = True
@@ -77,7 +81,22 @@ class SimulatedDatagrams(Datagrams):
             self._receiving = False
         if self._closed:
             raise trio.ClosedResourceError("this socket was closed")
+        self._raise_refusal()
         return [self._queue.popleft() for _ in range(min(len(self._queue), BATCH))]
+
+    def can_receive(self) -> bool:
+        """Return whether `receive` would not wait."""
+        return bool(self._queue) or self._closed or self._is_refused
+
+    def refuse(self, _payload: bytes) -> None:
+        """Accept ICMP's "port unreachable" from the network: the next `send` or `receive` fails."""
+        self._is_refused = True
+        self._wake()
+
+    def _raise_refusal(self) -> None:
+        if self._is_refused:
+            self._is_refused = False
+            raise ConnectionRefusedError(errno.ECONNREFUSED, f"no process listens on {self.peer}")
 
     def deliver(self, payload: bytes, source: Address) -> bool:
         """Accept a datagram from the network; return False if the buffer is full and the datagram is lost."""

@@ -20,6 +20,10 @@ if TYPE_CHECKING:
 _LARGEST_READ: Final = 65_536
 _HIDDEN_SPLIT: Final = 3
 """A place within the header of a TLS record: the first piece never completes a record, whatever its length."""
+_TLS_HEADER: Final = 5
+_HANDSHAKE_RECORDS: Final = 12
+_HANDSHAKE_RECORD: Final = range(8192)
+_USUAL_RECORD: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +44,32 @@ class _Reset:
 _Segment = _Data | _End | _Reset
 
 
+class _TlsRecords:
+    """Measures one direction of TLS for a link of limited bandwidth, with the same result in each run.
+
+    Signatures and tickets differ in length by a few bytes, which would shift all later arrivals. So the first records
+    count with a fixed size, unless they are too large for a handshake.
+    """
+
+    def __init__(self) -> None:
+        self._header = b""
+        self._body_left = self._count = 0
+
+    def size_of(self, content: bytes) -> int:
+        """Return the size of the records whose headers end in ``content``, the next bytes of the stream."""
+        size, position = 0, self._body_left
+        while position < len(content):
+            part = content[position : position + _TLS_HEADER - len(self._header)]
+            self._header, position = self._header + part, position + len(part)
+            if len(self._header) == _TLS_HEADER:
+                length, self._header = int.from_bytes(self._header[3:]), b""
+                self._count, position = self._count + 1, position + length
+                varies = self._count <= _HANDSHAKE_RECORDS and length in _HANDSHAKE_RECORD
+                size += _USUAL_RECORD if varies else _TLS_HEADER + length
+        self._body_left = position - len(content)
+        return size
+
+
 class _Pipe:
     """One direction of a connection. It keeps the order, and stalls as a whole while a cut stops its first segment."""
 
@@ -53,12 +83,13 @@ class _Pipe:
         self._destination = destination
         self._queue: deque[tuple[float, _Segment]] = deque()
         self.bytes_in_flight = 0
-        self.hidden = False
+        self.hidden: _TlsRecords | None = None
 
     def send(self, segment: _Segment) -> None:
         """Send one segment, which arrives after all earlier ones."""
         verdict = self._judge()
-        size = len(segment.content) if isinstance(segment, _Data) else 0
+        content = segment.content if isinstance(segment, _Data) else b""
+        size = len(content) if self.hidden is None else self.hidden.size_of(content)
         due = trio.current_time() + (
             self._core.travel_time(self._source, self._target, verdict)
             + self._core.retransmission_delay(verdict)
@@ -66,7 +97,7 @@ class _Pipe:
         )
         if self._queue:
             due = max(due, self._queue[-1][0])
-        self.bytes_in_flight += size
+        self.bytes_in_flight += len(content)
         self._queue.append((due, segment))
         if len(self._queue) == 1:
             self._core.deliveries.schedule(due, self._deliver_first)
@@ -135,7 +166,7 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
 
         This is for TLS: OpenSSL has random numbers of its own, and its signatures differ in length.
         """
-        self._outgoing.hidden = True
+        self._outgoing.hidden = self._outgoing.hidden or _TlsRecords()
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:
         """Send all of ``data``; wait while buffers are full."""
@@ -255,6 +286,21 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         """Return whether `receive_some` would not wait."""
         return bool(self._unread) or self._closed or self._broken or self._ended
 
+    @property
+    def is_reset(self) -> bool:
+        """Whether the peer has reset the connection."""
+        return self._broken
+
+    def end_receiving(self) -> None:
+        """Let `receive_some` return ``b""`` instead of waiting, as ``shutdown(SHUT_RD)`` does."""
+        self._ended = True
+        self._wake()
+
+    def put_back(self, content: bytes) -> None:
+        """Let ``content``, which was just received, be received again."""
+        self._unread[:0] = content
+        self._life.counters.stream_bytes_received -= len(content)
+
     def _take(self, most: int) -> bytes:
         if self._closed:
             raise trio.ClosedResourceError("this stream was closed")
@@ -295,13 +341,13 @@ class SimulatedStream(trio.abc.HalfCloseableStream):
         self.close()
         await trio.lowlevel.checkpoint()
 
-    def close(self) -> None:
-        """Close as `aclose` does, without a checkpoint."""
+    def close(self, *, reset: bool = False) -> None:
+        """Close as `aclose` does, without a checkpoint. With ``reset`` the peer gets a reset in any case."""
         if self._closed:
             return
         self._closed = True
         self._life.closed(self)
-        if self._unread:
+        if self._unread or reset:
             self._unread.clear()
             self._outgoing.send(_Reset())
         else:

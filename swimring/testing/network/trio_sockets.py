@@ -11,6 +11,7 @@ import errno
 import ipaddress
 import os
 import socket
+import struct
 from collections import deque
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -21,8 +22,10 @@ from swimring.identity import Address
 from swimring.testing.runtime.determinism_guard import is_answering
 from swimring.testing.runtime.task_gate import current_host
 
+from .standard_sockets import standard_sockets
+
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import Awaitable, Callable, Iterable, Iterator
 
     from .sockets import SimulatedDatagrams, SimulatedListener
     from .streams import SimulatedStream
@@ -35,6 +38,8 @@ _FIRST_ADDRESS: Final = ipaddress.IPv4Address("198.18.0.1")  # RFC 2544 reserves
 _PROTOCOLS: Final = {socket.SOCK_STREAM: socket.IPPROTO_TCP, socket.SOCK_DGRAM: socket.IPPROTO_UDP}
 _TLS_HANDSHAKE: Final = b"\x16\x03"
 _LARGEST_SEND: Final = 262_144
+_BUFFER: Final = 131_072
+_LINGER: Final = struct.Struct("ii")
 
 
 def _error(number: int) -> OSError:
@@ -56,7 +61,7 @@ class HostSockets:
     name: str
     bind_listener: Callable[[Address], tuple[Address, SimulatedListener]]
     bind_datagrams: Callable[[Address], tuple[Address, SimulatedDatagrams]]
-    connect: Callable[[Address], Awaitable[SimulatedStream]]
+    connect: Callable[[int, Address], Awaitable[SimulatedStream]]
 
 
 class SocketLayer(trio.abc.SocketFactory, trio.abc.HostnameResolver):
@@ -74,7 +79,8 @@ class SocketLayer(trio.abc.SocketFactory, trio.abc.HostnameResolver):
         factory = trio.socket.set_custom_socket_factory(self)
         resolver = trio.socket.set_custom_hostname_resolver(self)
         try:
-            yield
+            with standard_sockets(self._simulated):
+                yield
         finally:
             trio.socket.set_custom_socket_factory(factory)
             trio.socket.set_custom_hostname_resolver(resolver)
@@ -131,16 +137,20 @@ class SocketLayer(trio.abc.SocketFactory, trio.abc.HostnameResolver):
 
     def socket(self, family: int = socket.AF_INET, type: int = socket.SOCK_STREAM, proto: int = 0) -> Any:  # noqa: A002
         """Return a socket of the current host. Kinds that are not simulated are real, and the guard refuses them."""
-        if is_answering() and family == socket.AF_INET6:
+        found = self._simulated(family, type) if is_answering() else None
+        return found or trio.socket.from_stdlib_socket(socket.socket(family, type, proto))
+
+    def _simulated(self, family: int, kind: int) -> _Socket | None:
+        if family == socket.AF_INET6:
             raise _error(errno.EAFNOSUPPORT)  # as on a machine without IPv6, which servers expect
-        if not is_answering() or family != socket.AF_INET or type not in _PROTOCOLS:
-            return trio.socket.from_stdlib_socket(socket.socket(family, type, proto))
-        kind = _StreamSocket if type == socket.SOCK_STREAM else _DatagramSocket
-        return kind(self, self._sockets_of(current_host() or TEST_HOST))
+        if family != socket.AF_INET or kind not in _PROTOCOLS:
+            return None
+        made = _StreamSocket if kind == socket.SOCK_STREAM else _DatagramSocket
+        return made(self, self._sockets_of(current_host() or TEST_HOST))
 
 
 class _Socket(trio.socket.SocketType):
-    """The part that both kinds of sockets share. Options are kept, and have no effect."""
+    """The part that both kinds of sockets share. Options are kept, and have no effect, except for SO_LINGER."""
 
     def __init__(self, layer: SocketLayer, host: HostSockets) -> None:
         super().__init__()
@@ -148,7 +158,8 @@ class _Socket(trio.socket.SocketType):
         self._host = host
         self._local = Address(_ANY, 0)
         self._remote: Address | None = None
-        self._options: dict[tuple[int, int], Any] = {}
+        defaults = {socket.SO_TYPE: self.type, socket.SO_RCVBUF: _BUFFER, socket.SO_SNDBUF: _BUFFER}
+        self._options: dict[tuple[int, int], Any] = {(socket.SOL_SOCKET, name): one for name, one in defaults.items()}
         self._closed = False
         self._sock = self  # anyio reads the addresses from this attribute of Trio's own sockets
 
@@ -174,30 +185,96 @@ class _Socket(trio.socket.SocketType):
         return -1 if self._closed else 2**31 - 1
 
     def getsockname(self) -> tuple[str, int]:
+        self._check()
         return self._layer.outward(self._local)
 
     def getpeername(self) -> tuple[str, int]:
+        self._check()
         if self._remote is None:
             raise _error(errno.ENOTCONN)
         return self._layer.outward(self._remote)
 
     def setsockopt(self, level: int, optname: int, value: Any, optlen: int | None = None) -> None:  # noqa: ARG002
+        self._check()
         self._options[level, optname] = value
 
     def getsockopt(self, level: int, optname: int, buflen: int | None = None) -> Any:
+        self._check()
         return self._options.get((level, optname), bytes(buflen) if buflen else 0)
 
+    async def bind(self, address: Any) -> None:
+        await trio.lowlevel.checkpoint()
+        self.bind_now(address)
+
+    def bind_now(self, address: Any) -> None:
+        """Bind without a checkpoint, as a socket of the standard library does."""
+        self._check()
+        if self._local.port:
+            raise _error(errno.EINVAL)
+        self._bind(self._layer.inward(address))
+
+    def _bind(self, address: Address) -> None:
+        raise NotImplementedError
+
+    # All ways to send and to receive come down to these two.
+
+    async def _send(self, data: Any, address: Any) -> int:
+        raise NotImplementedError
+
+    async def _receive(self, size: int, *, peek: bool) -> tuple[bytes, int, Any]:
+        """Return at most ``size`` bytes, the flags of the message, and its sender."""
+        raise NotImplementedError
+
+    async def send(self, data: Any, flags: int = 0, /) -> int:
+        self._check(flags)
+        return await self._send(data, None)
+
+    async def sendto(self, data: Any, *flags_and_address: Any) -> int:
+        self._check(*flags_and_address[:-1])
+        return await self._send(data, flags_and_address[-1])
+
+    async def sendmsg(
+        self, buffers: Iterable[Any], _ancillary: object = (), flags: int = 0, address: Any = None, /
+    ) -> int:
+        self._check(flags)
+        return await self._send(b"".join(buffers), address)
+
+    async def recvmsg(self, size: int, _ancillary: int = 0, flags: int = 0, /) -> tuple[bytes, list[Any], int, Any]:
+        self._check(flags)
+        content, found, sender = await self._receive(size, peek=bool(flags & socket.MSG_PEEK))
+        return content, [], found, sender
+
+    async def recvmsg_into(
+        self, buffers: Iterable[Any], _ancillary: int = 0, flags: int = 0, /
+    ) -> tuple[int, list[Any], int, Any]:
+        views = [memoryview(buffer).cast("B") for buffer in buffers]
+        content, *rest = await self.recvmsg(sum(map(len, views)), 0, flags)
+        left = content
+        for view in views:
+            part, left = left[: len(view)], left[len(view) :]
+            view[: len(part)] = part
+        return len(content), *rest  # type: ignore[return-value]
+
+    async def recv(self, size: int, flags: int = 0, /) -> bytes:
+        self._check(flags)
+        return (await self._receive(size, peek=bool(flags & socket.MSG_PEEK)))[0]
+
+    async def recvfrom(self, size: int, flags: int = 0, /) -> tuple[bytes, Any]:
+        content, _, _, sender = await self.recvmsg(size, 0, flags)
+        return content, sender
+
     async def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        view = memoryview(buffer).cast("B")
-        content = await self.recv(nbytes or len(view), flags)
-        view[: len(content)] = content
-        return len(content)
+        return (await self.recvfrom_into(buffer, nbytes, flags))[0]
+
+    async def recvfrom_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> tuple[int, Any]:
+        size, _, _, sender = await self.recvmsg_into([memoryview(buffer).cast("B")[: nbytes or None]], 0, flags)
+        return size, sender
 
     def _check(self, flags: int = 0) -> None:
         if self._closed:
             raise _error(errno.EBADF)
-        if flags & (socket.MSG_PEEK | socket.MSG_OOB):
-            raise OSError(errno.EOPNOTSUPP, "simulated sockets have neither MSG_PEEK nor MSG_OOB")
+        if flags & socket.MSG_OOB:
+            raise OSError(errno.EOPNOTSUPP, "simulated sockets have no MSG_OOB")
 
 
 class _StreamSocket(_Socket):
@@ -206,6 +283,7 @@ class _StreamSocket(_Socket):
     _listener: SimulatedListener | None = None
     _stream: SimulatedStream | None = None
     _shut_down = False
+    _reset_reported = False
 
     @property
     def type(self) -> socket.SocketKind:
@@ -215,15 +293,18 @@ class _StreamSocket(_Socket):
     def did_shutdown_SHUT_WR(self) -> bool:  # noqa: N802 - Trio's name
         return self._shut_down
 
-    async def bind(self, address: Any) -> None:
-        await trio.lowlevel.checkpoint()
-        self._check()
-        if self._local.port:
-            raise _error(errno.EINVAL)
-        self._local, self._listener = self._host.bind_listener(self._layer.inward(address))
+    def getpeername(self) -> tuple[str, int]:
+        if self._connected().is_reset:
+            raise _error(errno.ENOTCONN)
+        return super().getpeername()
+
+    def _bind(self, address: Address) -> None:
+        self._local, self._listener = self._host.bind_listener(address)
 
     def listen(self, backlog: int = 0) -> None:  # noqa: ARG002 - all simulated listeners have the same backlog
         self._check()
+        if self._stream is not None:
+            raise _error(errno.EINVAL)
         if self._listener is None:
             self._local, self._listener = self._host.bind_listener(self._local)
         self._listener.listen()
@@ -236,56 +317,75 @@ class _StreamSocket(_Socket):
         stream, remote = await self._listener.accept()
         accepted = _StreamSocket(self._layer, self._host)
         accepted._stream, accepted._local, accepted._remote = stream, stream.local, remote
-        return accepted, accepted.getpeername()
+        return accepted, self._layer.outward(remote)
 
     async def connect(self, address: Any) -> None:
         self._check()
         if self._stream is not None:
             raise _error(errno.EISCONN)
         remote = self._layer.inward(address)
-        stream = await self._host.connect(remote)
+        stream = await self._host.connect(self._local.port, remote)
         if self._closed:
             stream.close()
             raise trio.ClosedResourceError("another task has closed this socket")
         self._stream, self._local, self._remote = stream, stream.local, remote
 
-    async def send(self, data: Any, flags: int = 0, /) -> int:
-        self._check(flags)
+    async def _send(self, data: Any, _address: Any) -> int:
+        if self._stream is None or self._shut_down:
+            raise _error(errno.EPIPE)
         await self.wait_writable()
-        stream, content = self._connected(), bytes(memoryview(data).cast("B")[:_LARGEST_SEND])
+        if self._stream.is_reset:
+            raise _error(errno.ECONNRESET if self._report_reset() else errno.EPIPE)
+        content = bytes(memoryview(data).cast("B")[:_LARGEST_SEND])
         if content.startswith(_TLS_HANDSHAKE):
-            stream.hide_content()
-        return stream.send_now(content)
+            self._stream.hide_content()
+        return self._stream.send_now(content)
 
     async def wait_writable(self) -> None:
         if self._shut_down:
-            raise _error(errno.EPIPE)
-        try:
+            await trio.lowlevel.checkpoint()
+            return
+        with contextlib.suppress(trio.BrokenResourceError):  # the next `send` does not wait: it fails
             await self._connected().wait_send_all_might_not_block()
-        except trio.BrokenResourceError:
-            raise _error(errno.ECONNRESET) from None
 
-    async def recv(self, buflen: int, flags: int = 0, /) -> bytes:
-        self._check(flags)
+    async def _receive(self, size: int, *, peek: bool) -> tuple[bytes, int, Any]:
+        stream, content = self._connected(), b""
         try:
-            return await self._connected().receive_some(buflen)
+            if size:
+                content = await stream.receive_some(size)
+            else:
+                await trio.lowlevel.checkpoint()
         except trio.BrokenResourceError:
-            raise _error(errno.ECONNRESET) from None
+            if self._report_reset():
+                raise _error(errno.ECONNRESET) from None
+        if peek:
+            stream.put_back(content)
+        return content, 0, None
+
+    def _report_reset(self) -> bool:
+        """Return True for the first operation after a reset. Later reads find the end, and writes a broken pipe."""
+        is_first, self._reset_reported = not self._reset_reported, True
+        return is_first
 
     def is_readable(self) -> bool:
         return self._stream is not None and self._stream.can_receive()
 
     def shutdown(self, flag: int) -> None:
         stream = self._connected()
+        if stream.is_reset:
+            raise _error(errno.ENOTCONN)
+        if flag != socket.SHUT_WR:
+            stream.end_receiving()
         if flag != socket.SHUT_RD:
             self._shut_down = True
             stream.send_end()
 
     def close(self) -> None:
         self._closed = True
-        for part in (self._listener, self._stream):
-            if part is not None:
-                part.close()
+        if self._listener is not None:
+            self._listener.close()
+        if self._stream is not None:
+            self._stream.close(reset=self._options.get((socket.SOL_SOCKET, socket.SO_LINGER)) == _LINGER.pack(1, 0))
 
     def _connected(self) -> SimulatedStream:
         self._check()
@@ -306,43 +406,41 @@ class _DatagramSocket(_Socket):
     def type(self) -> socket.SocketKind:
         return socket.SOCK_DGRAM
 
-    async def bind(self, address: Any) -> None:
-        await trio.lowlevel.checkpoint()
-        self._check()
-        if self._datagrams is not None:
-            raise _error(errno.EINVAL)
-        self._local, self._datagrams = self._host.bind_datagrams(self._layer.inward(address))
+    def _bind(self, address: Address) -> None:
+        self._local, self._datagrams = self._host.bind_datagrams(address)
 
     async def connect(self, address: Any) -> None:
         await trio.lowlevel.checkpoint()
-        self._bound()
-        self._remote = self._layer.inward(address)
+        self._remote = self._bound().peer = self._layer.inward(address)
+        if self._local.host == _ANY:  # the route decides the address, and programs ask so for their own
+            is_local = self.getpeername()[0] == "127.0.0.1"
+            self._local = Address(self._remote.host if is_local else self._host.name, self._local.port)
 
-    async def send(self, data: Any, flags: int = 0, /) -> int:
-        return await self.sendto(data, flags, self.getpeername())
-
-    async def sendto(self, *args: Any) -> int:
+    async def _send(self, data: Any, address: Any) -> int:
         await trio.lowlevel.checkpoint()
-        content = bytes(args[0])
-        await self._bound().send(content, self._layer.inward(args[-1]))
+        target, content = self._remote if address is None else self._layer.inward(address), bytes(data)
+        if target is None:
+            raise _error(errno.EDESTADDRREQ)
+        await self._bound().send(content, target)
         return len(content)
 
     async def wait_writable(self) -> None:
         await trio.lowlevel.checkpoint()
 
-    async def recv(self, buflen: int, flags: int = 0, /) -> bytes:
-        return (await self.recvfrom(buflen, flags))[0]
-
-    async def recvfrom(self, bufsize: int, flags: int = 0, /) -> tuple[bytes, tuple[str, int]]:
+    async def _receive(self, size: int, *, peek: bool) -> tuple[bytes, int, Any]:
         await trio.lowlevel.checkpoint()
-        self._check(flags)
         while True:
             if not self._received:
                 self._received += await self._bound().receive()
             content, source = self._received.popleft()
             sender = self._layer.outward(source)
             if self._remote is None or sender == self.getpeername():
-                return content[:bufsize], sender
+                if peek:
+                    self._received.appendleft((content, source))
+                return content[:size], socket.MSG_TRUNC if len(content) > size else 0, sender
+
+    def is_readable(self) -> bool:
+        return bool(self._received) or (self._datagrams is not None and self._datagrams.can_receive())
 
     def close(self) -> None:
         self._closed = True

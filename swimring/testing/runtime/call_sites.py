@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import enum
 import functools
+import os
 import sysconfig
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 import trio
 
-from .task_gate import parent_host
+from .task_gate import acting_task, current_host, parent_host, this_thread
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
     from types import CodeType, FrameType
 
 
@@ -67,6 +69,7 @@ _FROZEN_IMPORT: Final = ("<frozen importlib", "<frozen zipimport")
 _PACKAGES: Final = ("site-packages", "dist-packages")
 _STANDARD: Final = tuple({sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")})
 _SWIMRING: Final = str(Path(__file__).parents[2])
+_TRIO: Final = f"{Path(trio.__file__).parent}{os.sep}"
 _WRAPPERS: Final = frozenset(
     str(Path(__file__).with_name(name)) for name in ("determinism_guard.py", "host_answers.py")
 )
@@ -99,15 +102,39 @@ def _origin_of_package(package: str) -> Origin:
     return Origin.MACHINERY if package in _OF_TESTS else Origin.LIBRARY
 
 
-def find_refused_call(frame: FrameType | None, primitive: str, *, strict: bool, until: CodeType) -> CallSite | None:
-    """Return the call of ``primitive`` to refuse, searching from ``frame`` outwards to the code ``until``.
+def _stack(frame: FrameType | None, until: CodeType) -> Iterator[FrameType]:
+    """Yield the frames from ``frame`` outwards to the code ``until``.
+
+    A simulated thread works for the code that has asked for it: its stack goes on there, without Trio in between.
+    """
+    thread = this_thread.simulated
+    while frame is not None and frame.f_code is not until:
+        if thread is not None and frame.f_code is type(thread).run.__code__:
+            yield from thread.callers
+            return
+        if thread is None or not _is_of_trio(frame):
+            yield frame
+        frame = frame.f_back
+
+
+def _is_of_trio(frame: FrameType) -> bool:
+    return frame.f_code.co_filename.startswith(_TRIO) or frame.f_globals.get("__package__") == "outcome"
+
+
+def callers_of(frame: FrameType, *, until: CodeType) -> list[FrameType]:
+    """Return the frames from ``frame`` outwards to the code ``until``, without those of Trio."""
+    return [one for one in _stack(frame, until) if not _is_of_trio(one)]
+
+
+def find_refused_call(start: FrameType | None, primitive: str, *, strict: bool, until: CodeType) -> CallSite | None:
+    """Return the call of ``primitive`` to refuse, searching from ``start`` outwards to the code ``until``.
 
     This is the innermost line of the user's code. Returns None if the machinery of tests made the call, or an import.
     The same goes for calls that a library or Trio makes for its own purposes, unless ``strict``: then the line of the
     library is returned.
     """
     called, library, user = primitive, None, None
-    while frame is not None and frame.f_code is not until:
+    for frame in _stack(start, until):
         origin = origin_of(frame.f_code.co_filename)
         if origin is Origin.MACHINERY:
             if user is None or frame.f_code.co_filename.startswith(_FROZEN_IMPORT):
@@ -120,14 +147,15 @@ def find_refused_call(frame: FrameType | None, primitive: str, *, strict: bool, 
             user = found if origin is Origin.USER else None
         if user is None:
             called = _outer_name(frame, primitive) or called
-        frame = frame.f_back
+    if user is None and library is None and this_thread.simulated is not None:
+        return CallSite(file="<thread>", line=0, function=this_thread.simulated.name, called=called)
     return user or library
 
 
-def is_called_by_program(frame: FrameType | None, *, until: CodeType) -> bool:
-    """Return whether the user's code or a library makes the call in ``frame``, and not for an import or a test tool."""
+def is_called_by_program(start: FrameType | None, *, until: CodeType) -> bool:
+    """Return whether the user's code or a library makes the call in ``start``, and not for an import or a test tool."""
     by_program = by_user = False
-    while frame is not None and frame.f_code is not until:
+    for frame in _stack(start, until):
         file = frame.f_code.co_filename
         if file.startswith(_FROZEN_IMPORT):
             return False
@@ -138,8 +166,7 @@ def is_called_by_program(frame: FrameType | None, *, until: CodeType) -> bool:
                 return False
             by_user = origin is Origin.USER
             by_program = by_program or origin is not Origin.STANDARD
-        frame = frame.f_back
-    return by_program
+    return by_program or this_thread.simulated is not None  # as in `start_soon(to_thread.run_sync, time.time)`
 
 
 _started_by: Final[WeakKeyDictionary[trio.lowlevel.Task, ReferenceType[trio.lowlevel.Task]]] = WeakKeyDictionary()
@@ -158,7 +185,7 @@ def find_waiting_call(primitive: str) -> CallSite | None:
     stack of the task that started it may. The search ends at the border of a node: the test that started a node does
     not wait for its tasks.
     """
-    task = trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else None
+    task = acting_task()
     while task is not None:
         starter = _started_by[task]() if task in _started_by else None
         if starter is None or parent_host(starter) != parent_host(task):
@@ -173,6 +200,25 @@ def find_waiting_call(primitive: str) -> CallSite | None:
 def runs_code_of_user(task: trio.lowlevel.Task) -> bool:
     """Return whether ``task`` waits inside of a function of the user."""
     return any(origin_of(frame.f_code.co_filename) is Origin.USER for frame, _ in task.iter_await_frames())
+
+
+_processes: Final = trio.lowlevel.RunVar[dict[str | None, CallSite]]("swimring_starts_of_processes")
+
+
+def note_process(host: str) -> None:
+    """Record the line of the user's code that waits for the start of the first process on ``host``."""
+    starts, task = _processes.get({}), trio.lowlevel.current_task()
+    _processes.set(starts)
+    while host not in starts and task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+        if (found := _find_in(task, "")) is not None:
+            starts[host] = found
+
+
+def find_start_of_process(primitive: str) -> CallSite | None:
+    """Return the line of the user's code that has started the current process, in which ``primitive`` is called."""
+    found = _processes.get({}).get(current_host()) if trio.lowlevel.in_trio_task() else None
+    return found and replace(found, called=f"{found.called.removesuffix(' ()')}, whose process calls {primitive}")
 
 
 def _find_in(task: trio.lowlevel.Task, primitive: str) -> CallSite | None:

@@ -24,34 +24,38 @@ import gc
 import os
 import random
 import socket
+import ssl
 import sys
 import threading
 import time
 import uuid
 import zoneinfo
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 import trio
 
 from swimring.errors import ConfigError
 
-from .call_sites import Origin, find_refused_call, find_waiting_call, origin_of
-from .killed_tasks import is_unwinding
+from .call_sites import CallSite, Origin, find_refused_call, find_start_of_process, find_waiting_call, origin_of
+from .killed_tasks import is_killed, is_unwinding
+from .task_gate import acting_task, this_thread
+from .trio_internals import sockets, thread_cache
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
-    from types import CodeType, ModuleType
-
-    from .call_sites import CallSite
+    from types import CodeType, FrameType, ModuleType
 
 _CLOCK: Final = "the clock of a simulation is trio.current_time(), a node's is request.node.host.wall_ms()"
 _SLEEP: Final = "await trio.sleep(...), which takes no time here"
 _DICE: Final = "draw from request.node.host.rng or .entropy(size), or from the module random, which are seeded here"
 _FILE: Final = "keep it in request.node.store, whose disk is simulated here"
 _SOCKET: Final = "use the simulated network: calls, cluster.network.at(host), or without strict the sockets of Trio"
-_THREAD: Final = "virtual time would jump past it: await instead"
+_THREAD: Final = "virtual time would jump past it: await instead, or use trio.to_thread.run_sync, which is simulated"
+_BLOCKED: Final = "the event loop stands still while a thread runs, so wait by trio.from_thread.run or time.sleep"
 
 _CLOCKS: Final = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "clock_gettime",
@@ -70,8 +74,13 @@ _EVENTS: Final = {
     **dict.fromkeys(["os.truncate", "os.link", "os.symlink", "os.utime", "os.chmod", "sqlite3.connect"], _FILE),
     **dict.fromkeys(["os.chdir", "os.chown"], _FILE),
 }
-_NOT_STRICT: Final = _FILE
-"""Libraries may read files, but not open sockets or start threads and processes."""
+_READS: Final = frozenset({"open", "os.listdir", "os.scandir"})
+"""Libraries may read files. What they write would still be there in the next run, and after a crash."""
+_WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
+_SOCKET_METHODS: Final = (
+    "accept", "recv", "recv_into", "recvfrom", "recvfrom_into", "recvmsg", "recvmsg_into", "send", "sendall",
+)  # fmt: skip
+"""Methods of a socket that is bound or connected already, which have no audit event."""
 
 _allowed: Final[ContextVar[bool]] = ContextVar("simulation_allows", default=False)
 
@@ -105,12 +114,14 @@ class DeterminismGuard:
         self.caught: NotRepeatable | None = None
         self.strict = False
         """Whether clocks, random numbers and Trio's sockets are refused, and not simulated."""
+        self.sockets: WeakSet[socket.socket] = WeakSet()
+        """The real sockets that were created during the simulation. Binding and connecting them is checked."""
         self._until = until
         self._thread = threading.get_ident()
 
     def applies(self) -> bool:
-        """Return whether the caller is in the thread of the simulation, and outside of `allow`."""
-        return not _allowed.get() and threading.get_ident() == self._thread
+        """Return whether the caller is in a thread of the simulation, and outside of `allow`."""
+        return not _allowed.get() and (threading.get_ident() == self._thread or this_thread.simulated is not None)
 
     def ask(self, primitive: str, instead: str, *, strict: bool, forgiving: bool = False) -> None:
         """Check whether ``primitive`` may be called; `find_refused_call` describes ``strict``.
@@ -124,12 +135,25 @@ class DeterminismGuard:
             return
         culprit = find_refused_call(sys._getframe(2), primitive, strict=strict, until=self._until)  # noqa: SLF001
         if culprit is not None and culprit.origin is not Origin.USER:
-            culprit = find_waiting_call(primitive) or (None if forgiving else culprit)
+            fallback = None if forgiving else find_start_of_process(primitive) or culprit
+            culprit = find_waiting_call(primitive) or fallback
         if culprit is not None:
-            refusal = NotRepeatable(culprit, instead)
-            if not is_unwinding():
-                self.caught = self.caught or refusal
-            raise refusal
+            raise self.refusal(culprit, instead)
+
+    def refusal(self, culprit: CallSite, instead: str) -> NotRepeatable:
+        """Return the error for ``culprit``. The first fails the simulation, unless it comes from a killed process."""
+        refusal, task = NotRepeatable(culprit, instead), acting_task()
+        if not (is_unwinding() or (task is not None and is_killed(task))):
+            self.caught = self.caught or refusal
+        return refusal
+
+    def refuse_blocked(self, frame: FrameType) -> NotRepeatable:
+        """Return the error for a simulated thread that is blocked in ``frame``."""
+        primitive = "something that blocks its thread"
+        culprit = find_refused_call(frame, primitive, strict=True, until=self._until)
+        if culprit is None or culprit.origin is not Origin.USER:
+            culprit = find_waiting_call(primitive) or find_start_of_process(primitive) or culprit
+        return self.refusal(culprit or CallSite(file="?", line=0, function="a thread", called=primitive), _BLOCKED)
 
 
 _guard: DeterminismGuard | None = None
@@ -157,6 +181,17 @@ def allow(reason: str) -> Iterator[None]:
         yield
     finally:
         _allowed.reset(token)
+
+
+def is_allowed() -> bool:
+    """Return whether the caller is within `allow`."""
+    return _allowed.get()
+
+
+def refuse_blocked(frame: FrameType) -> NotRepeatable:
+    """See `DeterminismGuard.refuse_blocked`."""
+    assert _guard is not None
+    return _guard.refuse_blocked(frame)
 
 
 def is_allowed_in(task: trio.lowlevel.Task) -> bool:
@@ -206,6 +241,7 @@ def guarded(until: CodeType, dates: Callable[[Any], Callable[..., Any]]) -> Iter
         guard = _guard = DeterminismGuard(until)
         undo.callback(_forget)
         _watch_functions(undo)
+        _watch_methods(undo, guard)
         _watch_datetime(undo, dates)
         try:
             yield guard
@@ -233,11 +269,27 @@ def _hook_once() -> None:
 
 
 def _audit(event: str, args: tuple[Any, ...]) -> None:
-    if _guard is not None and event in _EVENTS and (event != "open" or _is_file(args[0])):
+    if _guard is None:
+        return
+    if event in _EVENTS and (event not in {"open", "sqlite3.connect"} or _is_file(args[0])):
         if event == "socket.getaddrinfo" and not _guard.strict and _is_numeric_look_up():
             return
-        instead = _EVENTS[event]
-        _guard.ask(event, instead, strict=instead is not _NOT_STRICT)
+        if event == "sqlite3.connect" and not _guard.strict and args[0] in ("", ":memory:"):
+            return
+        is_reading = event in _READS and not (event == "open" and args[2] & _WRITING)
+        _guard.ask(event, _EVENTS[event], strict=not (is_reading or _is_for_temporary_file()))
+    elif event == "socket.__new__" and isinstance(args[0], socket.socket):
+        _guard.sockets.add(args[0])
+
+
+def _is_for_temporary_file() -> bool:
+    """Return whether `tempfile` makes the call. No later run finds such a file, such as Starlette's for an upload."""
+    frame: FrameType | None = sys._getframe(2)  # noqa: SLF001
+    while frame is not None and origin_of(frame.f_code.co_filename) is Origin.STANDARD:
+        if frame.f_globals.get("__name__") == "tempfile":
+            return True
+        frame = frame.f_back
+    return False
 
 
 def _is_numeric_look_up() -> bool:
@@ -271,12 +323,32 @@ def _watch_functions(undo: contextlib.ExitStack) -> None:
     undo.callback(_swap, back, set(map(type, replaced.values())), set(sys.modules))
     _swap(replaced, set(map(type, originals.values())), set(sys.modules))
     for owner, name, guarding in (
-        (threading.Thread, "start", _guarding(threading.Thread.start, _THREAD_START)),
         (random.Random, "seed", _seeding(random.Random.seed, "random.Random")),
         (random, "seed", _seeding(random.seed, "random.seed")),
     ):
         undo.callback(setattr, owner, name, vars(owner)[name])
         setattr(owner, name, guarding)
+
+
+def _watch_methods(undo: contextlib.ExitStack, guard: DeterminismGuard) -> None:
+    """Refuse new threads, and the use of threads, processes and sockets that are older than the simulation."""
+
+    def watch(owner: Any, name: str, **options: Any) -> None:
+        watched = _Watched(module=owner, name=name, called=f"{owner.__module__}.{owner.__name__}.{name}", **options)
+        undo.callback(*((setattr, owner, name, vars(owner)[name]) if name in vars(owner) else (delattr, owner, name)))
+        setattr(owner, name, _guarding(getattr(owner, name), watched))
+
+    def is_older(own: Any, *_args: object, **_kwargs: object) -> bool:
+        return getattr(own, "_sock", own) not in guard.sockets
+
+    watch(threading.Thread, "start", instead=_THREAD, strict=True)
+    watch(thread_cache.ThreadCache, "start_thread_soon", instead=_THREAD, strict=True)
+    for executor in (ThreadPoolExecutor, ProcessPoolExecutor):
+        watch(executor, "submit", instead=_THREAD, strict=True)
+    methods = [(socket.socket, name) for name in _SOCKET_METHODS if hasattr(socket.socket, name)]
+    methods += [(ssl.SSLSocket, "read"), (ssl.SSLSocket, "send"), (sockets._SocketType, "_nonblocking_helper")]  # noqa: SLF001
+    for owner, name in methods:
+        watch(owner, name, instead=_SOCKET, strict=True, matters=is_older)
 
 
 def _swap(others: dict[int, Any], kinds: set[type], known: set[str]) -> None:
@@ -304,11 +376,6 @@ class _Watched:
     called: str = ""
 
 
-_THREAD_START: Final = _Watched(
-    module=threading, name="Thread", called="threading.Thread.start", instead=_THREAD, strict=True
-)
-
-
 def _watched() -> Iterator[_Watched]:
     for each in _all_watched():
         if hasattr(each.module, each.name):  # some systems and versions lack some of them
@@ -321,7 +388,7 @@ def _all_watched() -> Iterator[_Watched]:
     yield _Watched(module=os, name="times", instead=_CLOCK)
     for name, place in _CONVERSIONS.items():
         yield _Watched(module=time, name=name, instead=_CLOCK, simulated=True, matters=functools.partial(_lacks, place))
-    yield _Watched(module=time, name="sleep", instead=_SLEEP)
+    yield _Watched(module=time, name="sleep", instead=_SLEEP, matters=lambda _: this_thread.simulated is None)
     for module, name in ((os, "urandom"), (os, "getrandom"), (random, "_urandom"), (uuid, "uuid1"), (uuid, "uuid4")):
         yield _Watched(module=module, name=name, instead=_DICE, simulated=name != "uuid1")
     for name in _LOOKS:

@@ -16,6 +16,8 @@ import trio
 
 from swimring.instrument import Instrument, Span, SpanKind
 
+from .sweep_summary import count_fault
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
@@ -133,11 +135,17 @@ class History:
         """Return the last events of one node, oldest first."""
         return tuple(self._events.get(node, ()))
 
-    def note_fault(self, text: str) -> None:
-        """Record a fault."""
+    def note_fault(self, text: str, kind: str = "") -> None:
+        """Record a fault; with its ``kind`` if it begins here, which the summary of a sweep counts."""
         if not self.test_has_ended:
+            if kind:
+                count_fault(kind)
             self._faults.append(Happening(at=trio.current_time() - self._began, node="", text=text))
         self.stir()
+
+    def note_end(self, node: str, *, silently: bool) -> None:
+        """Record the kill of a process, or the loss of its machine."""
+        self.note_fault(*((f"{node} machine lost", "freeze") if silently else (f"{node} killed", "crash")))
 
     def note(self, node: str, text: str) -> None:
         """Record an event of ``node``."""
@@ -159,11 +167,11 @@ class History:
                 period.ended = trio.current_time() - self._began
 
     @contextlib.contextmanager
-    def during(self, text: str) -> Iterator[None]:
+    def during(self, text: str, kind: str = "") -> Iterator[None]:
         """Record the begin and the end of a fault that lasts as long as the block."""
         self._in_force += 1
         period = self.begin("fault", "", text)
-        self.note_fault(text)
+        self.note_fault(text, kind)
         try:
             yield
         finally:

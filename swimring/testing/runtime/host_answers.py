@@ -22,6 +22,7 @@ from .call_sites import is_called_by_program
 from .determinism_guard import is_answering
 from .sim_host import SimulatedHost
 from .task_gate import current_host
+from .threads import sleep_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -61,6 +62,7 @@ _ANSWERS: Final[dict[tuple[Any, str], Callable[..., Any]]] = {
     (time, "strftime"): lambda host, real, form, moment=None: real(
         form, moment or time.localtime(host.clock.wall_time())
     ),
+    (time, "sleep"): lambda _host, real, seconds: sleep_in_thread(real, seconds),
     (os, "urandom"): lambda host, _real, size: host.system_rng.randbytes(size),
     (os, "getrandom"): lambda host, _real, size, flags=0: host.system_rng.randbytes(size),  # noqa: ARG005
 }

@@ -80,9 +80,14 @@ def kill_tasks(find: Callable[[], Iterable[trio.lowlevel.Task]]) -> None:
     tasks = list(find())
     current = trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else None
     if current in tasks:  # it may start further tasks before it waits, so all are looked up again then
-        trio.lowlevel.add_instrument(_AfterThisStep(lambda: held.add(find())))
+        after_this_step(lambda: held.add(find()))
     else:
         held.add(tasks)
+
+
+def after_this_step(function: Callable[[], None]) -> None:
+    """Call ``function`` when the current task waits or ends, before any other task runs."""
+    trio.lowlevel.add_instrument(_AfterThisStep(function))
 
 
 def interrupt(task: trio.lowlevel.Task) -> bool:
@@ -103,8 +108,6 @@ def _system() -> Any:
 
 
 class _AfterThisStep(trio.abc.Instrument):
-    """Calls a function when the current task waits or ends."""
-
     def __init__(self, function: Callable[[], None]) -> None:
         self._function = function
 

@@ -17,14 +17,19 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
+from swimring import asyncio_thread
 from swimring.errors import ConfigError
 
 from .call_sites import note_start
-from .determinism_guard import ask, guarded, refusing
+from .determinism_guard import guarded, is_answering, refusing
 from .host_answers import answered
+from .module_state import repeatable_modules
 from .sim_host import dice as dice
-from .system_tasks import spawn_system_task
+from .sweep_summary import counted_run
+from .system_tasks import default_thread_limiter, spawn_system_task
+from .threads import Threads
 from .trio_internals import check_trio, scheduler, threads
+from .virtual_asyncio import start_virtual_loop
 from .virtual_clock import VirtualClock
 from .watchdog import Watchdog
 
@@ -51,8 +56,8 @@ def run_simulation(
     """Run ``main(*args)`` to its end in virtual time, and return what it returns.
 
     Whenever every task waits, the clock jumps to the next deadline, so that hours take milliseconds. Clocks, random
-    numbers and Trio's sockets are those of a simulated host; with ``strict`` they are refused instead. Calls that would
-    not repeat (real files, sockets, threads, processes) are refused where they are made, except within `allow`.
+    numbers, sockets and `trio.to_thread` are those of a simulated host; with ``strict`` they are refused instead. Calls
+    that would not repeat (real files, other threads, processes) are refused where they are made, except within `allow`.
 
     Raises:
         Deadlock: nothing is left that could wake a task, or ``main`` runs for more than ``time_limit`` virtual seconds.
@@ -68,9 +73,10 @@ def run_simulation(
     clock = VirtualClock(watchdog := Watchdog())
     try:
         with (
-            _seeded_scheduler(seed), _seeded_random(seed), _no_threads(), _cheap_sleep(clock), _cheap_scheduler(clock),
-            _own_system_tasks(), _ended_by(watchdog), watchdog.limited(time_limit, now=0.0),
-            _few_system_calls(watchdog), _few_collections(), answered(seed, run_simulation.__code__) as dates,
+            counted_run(), repeatable_modules(seed), _seeded_scheduler(seed), _seeded_random(seed),
+            _simulated_processes(seed), _cheap_sleep(clock), _cheap_scheduler(clock), _ended_by(watchdog),
+            watchdog.limited(time_limit, now=0.0), _few_system_calls(watchdog), _few_collections(),
+            answered(seed, run_simulation.__code__) as dates,
             guarded(run_simulation.__code__, dates), refusing(strict=strict),
         ):  # fmt: skip
             return trio.run(main, *args, clock=clock)
@@ -119,9 +125,20 @@ def _ended_by(watchdog: Watchdog) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _own_system_tasks() -> Iterator[None]:
+def _simulated_processes(seed: int) -> Iterator[None]:
+    """Simulate what a process has beside its main task: system tasks, threads, and an event loop of asyncio."""
+    simulated, start_real_loop = Threads(seed, run_simulation.__code__), asyncio_thread.start_loop
+
+    def start_loop(serve: Callable[[Any], None]) -> Any:
+        return start_virtual_loop(serve) if is_answering() else start_real_loop(serve)
+
     with contextlib.ExitStack() as undo:
-        _replace(undo, scheduler.Runner, "spawn_system_task", new=spawn_system_task)
+        replace(undo, scheduler.Runner, "spawn_system_task", new=spawn_system_task)
+        replace(undo, threads, "start_thread_soon", new=simulated.start_thread_soon)
+        replace(undo, threads, "_send_message_to_trio", new=simulated.send_message_to_trio)
+        for module in (threads, trio.to_thread):
+            replace(undo, module, "current_default_thread_limiter", new=default_thread_limiter)
+        replace(undo, asyncio_thread, "start_loop", new=start_loop)
         yield
 
 
@@ -134,8 +151,8 @@ def _seeded_scheduler(seed: int) -> Iterator[None]:
     hash that depends on the order of their creation.
     """
     with contextlib.ExitStack() as undo:
-        _replace(undo, scheduler, "_r", new=_Shuffler(seed))
-        _replace(undo, scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
+        replace(undo, scheduler, "_r", new=_Shuffler(seed))
+        replace(undo, scheduler, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True)
         births = itertools.count(1)
         _number_tasks(undo, births)
         _number_cancel_scopes(undo, births)
@@ -150,8 +167,8 @@ def _number_tasks(undo: contextlib.ExitStack, births: Iterator[int]) -> None:
         self._counter = next(births)  # Trio's own counter continues from one run to the next
         note_start(self)
 
-    _replace(undo, scheduler.Task, "__init__", new=create)
-    _replace(undo, scheduler.Task, "__hash__", new=lambda self: self._counter)
+    replace(undo, scheduler.Task, "__init__", new=create)
+    replace(undo, scheduler.Task, "__hash__", new=lambda self: self._counter)
 
 
 def _number_cancel_scopes(undo: contextlib.ExitStack, births: Iterator[int]) -> None:
@@ -168,7 +185,7 @@ def _number_cancel_scopes(undo: contextlib.ExitStack, births: Iterator[int]) -> 
         def __hash__(self) -> int:
             return self.number
 
-    _replace(undo, scheduler, "CancelStatus", new=NumberedStatus)
+    replace(undo, scheduler, "CancelStatus", new=NumberedStatus)
 
 
 class _Shuffler(random.Random):
@@ -194,19 +211,6 @@ def _seeded_random(seed: int) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _no_threads() -> Iterator[None]:
-    start = vars(threads)["start_thread_soon"]
-
-    def start_if_allowed(*args: Any, **kwargs: Any) -> None:
-        ask("a thread of Trio")
-        start(*args, **kwargs)
-
-    with contextlib.ExitStack() as undo:
-        _replace(undo, threads, "start_thread_soon", new=start_if_allowed)
-        yield
-
-
-@contextlib.contextmanager
 def _cheap_sleep(clock: VirtualClock) -> Iterator[None]:
     """Let the virtual clock wake tasks that sleep, which costs less than a cancel scope with a deadline."""
 
@@ -222,8 +226,8 @@ def _cheap_sleep(clock: VirtualClock) -> Iterator[None]:
 
     original, original_until = trio.sleep, trio.sleep_until
     with contextlib.ExitStack() as undo:
-        _replace(undo, trio, "sleep", new=functools.wraps(original)(sleep))
-        _replace(undo, trio, "sleep_until", new=functools.wraps(original_until)(sleep_until))
+        replace(undo, trio, "sleep", new=functools.wraps(original)(sleep))
+        replace(undo, trio, "sleep_until", new=functools.wraps(original_until)(sleep_until))
         yield
 
 
@@ -232,11 +236,11 @@ def _cheap_scheduler(clock: VirtualClock) -> Iterator[None]:
     """Replace small parts of Trio's scheduler that run in every iteration by equivalents with fewer calls."""
     register = scheduler.CancelScope._might_change_registered_deadline  # noqa: SLF001
     with contextlib.ExitStack() as undo:
-        _replace(undo, trio, "current_time", new=clock.current_time)
-        _replace(undo, scheduler, "current_time", new=clock.current_time)
-        _replace(undo, scheduler, "Instruments", new=_Instruments)
-        _replace(undo, scheduler, "Value", new=_Value)
-        _replace(
+        replace(undo, trio, "current_time", new=clock.current_time)
+        replace(undo, scheduler, "current_time", new=clock.current_time)
+        replace(undo, scheduler, "Instruments", new=_Instruments)
+        replace(undo, scheduler, "Value", new=_Value)
+        replace(
             undo,
             scheduler.CancelScope,
             "_might_change_registered_deadline",
@@ -320,7 +324,7 @@ def _few_system_calls(watchdog: Watchdog) -> Iterator[None]:
         return original(self, timeout)
 
     with contextlib.ExitStack() as undo:
-        _replace(undo, manager, "get_events", new=get_events)
+        replace(undo, manager, "get_events", new=get_events)
         yield
 
 
@@ -335,7 +339,8 @@ def _few_collections() -> Iterator[None]:
         gc.set_threshold(*before)
 
 
-def _replace(undo: contextlib.ExitStack, owner: object, name: str, *, new: object) -> None:
+def replace(undo: contextlib.ExitStack, owner: object, name: str, *, new: object) -> None:
+    """Set an attribute of a module or class until ``undo`` is closed."""
     if name in vars(owner):
         undo.callback(setattr, owner, name, vars(owner)[name])
     else:

@@ -1,7 +1,7 @@
-"""Give each simulated process its own system nursery, as a real process has in its own `trio.run`.
+"""Give each simulated process its own system nursery and limiter of threads, as a real one has in its `trio.run`.
 
 Otherwise a task from `trio.lowlevel.spawn_system_task` would belong to no host: it would send through a partition, and
-outlive its process.
+outlive its process. And the threads of killed processes would use up the limiter of all.
 """
 
 from __future__ import annotations
@@ -10,7 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
+from .call_sites import note_process
 from .task_gate import assign_to, current_host
+from .trio_internals import threads
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -19,11 +21,14 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _nurseries: Final = trio.lowlevel.RunVar[dict[str | None, trio.Nursery]]("swimring_system_nurseries")
+_limiters: Final = trio.lowlevel.RunVar[dict[str | None, trio.CapacityLimiter]]("swimring_thread_limiters")
 
 
 async def run_process(host: str, main: Callable[[], Awaitable[T]]) -> T:
     """Run ``main`` as the main task of a process on ``host``. Its system tasks are cancelled when it ends."""
+    note_process(host)
     assign_to(host)
+    _limiters.get({}).pop(host, None)
     nurseries = _nurseries.get({})
     _nurseries.set(nurseries)
     async with trio.open_nursery() as nursery:
@@ -35,6 +40,15 @@ async def run_process(host: str, main: Callable[[], Awaitable[T]]) -> T:
         finally:
             nursery.cancel_scope.cancel()
     raise failure
+
+
+def default_thread_limiter() -> trio.CapacityLimiter:
+    """Replace `trio.to_thread.current_default_thread_limiter`: return that of the caller's process."""
+    limiters, host = _limiters.get({}), current_host()
+    _limiters.set(limiters)
+    if host not in limiters:
+        limiters[host] = trio.CapacityLimiter(threads.DEFAULT_LIMIT)
+    return limiters[host]
 
 
 def spawn_system_task(

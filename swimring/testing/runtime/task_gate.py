@@ -8,9 +8,10 @@ buffers fill meanwhile, and the tasks notice when they run again.
 from __future__ import annotations
 
 import contextlib
+import threading
 from collections import deque
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -25,6 +26,14 @@ if TYPE_CHECKING:
     from .delivery_queue import DeliveryQueue
 
 _host: Final[ContextVar[str]] = ContextVar("simulated_host")
+
+
+class _ThisThread(threading.local):
+    simulated: Any = None
+    """The `SimulatedThread` in which the caller runs, if any."""
+
+
+this_thread: Final = _ThisThread()
 
 
 class TaskGate:
@@ -146,9 +155,17 @@ def host_of(task: trio.lowlevel.Task) -> str | None:
     return None
 
 
+def acting_task() -> trio.lowlevel.Task | None:
+    """Return the current task, or the one that drives the current simulated thread."""
+    if trio.lowlevel.in_trio_task():
+        return trio.lowlevel.current_task()
+    return None if this_thread.simulated is None else this_thread.simulated.task
+
+
 def current_host() -> str | None:
-    """Return the host of the current task; None outside of tasks, too."""
-    return host_of(trio.lowlevel.current_task()) if trio.lowlevel.in_trio_task() else None
+    """Return the host of the current task or simulated thread; None outside of them, too."""
+    task = acting_task()
+    return None if task is None else host_of(task)
 
 
 def parent_host(task: trio.lowlevel.Task) -> str | None:

@@ -20,6 +20,7 @@ import trio
 
 from swimring.errors import ConfigError
 
+from .call_sites import runs_code_of_user
 from .task_gate import parent_host
 from .trio_internals import scheduler
 
@@ -31,6 +32,7 @@ T = TypeVar("T")
 Decisions: TypeAlias = dict[tuple[str, ...], dict[int, int]]
 """For the names of tasks that are ready together, the decisions that are not 0, by the number of their iteration."""
 
+_MOST_TASKS: Final = 4
 _FORM: Final = "the lines of a report, such as {('work on n1', 'serve on n1'): {0: 1}}"
 
 
@@ -45,6 +47,13 @@ class Iteration:
     decision: int
     at: float = field(default=0.0, compare=False)
     """The virtual second, for people."""
+    of_user: int = field(default=0, compare=False)
+    """How many of the tasks run code of the user."""
+
+    @property
+    def explains(self) -> bool:
+        """Whether a reader can learn from it. The order of swimring's own tasks only shifts random delays."""
+        return self.of_user > 0 and len(self.tasks) <= _MOST_TASKS
 
     def __str__(self) -> str:
         return f"at {self.at:.3f} s: {', then '.join(_arranged(self.tasks, self.decision))}"
@@ -108,7 +117,7 @@ class _Order:
         if len(batch) <= 1:
             return
         by_age = batch[:]
-        names = tuple("the test" if task is self._test else _name(task.name, parent_host(task)) for task in batch)
+        names = tuple("the test" if task is self._test else name_of(task) for task in batch)
         number = self._counts[names]
         self._counts[names] += 1
         if self._decisions is None:
@@ -118,7 +127,13 @@ class _Order:
             decision = self._decisions.get(names, {}).get(number, 0)
             batch[:] = reversed(_arranged(by_age, decision))
         if decision:
-            self.iterations.append(Iteration(names, number, decision, trio.current_time()))
+            of_user = sum(map(runs_code_of_user, batch))
+            self.iterations.append(Iteration(names, number, decision, trio.current_time(), of_user))
+
+
+def name_of(task: trio.lowlevel.Task) -> str:
+    """Return the name of ``task`` with its host."""
+    return _name(task.name, parent_host(task))
 
 
 @functools.lru_cache(maxsize=4096)

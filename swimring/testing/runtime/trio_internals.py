@@ -27,7 +27,9 @@ _USED: Final = {
         "Runner.main_task_outcome", "Task._attempt_abort", "Task._activate_cancel_status",
         "Nursery._check_nursery_closed", "EntryQueue.size",
     ),
-    "trio._threads": ("start_thread_soon",),
+    "trio._threads": ("start_thread_soon", "_send_message_to_trio", "current_default_thread_limiter", "DEFAULT_LIMIT"),
+    "trio._core._thread_cache": ("ThreadCache.start_thread_soon",),
+    "trio._socket": ("_SocketType._nonblocking_helper",),
 }  # fmt: skip
 
 _logger = logging.getLogger("swimring.testing")
@@ -44,6 +46,10 @@ scheduler: Any = _import("trio._core._run")
 """The module with Trio's scheduler; None if this version has no such module."""
 threads: Any = _import("trio._threads")
 """The module with Trio's threads; None if this version has no such module."""
+thread_cache: Any = _import("trio._core._thread_cache")
+"""The module with Trio's idle threads; None if this version has no such module."""
+sockets: Any = _import("trio._socket")
+"""The module with Trio's sockets; None if this version has no such module."""
 
 
 def check_trio() -> None:

@@ -22,6 +22,7 @@ from .call_sites import Origin, origin_of
 from .determinism_guard import is_allowed_in
 from .killed_tasks import interrupt, is_killed, is_unwinding, living_tasks
 from .task_gate import host_of
+from .threads import SimulatedThread
 from .trio_internals import scheduler
 
 if TYPE_CHECKING:
@@ -107,7 +108,8 @@ class Watchdog:
 
     def stops_wait(self) -> bool:
         """Return whether the run ends instead of waiting, because no task can run and none has a timer."""
-        if any(map(is_allowed_in, living_tasks())) or not self._threads.issuperset(threading.enumerate()):
+        new = (thread for thread in threading.enumerate() if thread not in self._threads)
+        if any(map(is_allowed_in, living_tasks())) or not all(isinstance(one, SimulatedThread) for one in new):
             return False  # the real world may wake a task
         return self._end("every task waits, and no timer or packet is left that could wake one")
 

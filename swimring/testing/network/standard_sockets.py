@@ -1,0 +1,122 @@
+"""Sockets of the standard library that a program binds itself and then hands to Trio, as hypercorn and anyio do.
+
+Such a socket is simulated from its creation, and has no descriptor. Its methods that would block are refused.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import sys
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from swimring.testing.runtime.call_sites import is_called_by_program
+from swimring.testing.runtime.determinism_guard import allow, ask, is_answering
+from swimring.testing.runtime.simulation import replace, run_simulation
+from swimring.testing.runtime.trio_internals import sockets
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+_PASSED_ON: Final = ("fileno", "getsockname", "getpeername", "setsockopt", "getsockopt", "listen", "shutdown")
+_BLOCKING: Final = (
+    "accept", "connect", "connect_ex", "recv", "recv_into", "recvfrom", "recvfrom_into", "recvmsg", "recvmsg_into",
+    "send", "sendall", "sendto", "sendmsg", "sendfile", "dup", "detach",
+)  # fmt: skip
+_INSTEAD: Final = "use the sockets of Trio or anyio, or hand this one to trio.socket.from_stdlib_socket"
+
+
+@contextlib.contextmanager
+def standard_sockets(simulated: Callable[[int, int], Any]) -> Iterator[None]:
+    """Within the block, let a new socket of a program stand for ``simulated(family, type)``, unless that is None."""
+    create, wrap, look_up = socket.socket.__new__, sockets._SocketType, socket.getaddrinfo
+
+    def new(cls: type[socket.socket], /, *args: Any, **kwargs: Any) -> socket.socket:
+        is_plain = cls is socket.socket and is_answering()
+        if is_plain and is_called_by_program(sys._getframe(1), until=run_simulation.__code__):
+            family, kind, descriptor = _arguments(*args, **kwargs)
+            if descriptor is None and (found := simulated(family, kind)) is not None:
+                standard = create(_StandardSocket)
+                standard.simulated = found
+                return standard
+        return create(cls)
+
+    def parse_address(host: Any, *args: Any, **kwargs: Any) -> Any:
+        # Trio lets the real machine answer for numeric addresses. For "any address" that would add its IPv6.
+        if not (is_answering() and sys._getframe(1).f_code is sockets.getaddrinfo.__code__):
+            return look_up(host, *args, **kwargs)
+        if host is None:
+            raise socket.gaierror(socket.EAI_NONAME, "left to the simulated resolver")
+        with allow("it only parses"):
+            return look_up(host, *args, **kwargs)
+
+    with contextlib.ExitStack() as undo:
+        replace(undo, socket, "getaddrinfo", new=parse_address)
+        replace(undo, socket.socket, "__new__", new=staticmethod(new))
+        replace(undo, sockets, "_SocketType", new=lambda own: getattr(own, "simulated", None) or wrap(own))
+        yield
+
+
+def _arguments(family: int = -1, type: int = -1, proto: int = -1, fileno: object = None) -> tuple[int, int, object]:  # noqa: A002, ARG001
+    """Read the arguments of `socket.socket`."""
+    flags = getattr(socket, "SOCK_NONBLOCK", 0) | getattr(socket, "SOCK_CLOEXEC", 0)
+    return socket.AF_INET if family == -1 else family, socket.SOCK_STREAM if type == -1 else type & ~flags, fileno
+
+
+class _StandardSocket(socket.socket):
+    """A `socket.socket` in front of a simulated socket of Trio."""
+
+    simulated: Any
+
+    def __init__(self, *_args: object, **_kwargs: object) -> None:
+        self._io_refs, self._closed = 0, False
+        self._timeout: float | None = None
+
+    def __repr__(self) -> str:
+        return repr(self.simulated)
+
+    family = property(lambda self: self.simulated.family)
+    type = property(lambda self: self.simulated.type)
+    proto = property(lambda self: self.simulated.proto)
+
+    def bind(self, address: Any, /) -> None:
+        self.simulated.bind_now(address)
+
+    def close(self) -> None:
+        self._closed = True
+        self.simulated.close()
+
+    def settimeout(self, value: float | None, /) -> None:
+        self._timeout = value
+
+    def gettimeout(self) -> float | None:
+        return self._timeout
+
+    def setblocking(self, flag: bool, /) -> None:  # noqa: FBT001 - the standard library's signature
+        self._timeout = None if flag else 0.0
+
+    def getblocking(self) -> bool:
+        return self._timeout != 0
+
+    def set_inheritable(self, inheritable: bool) -> None:  # noqa: FBT001 - the same
+        pass
+
+    def get_inheritable(self) -> bool:
+        return False
+
+
+def _passed_on(name: str) -> Callable[..., Any]:
+    return lambda self, *args: getattr(self.simulated, name)(*args)
+
+
+def _refused(name: str) -> Callable[..., Any]:
+    def refuse(*_args: object, **_kwargs: object) -> NoReturn:
+        ask(f"socket.{name}", _INSTEAD)
+        raise OSError(f"a simulated socket has no {name} without Trio; a real one has to be created within `allow`")
+
+    return refuse
+
+
+for _names, _method in ((_PASSED_ON, _passed_on), (_BLOCKING, _refused)):
+    for _name in _names:
+        setattr(_StandardSocket, _name, _method(_name))

@@ -1,0 +1,137 @@
+"""Count what the runs of a sweep have reached: the situations that a test marks, and the faults of each kind.
+
+A sweep that passes proves little if the hard case never occurred. The idea is that of Antithesis' "sometimes".
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, Self
+
+from swimring.errors import ConfigError
+
+from .killed_tasks import is_unwinding
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+
+
+class NeverReached(AssertionError):
+    """A situation that the test marks with `sometimes` has occurred under no seed of a sweep."""
+
+
+@dataclass(slots=True)
+class SweepSummary:
+    """What some simulations have reached.
+
+    Attributes:
+        runs: the number of simulations.
+        situations: for each situation of `sometimes`, the number of simulations in which it occurred.
+        faults: for each kind of fault of a cluster, how often it happened in all simulations.
+    """
+
+    runs: int = 0
+    situations: Counter[str] = field(default_factory=Counter)
+    faults: Counter[str] = field(default_factory=Counter)
+
+    @classmethod
+    def expecting(cls, situations: Iterable[str]) -> Self:
+        """Return an empty summary in which ``situations`` have not occurred yet."""
+        return cls(situations=Counter(dict.fromkeys(map(_checked, situations), 0)))
+
+    def add(self, other: SweepSummary) -> None:
+        """Add the counts of ``other``."""
+        self.runs += other.runs
+        self.situations.update(other.situations)
+        self.faults.update(other.faults)
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the arguments of an equal summary."""
+        return {"runs": self.runs, "situations": dict(self.situations), "faults": dict(self.faults)}
+
+    def lines(self) -> list[str]:
+        """Format the counts."""
+        faults = ", ".join(f"{count} {kind}" for kind, count in sorted(self.faults.items()))
+        situations = sorted(self.situations.items())
+        return [
+            f"faults: {faults or 'none'}",
+            *(f"in {count} of {self.runs} runs: {name}" for name, count in situations),
+        ]
+
+    def check(self) -> None:
+        """Check that each situation has occurred.
+
+        Raises:
+            NeverReached: one has not.
+        """
+        if missing := sorted(name for name, count in self.situations.items() if not count):
+            raise NeverReached(f"in none of {self.runs} runs did this occur: {'; '.join(missing)}")
+
+
+_collecting: Final[list[SweepSummary]] = []
+_run: Final[list[SweepSummary]] = []
+"""The counts of the running simulation, if there is one."""
+
+
+def sometimes(situation: str, condition: object = True) -> None:  # noqa: FBT002 - it reads like `assert`
+    """Require that ``condition`` is true here in at least one run of a sweep. Outside of a sweep this does nothing.
+
+    A sweep only learns of a situation when this line runs. Name one that may never be reached in the mark
+    ``swimring_sometimes``, too, or as an argument of `sweep_summary`.
+
+    Raises:
+        ConfigError: ``situation`` is no text, or is empty.
+    """
+    _checked(situation)
+    if _run and not is_unwinding():
+        _run[0].situations[situation] |= bool(condition)
+
+
+def _checked(situation: str) -> str:
+    if not (isinstance(situation, str) and situation):
+        raise ConfigError(
+            "situation", situation, 'a few words first, as in sometimes("a vote was repeated", tries > 1)'
+        )
+    return situation
+
+
+def count_fault(kind: str) -> None:
+    """Count a fault of the running simulation."""
+    if _run:
+        _run[0].faults[kind] += 1
+
+
+@contextlib.contextmanager
+def sweep_summary(*situations: str) -> Iterator[SweepSummary]:
+    """Count what the simulations within the block reach, for a loop over seeds of your own.
+
+    Raises:
+        NeverReached: at the end of the block, one of ``situations`` or of those of `sometimes` has never occurred.
+    """
+    with collected_in(summary := SweepSummary.expecting(situations)):
+        yield summary
+    summary.check()
+
+
+@contextlib.contextmanager
+def collected_in(summary: SweepSummary) -> Iterator[None]:
+    """Add the simulations within the block to ``summary``."""
+    _collecting.append(summary)
+    try:
+        yield
+    finally:
+        _collecting.pop()
+
+
+@contextlib.contextmanager
+def counted_run() -> Iterator[None]:
+    """Count the block as one simulation."""
+    _run.append(SweepSummary(runs=1))
+    try:
+        yield
+    finally:
+        run = _run.pop()
+        for summary in _collecting:
+            summary.add(run)

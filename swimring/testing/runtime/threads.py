@@ -1,0 +1,175 @@
+"""Run the functions of `trio.to_thread.run_sync` repeatably: in real threads, but never beside the event loop.
+
+A thread starts after a seeded delay. The event loop stands still while it runs, until it returns or waits in a way that
+is simulated: `time.sleep`, or a call of `trio.from_thread`. So the seed decides the whole order, and no virtual time
+passes while a thread computes. A system task drives each thread, which therefore pauses and dies with its process.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import functools
+import queue
+import sys
+import threading
+import time
+from typing import TYPE_CHECKING, Any, Final
+
+import outcome
+import trio
+
+from .call_sites import callers_of
+from .determinism_guard import allow, ask, is_allowed, is_answering, refuse_blocked
+from .sim_host import dice
+from .task_gate import this_thread
+from .trio_internals import threads
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+    from types import CodeType, FrameType
+
+BLOCKED_AFTER: Final = 10.0
+"""Real seconds without any use of the processor after which a thread counts as blocked, and is refused."""
+FREED_AFTER: Final = 1.0
+"""Real seconds after which a thread within `allow` runs on beside the event loop: it may be waiting for a task."""
+
+_DELAY: Final = (0.0001, 0.002)
+_IDLE: Final = 0.002
+"""Seconds of the processor that a process uses just to wake up and look."""
+
+
+class Threads:
+    """The replacements of two functions of `trio._threads` for one simulation."""
+
+    def __init__(self, seed: int, until: CodeType) -> None:
+        self._rng = dice("threads", seed)
+        self._until = until
+        self._send = threads._send_message_to_trio
+
+    def start_thread_soon(self, work: Callable[[], Any], deliver: Callable[[Any], None], name: str) -> None:
+        """Call ``work`` in a thread after a delay, and then ``deliver`` with its outcome."""
+        callers = callers_of(sys._getframe(1), until=self._until)
+        # swimring itself has threads for real files and databases only, and libpq would connect unnoticed.
+        module = callers[0].f_globals.get("__name__", "") if callers else ""
+        if not is_answering() or (module.startswith("swimring.") and not module.startswith("swimring.testing.")):
+            ask("a thread of Trio")
+        SimulatedThread(work, deliver, name=name, callers=callers).start_soon(self._rng.uniform(*_DELAY))
+
+    def send_message_to_trio(self, token: object, message: object) -> Any:
+        """Let the event loop run while a thread waits for the answer of `trio.from_thread`."""
+        if (thread := this_thread.simulated) is not None:
+            object.__setattr__(message, "queue", _Answer(thread))
+        return self._send(token, message)
+
+
+class SimulatedThread(threading.Thread):
+    """A thread that alternates with the event loop.
+
+    Attributes:
+        callers: the frames outside of Trio that have asked for this thread, the innermost first.
+        task: the task that drives it.
+        is_free: whether it runs beside the event loop after all.
+    """
+
+    def __init__(
+        self, work: Callable[[], Any], deliver: Callable[[Any], None], *, name: str, callers: Sequence[FrameType] = ()
+    ) -> None:
+        super().__init__(name=name, daemon=True)
+        self.callers = callers
+        self.task: trio.lowlevel.Task
+        self.is_free = False
+        self._work, self._deliver = work, deliver
+        self._mutex = threading.Lock()  # the thread may pause in the moment in which the event loop frees it
+        self._paused = threading.Event()
+        self._request: Callable[[], Awaitable[object]] | None = None
+        self._answers: queue.SimpleQueue[outcome.Outcome[object]] = queue.SimpleQueue()
+        self._result: outcome.Outcome[object]
+
+    # ------------------------------------------------------------------------------------------------ in the thread
+
+    def run(self) -> None:
+        """Do the work."""
+        this_thread.simulated = self
+        self._result = outcome.capture(self._work)
+        this_thread.simulated = None
+        if not self._pause(None):
+            self._deliver(self._result)
+
+    def wait(self, request: Callable[[], Awaitable[object]]) -> None:
+        """Let the event loop run until ``await request()`` has returned; a free thread does not wait."""
+        if self._pause(request):
+            self._answers.get().unwrap()
+
+    def _pause(self, request: Callable[[], Awaitable[object]] | None) -> bool:
+        with self._mutex:
+            self._request = request
+            self._paused.set()
+            return not self.is_free
+
+    # -------------------------------------------------------------------------------------------- in the event loop
+
+    def start_soon(self, delay: float = 0.0) -> None:
+        """Start the thread after ``delay``."""
+        context = contextvars.copy_context()
+        self.task = trio.lowlevel.spawn_system_task(self._drive, delay, name="thread", context=context)
+
+    async def _drive(self, delay: float) -> None:
+        """Run the thread from start to end. A cancellation is raised in the thread, where that waits."""
+        await outcome.acapture(trio.sleep, delay)  # a thread cannot be cancelled, and this one may close a file
+        with allow("this thread runs only while the event loop waits for it"):
+            self.start()
+        while self._wait_paused():
+            if self._request is None:
+                self.join()
+                self._deliver(self._result)
+                return
+            answer = await outcome.acapture(self._request)
+            self._paused.clear()
+            self._answers.put(answer)
+
+    def _wait_paused(self) -> bool:
+        """Block the event loop until the thread waits or has ended; return False if it was freed instead."""
+        if is_allowed():
+            self._paused.wait(FREED_AFTER)
+        else:
+            used = time.process_time()
+            while not self._paused.wait(BLOCKED_AFTER) and time.process_time() > used + _IDLE:
+                used = time.process_time()
+        with self._mutex:
+            self.is_free = not self._paused.is_set()
+            if self.is_free and not is_allowed():
+                self._deliver(outcome.Error(refuse_blocked(sys._current_frames()[self.ident or 0])))
+                self._deliver = lambda _result: None
+        return not self.is_free
+
+
+def sleep_in_thread(real: Callable[[float], None], seconds: float) -> None:
+    """Sleep in virtual time if this is a simulated thread, else by ``real``."""
+    if (thread := this_thread.simulated) is None:
+        real(seconds)
+    else:
+        thread.wait(functools.partial(trio.sleep, seconds))
+
+
+class _Answer:
+    """Takes the place of the queue in which a thread gets the answer of `trio.from_thread`."""
+
+    def __init__(self, thread: SimulatedThread) -> None:
+        self._thread = thread
+        self._queue: queue.SimpleQueue[object] = queue.SimpleQueue()
+        self._waiting: trio.lowlevel.Task | None = None
+
+    def put_nowait(self, answer: object) -> None:
+        self._queue.put(answer)
+        if self._waiting is not None:
+            trio.lowlevel.reschedule(self._waiting)
+
+    def get(self) -> object:
+        self._thread.wait(self._wait)
+        return self._queue.get()
+
+    async def _wait(self) -> None:
+        # The answer always comes, also after a cancellation. A thread that ended earlier would deliver its result to a
+        # task that is still running this request.
+        self._waiting = trio.lowlevel.current_task()
+        await trio.lowlevel.wait_task_rescheduled(lambda _raise_cancel: trio.lowlevel.Abort.FAILED)

@@ -1,0 +1,92 @@
+"""Servers that people use run unmodified on simulated hosts, also the web program of a node."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import anyio
+import httpx
+import hypercorn.trio
+import trio
+from fastapi import Depends, FastAPI, Request
+
+import swimring
+from swimring import Service, asgi
+
+shop = Service("shop")
+
+
+@shop.on("where", idempotent=True)
+async def where(request: swimring.Request, caller: str) -> str:
+    return f"{caller} at {request.node.name}"
+
+
+def client_address(request: Request) -> str:
+    return request.client.host
+
+
+def program(lifespan=None):
+    web = FastAPI(lifespan=lifespan)
+    web.include_router(asgi.routes(shop, given={"caller": client_address}))
+
+    @web.get("/door")
+    def door(node: Annotated[object, Depends(asgi.mesh)]) -> str:
+        return node.name
+
+    return web
+
+
+async def serve(web, *, task_status=trio.TASK_STATUS_IGNORED):
+    config = hypercorn.Config.from_mapping(bind="0.0.0.0:80", errorlog=None)
+    await hypercorn.trio.serve(web, config, task_status=task_status)
+
+
+async def test_each_node_serves_one_program_whose_lifespan_uses_that_node(cluster):
+    web = program(asgi.lifespan(shop, config=True))
+    one, two = await cluster.start(2, shop, beside=lambda _: serve(web))
+    await cluster.settled()
+    async with httpx.AsyncClient(trust_env=False) as client:
+        assert [(await client.get(f"http://{name}/door")).json() for name in ("n1", "n2")] == ["n1", "n2"]
+        one.crash()
+        await one.restart()
+        await two.drain()
+        await cluster.settled()
+        [(*_, (address, _))] = await trio.socket.getaddrinfo("test", 0, type=trio.socket.SOCK_STREAM)
+        assert (await client.post("http://n1/shop/where?key=k", json={})).json() == f"{address} at n1"
+
+
+async def test_a_program_with_a_client_lifespan_runs_on_a_host_of_its_own(cluster):
+    await cluster.start(1, shop)
+    await cluster.run("web", serve, program(asgi.client_lifespan("n1:7979", cluster=cluster.name)))
+    async with httpx.AsyncClient(trust_env=False) as client:
+        assert (await client.post("http://web/shop/where?key=k", json={})).json().endswith(" at n1")
+
+
+async def test_generated_routes_take_a_node_from_the_state_of_the_program(cluster):
+    [one], web = await cluster.start(1, shop), program()
+    web.state.swimring = one.node
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(web)) as client:
+        assert (await client.post("http://web/shop/where?key=k", json={})).json() == "127.0.0.1 at n1"
+
+
+async def test_a_server_on_anyio_meets_faults(cluster):
+    async def greet(stream):
+        async with stream:
+            await stream.send(str(stream.extra(anyio.abc.SocketAttribute.local_port)).encode())
+
+    async def server(*, task_status):
+        listener = await anyio.create_tcp_listener(local_port=8000)
+        task_status.started()
+        await listener.serve(greet)
+
+    async def visit():
+        with trio.move_on_after(2):
+            async with await anyio.connect_tcp("broker", 8000) as stream:
+                return b"".join([data async for data in stream])
+
+    broker = await cluster.run("broker", server)
+    with cluster.isolate(broker):
+        assert await visit() is None
+    broker.crash()
+    await broker.restart()
+    assert await visit() == b"8000"
