@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import logging
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from swimring.errors import ConfigError, StorageError
-from swimring.storage import RecordStorage, open_storage
+from swimring.storage import RecordStorage, SqlStorage, open_storage
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Collection
 
     from swimring.service import OwnedKeys
     from swimring.storage import Storage
 
     from .settings import Settings
+
+_log = logging.getLogger("swimring.storage")
 
 
 class NodeStorage:
@@ -27,8 +30,11 @@ class NodeStorage:
         self.opened: Storage | None = None
         self.without_records: str | None = "the storage is not open"
         """Why the storage has no tables for records and indexes; None if it has them."""
+        self._has_rows = True
+        self._other_names: dict[str, list[str]] = {}
+        """For each service that has rows only under other cluster names, those names."""
 
-    async def open(self, durable: Iterable[OwnedKeys[Any]]) -> Storage:
+    async def open(self, durable: Collection[OwnedKeys[Any]]) -> Storage:
         """Return the open storage, for the ``durable`` keys of a service.
 
         Raises:
@@ -47,7 +53,29 @@ class NodeStorage:
                 self.without_records = str(error)
                 if any(owned.indexes is not None or owned.record_kinds for owned in durable):
                     raise
+        if isinstance(self.opened, SqlStorage):
+            await self._find_other_names(self.opened, dict.fromkeys(owned.service for owned in durable))
         return self.opened
+
+    async def _find_other_names(self, storage: SqlStorage, services: Collection[str]) -> None:
+        found = {service: await storage.clusters_with_rows(service) for service in services}
+        cluster = self._settings.cluster
+        self._other_names = {service: names for service, names in found.items() if names and cluster not in names}
+        self._has_rows = not self._other_names or cluster in await storage.clusters_with_rows(None)
+
+    def check_cluster_name(self, *, is_alone: bool) -> None:
+        """Report the services of the last `open` whose rows have another cluster name, so that they would look empty.
+
+        Raises:
+            ConfigError: that is a mistake for sure. The name is a default, which has changed with the first service.
+        """
+        cluster, other_names, self._other_names = self._settings.cluster, self._other_names, {}
+        for service, names in other_names.items():
+            found = f"{service} has no rows under the cluster name {cluster}, but under {', '.join(names[:5])}"
+            if self._settings.is_cluster_default and is_alone and not self._has_rows:
+                advice = f"Give --cluster {names[0]} to keep them, or --cluster {cluster} to start empty"
+                raise ConfigError("cluster", None, f"the default is the first service, and {found}. {advice}")
+            _log.warning("%s, so its keys are empty", found, extra={"event": "storage.other_cluster"})
 
     async def _hold(self, *, task_status: trio.TaskStatus[Storage]) -> None:
         settings = self._settings

@@ -339,6 +339,30 @@ class _AnyServer(Primary):
         return await super().read(statement, values, prepare=prepare)
 
 
+class Guarded:
+    """The statements of an open `Primary`, each after ``admit`` has returned."""
+
+    def __init__(self, primary: Primary, admit: Callable[[], Awaitable[None]]) -> None:
+        self._primary = primary
+        self._admit = admit
+        self.start_beside: Final = primary.start_beside
+
+    @property
+    def any_server(self) -> Guarded:
+        """See `Primary.any_server`."""
+        return Guarded(self._primary.any_server, self._admit)
+
+    async def read(self, statement: str, values: Values, **options: Any) -> Rows:
+        """See `Primary.read`."""
+        await self._admit()
+        return await self._primary.read(statement, values, **options)
+
+    async def write(self, statement: str, values: Values, **options: Any) -> Rows:
+        """See `Primary.write`."""
+        await self._admit()
+        return await self._primary.write(statement, values, **options)
+
+
 async def _cancel_and_close(connection: Connection) -> None:
     # A server that waits for a lock does not notice that its client has gone. Without the cancellation, each attempt
     # would leave one more process there, until the server accepts no connection.

@@ -1,0 +1,152 @@
+"""A node does not serve from a copy of the database, or from the rows of a cluster name that has changed by mistake."""
+
+import subprocess
+
+import pytest
+import trio
+
+from swimring import CallError, ConfigError, Service, open_node
+from swimring.admin.options.default_storage import with_default_storage
+from swimring.node import storage_proof
+from swimring.recipes import KeyValue, Topics
+from tests.support.fail_over import open_nodes
+from tests.support.hanging import HANGS
+from tests.support.postgres_server import find_programs
+
+store, news = KeyValue("prices", int, durable=True), Topics("news", str)
+KEYS = [str(number) for number in range(20)]
+
+
+def events(caplog):
+    return {getattr(record, "event", None) for record in caplog.records}
+
+
+def open_beside(first, *services, **settings):
+    own = {"name": "second", "listen": "127.0.0.1:0", "join": [str(first.me.address)], "profile": "lan"}
+    return open_node(*services, **own | settings)
+
+
+# ------------------------------------------------------------------------------------------------------------- a copy
+
+
+@pytest.fixture
+def original(postgres):
+    return postgres.url(postgres.new_database())
+
+
+@pytest.fixture
+def restore_dump(postgres, original, monkeypatch):
+    """A function that returns the URL of a new copy."""
+    monkeypatch.setattr(storage_proof, "ANSWER_WITHIN", HANGS)  # for a busy machine
+
+    def restore():
+        copy = postgres.url(postgres.new_database())
+        dump = subprocess.run([find_programs() / "pg_dump", original], capture_output=True, check=True).stdout
+        subprocess.run([find_programs() / "psql", copy], input=dump, capture_output=True, check=True)
+        return copy
+
+    return restore
+
+
+@pytest.mark.slow
+async def test_a_node_on_a_restored_dump_does_not_start_and_answers_no_call(original, restore_dump):
+    async def read_all():
+        while True:
+            assert [await store.get(first, key) for key in KEYS] == [1] * len(KEYS)
+
+    async with open_nodes(1, store, storage=original) as (first,), trio.open_nursery() as nursery:
+        copy = await trio.to_thread.run_sync(restore_dump)
+        for key in KEYS:
+            await store.put(first, key, 1)
+        nursery.start_soon(read_all)
+        with pytest.raises(ConfigError, match="n0 does not see what this node writes"):
+            async with open_beside(first, store, storage=copy):
+                pass
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.slow
+async def test_a_durable_service_is_not_added_on_a_copy(original, restore_dump):
+    async with open_nodes(1, store, storage=original) as (first,):
+        copy = await trio.to_thread.run_sync(restore_dump)
+        async with open_beside(first, Service("plain"), cluster="prices", storage=copy) as second:
+            with pytest.raises(ConfigError, match="a copy of the other"):
+                await second.add_service(store)
+
+
+@pytest.mark.slow
+async def test_a_node_on_a_copy_that_meets_the_others_later_refuses_its_keys(original, restore_dump, caplog):
+    async with open_nodes(1, store, storage=original) as (first,):
+        copy = await trio.to_thread.run_sync(restore_dump)
+        async with open_beside(first, store, storage=copy, join=["127.0.0.1:1"]) as second:
+            await second.join([first.me.address])
+            while "storage.copied" not in events(caplog):  # noqa: ASYNC110 - a log has no event
+                await trio.sleep(0.02)
+            key = next(key for key in KEYS if second.owns(key))
+            with pytest.raises(CallError, match="a copy of the other"):
+                await store.get(second.within(2), key)
+
+
+async def test_nodes_on_one_database_start_without_a_warning_and_leave_no_row(postgres, original, restore_dump, caplog):
+    async with open_nodes(3, store, storage=original):
+        assert "storage.unconfirmed" not in events(caplog)
+        database = original.partition("?")[0].rpartition("/")[2]
+        while postgres.execute("SELECT FROM swimring_states LIMIT 1", database=database):  # noqa: ASYNC110 - no event
+            await trio.sleep(0.02)
+
+
+async def test_a_node_that_no_member_can_confirm_starts_and_warns(original, caplog, monkeypatch):
+    monkeypatch.setattr(storage_proof.StorageProof, "register", lambda *_: None)  # as in release 0.3
+    async with open_nodes(2, store, storage=original) as (_, second):
+        for key in KEYS:
+            await store.put(second, key, 1)
+    assert "storage.unconfirmed" in events(caplog)
+
+
+# --------------------------------------------------------------------------------------------------- the cluster name
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def where(request, tmp_path):
+    return tmp_path / "shop.sqlite" if request.param == "sqlite" else request.getfixturevalue("original")
+
+
+@pytest.fixture
+async def with_prices(where):
+    """A storage in which ``prices`` was the first service."""
+    async with open_nodes(1, store, storage=where) as (node,):
+        await store.put(node, "tea", 7)
+    return where
+
+
+async def test_a_new_first_service_does_not_hide_the_rows(with_prices, caplog):
+    with pytest.raises(ConfigError, match="Give --cluster prices to keep them"):
+        async with open_nodes(1, news, store, storage=with_prices):
+            pass
+    async with open_nodes(1, news, store, storage=with_prices, cluster="prices") as (node,):
+        assert await store.get(node, "tea") == 7
+    assert "storage.other_cluster" not in events(caplog)
+
+
+async def test_another_name_is_a_warning_if_it_was_given_or_has_members_or_rows(with_prices, caplog):
+    def warnings():
+        return caplog.text.count("prices has no rows under the cluster name news, but under prices")
+
+    other = KeyValue("other", int, durable=True)
+    async with open_nodes(1, news, store, other, storage=with_prices, cluster="news") as (first,):
+        assert warnings() == 1
+        async with open_beside(first, news, store, storage=with_prices):
+            assert warnings() == 2
+        await other.put(first, "k", 1)
+    async with open_nodes(1, news, store, storage=with_prices):
+        assert warnings() == 3
+
+
+def test_a_new_first_service_does_not_change_the_default_file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    file = with_default_storage({}, [store])["storage"]
+    file.parent.mkdir()
+    file.touch()
+    with pytest.raises(ConfigError, match="Give --cluster prices to keep them"):
+        with_default_storage({}, [news, store])
+    assert with_default_storage({"cluster": "prices"}, [news, store])["storage"] == file
