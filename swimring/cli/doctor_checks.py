@@ -75,7 +75,20 @@ def storage_findings(
         else:
             finding = Finding(check="storage", subject=name, verdict=GOOD, found=found)
         findings.append(finding)
-    return findings
+    # A member counts as dead if any other reports that. Release 0.3 reports no such members.
+    awaited = sorted({(one, status) for own in storages.values() for one, status in own.get("waits_for", {}).items()})
+    statuses = dict(awaited) | {name: status for name, status in awaited if status == "dead"}
+    return findings + [_roll_finding(name, status) for name, status in statuses.items()]
+
+
+def _roll_finding(name: str, status: str) -> Finding:
+    do = f"restart {name} with the program that has durable=True"
+    return Finding(
+        check="storage", subject=name, verdict=BAD,
+        found=f"the move of keys into the storage waits for {name}, which is {status}",
+        means="until then, durable keys are only as safe as keys in memory",
+        do=f"{do}; if it will not return: swimring evict {name}" if status == "dead" else do,
+    )  # fmt: skip
 
 
 def reach_findings(

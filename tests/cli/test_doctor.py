@@ -81,6 +81,15 @@ async def test_a_member_with_an_invalid_host_name_counts_as_silent() -> None:
     assert await GossipPinger("hello", None).ping(member, address, [member]) == PingReply()
 
 
+def test_the_member_is_named_for_which_the_move_into_the_storage_waits() -> None:
+    same = {"kind": "sqlite", "name": "/a", "id": "a", "failure": None}
+    storages = {"a": {**same, "waits_for": {"c": "dead"}}, "b": {**same, "waits_for": {"c": "suspect", "d": "alive"}}}
+    *_, dead, alive = storage_findings(storages, {"a": ["links"], "b": ["links"]})
+    assert [(one.subject, one.verdict, "swimring evict" in one.do) for one in (dead, alive)] == [
+        ("c", "bad", True), ("d", "bad", False),
+    ]  # fmt: skip
+
+
 def test_members_of_one_service_need_the_same_storage() -> None:
     storages = {name: {"kind": "sqlite", "name": "/a", "id": name, "failure": None} for name in "abc"}
     findings = storage_findings(storages, {"a": ["links"], "b": ["links", "chat"], "c": ["shop"]})

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from swimring.errors import OwnershipLost, StateUnavailable
 from swimring.identity import Fence
@@ -17,7 +17,8 @@ from swimring.state import NO_STATE, split_mark
 
 from .backend import DurableBackend, FenceTooLow, to_claimed
 from .rollout import is_moved
-from .row_content import flags_of
+from .row_content import flags_of, is_sole
+from .row_lender import RowLender
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from swimring.ownership.replicated import ReplicatedBackend
     from swimring.service import KeyedStates
     from swimring.state import StateCopy, StateKey
-    from swimring.storage import Storage
+    from swimring.storage import Row, Storage
 
     from .due_keys import DueKeys
     from .rollout import Rollout
@@ -64,6 +65,7 @@ class RolloutBackend(DurableBackend):
         )
         self._memory = memory
         self._rollout = rollout
+        self.lender: Final = RowLender(context, self.client, rollout, memory, states=states)
 
     def check_usable(self, state_key: StateKey) -> None:
         """Refuse the keys of a service whose members use several storages: see `StateBackend.check_usable`."""
@@ -86,36 +88,64 @@ class RolloutBackend(DurableBackend):
             except FenceTooLow as refusal:
                 if in_memory is not None:  # the next claim in memory has to be above the fence of the row
                     self._context.store.promise(lease.state_key, Fence(refusal.floor + 1, ""))
-        if in_memory is not None and in_memory.copy is not None:
-            if row.owned in rollout.differing and in_memory.copy.replicas > lease.options.replicas:
-                # A member with an older copy cannot leave until all replicas that this copy names have a newer one.
-                lease.options = replace(lease.options, replicas=in_memory.copy.replicas)
-            copy = await self._merge(row, copy, in_memory.copy)
-        row.in_memory = in_memory is not None and row.owned in rollout.differing
+        if in_memory is not None:
+            copy = await self._reconcile(row, copy, in_memory.copy)
         return to_claimed(lease, copy)
+
+    async def _read(self, row: OpenRow, found: Row) -> StateCopy:
+        copy = await super()._read(row, found)
+        row.was_sole = self._rollout.has_begun and is_sole(found.content)  # only a roll pays for the second decoding
+        return copy
+
+    async def _reconcile(self, row: OpenRow, stored: StateCopy | None, held: StateCopy | None) -> StateCopy | None:
+        """Return the content with which a key opens that was claimed in both places."""
+        lease, copy = row.lease, stored
+        row.in_memory = row.owned in self._rollout.differing
+        if held is not None:
+            if row.in_memory and held.replicas > lease.options.replicas:
+                # A member with an older copy cannot leave until all replicas that this copy names have a newer one.
+                lease.options = replace(lease.options, replicas=held.replicas)
+            copy = await self._merge(row, stored, held)
+        row.in_memory = row.owned in self._rollout.differing  # that may have changed during the save
+        if row.in_memory and row.was_sole and copy is not None:
+            # The opening stores the content in memory, where a member that differs may find it and build on it.
+            is_write = self._rollout.outranks(copy, None, is_sole=True)
+            copy = await self._save_opened(row, copy, sequence=copy.sequence + 1, is_write=is_write)
+        return copy
 
     async def _merge(self, row: OpenRow, stored: StateCopy | None, held: StateCopy) -> StateCopy:
         """Save the copy in memory if its last write is the later one, and delete it there if no member needs it."""
-        lease, store = row.lease, self._context.store
         # With equal last writes, the copy in memory can have changes that were handed off without a checkpoint.
-        copy = held if stored is None or store.precedence(held)[0] >= stored.last_write else stored
-        leaves_memory = not is_moved(held) and row.owned not in self._rollout.differing
-        if not leaves_memory and (copy is stored or (stored is None and held.is_deleted)):
+        copy = held if stored is None or self._context.store.precedence(held)[0] >= stored.last_write else stored
+        is_blank = False
+        if stored is not None and held.last_write > stored.last_write and not is_moved(held):
+            is_blank = self._rollout.outranks(stored, held, is_sole=row.was_sole)
+            if is_blank:
+                self._rollout.report_blank(held.state_key, held.last_write[0].owner)
+                copy = stored
+        leaves_memory = not is_moved(held) and not row.in_memory
+        if not (leaves_memory or is_blank) and (copy is stored or (stored is None and held.is_deleted)):
             return copy  # the row is right as it is, and a deleted key needs none
         sequence = max(held.sequence, 0 if stored is None else stored.sequence) + 2  # the mark gets the one between
-        written = None if leaves_memory else copy.last_write
         # A node of release 0.3 copies the mark into memory with the reminders. Only that of the row counts.
         copy = replace(copy, reminders=split_mark(copy.reminders)[0], replicas=held.replicas)
-        copy = replace(copy, fence=lease.fence, sequence=sequence, written=written)
+        copy = await self._save_opened(row, copy, sequence=sequence, is_write=leaves_memory or is_blank)
+        if leaves_memory:
+            self._mark_moved(copy)
+        return copy
+
+    async def _save_opened(self, row: OpenRow, copy: StateCopy, *, sequence: int, is_write: bool) -> StateCopy:
+        """Save the content with which a key is about to open. As a write, it wins over all earlier copies in memory."""
+        lease = row.lease
+        copy = replace(copy, fence=lease.fence, sequence=sequence, written=None if is_write else copy.last_write)
         if lease.records is not None:
             lease.records.take((copy.state, copy.answers, copy.reminders))
         row.set_newest(copy)
+        row.was_sole = not row.in_memory
         try:
             await self.client.save(row)
         except OwnershipLost as error:  # no handler has begun, so any call may be repeated
             raise StateUnavailable(error.reason, key=lease.state_key[1], owner=self._context.me) from None
-        if leaves_memory:
-            self._mark_moved(copy)
         return copy
 
     def open(self, lease: Lease, claimed: Claimed) -> bool:
@@ -182,9 +212,11 @@ class RolloutBackend(DurableBackend):
         last = held if held.sequence > row.newest.sequence else row.newest
         lease.sequence += 1  # for the mark
         row.set_newest(copy := self._next_copy(row, (last.state, last.answers, last.reminders)))
+        row.in_memory = False
         await self.client.save(row)
-        if row.owned not in self._rollout.differing:  # else a member with the old program has joined during the save
-            row.in_memory = False
+        if self._writes_to_memory(row):  # a member with the old program has joined during the save
+            self.client.save_soon(row)  # as shared
+        else:
             self._mark_moved(copy)
             self._due_keys.restore(row)
         return True
