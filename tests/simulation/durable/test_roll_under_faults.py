@@ -51,7 +51,7 @@ class Roll:
 
     async def step(self, node, fault, program):
         """Let ``node`` suffer ``fault`` under calls, and come back with ``program`` if its process has ended."""
-        cluster, seconds = self.cluster, self.rng.choice((0.2, 2, 8, 25))
+        cluster, seconds = self.cluster, self.rng.choice((0.2, 2, 8, 20))
         self.steps.append((node.name, fault, seconds, "new" if program is self.new.service else "old"))
         others = [one for one in cluster.nodes if one is not node]
         if fault == "isolate":
@@ -75,13 +75,14 @@ class Roll:
 
     async def run(self):
         cluster, rng = self.cluster, self.rng
-        nodes = list(await cluster.start(rng.choice((3, 4)), self.old.service, profile=QUICK))
+        settings = {"profile": QUICK, "points": 8, "gradual": rng.choice((None, False, False))}
+        nodes = list(await cluster.start(rng.choice((3, 3, 4)), self.old.service, **settings))
         await cluster.settled()
         for key in KEYS * 2:
             await self.add(nodes[0], key)
         rng.shuffle(nodes)
         for node in nodes:
-            for _ in range(2 if node is nodes[-1] else rng.randrange(2)):
+            for _ in range(rng.randrange(2) + (node is nodes[-1])):
                 victim = node if rng.random() < 0.5 else rng.choice(nodes)
                 await self.step(victim, rng.choice(FAULTS), victim.setup.services[0])
             await self.step(node, rng.choice(("drain", "drain", "crash", "freeze")), self.new.service)
