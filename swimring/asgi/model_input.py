@@ -11,7 +11,7 @@ from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from swimring.codec import NOTES, ShapeError, classes_in
+from swimring.codec import NOTES, ClassType, ShapeError, classes_in
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -27,7 +27,7 @@ class InputCheck:
         self._classes = {
             found.kind: (found, NOTES | {field.name for field in found.fields if field.hidden})
             for found in classes_in(hint)
-            if not issubclass(found.kind, (dict, tuple))
+            if isinstance(found, ClassType)
         }
 
     def check(self, sent: Any, made: Any) -> None:

@@ -30,8 +30,10 @@ class Converted:
         """Return the schema that skips what precedes the mark for `built_fields`."""
         from pydantic_core import core_schema  # noqa: PLC0415 - only pydantic calls this
 
+        declared_in = handler.field_name or "root"  # pydantic 2.11 does not pass the name to a validator
+
         def validate(value: object, checks: Callable[[object], object], info: Any) -> object:
-            return value if (info.field_name or "root") in built_fields.get() else checks(value)
+            return value if (info.field_name or declared_in) in built_fields.get() else checks(value)
 
         return core_schema.with_info_wrap_validator_function(validate, handler(source))
 

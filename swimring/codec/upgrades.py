@@ -61,22 +61,28 @@ def upgrade(version: int, up: Change, *, down: Change | None = None) -> Callable
 
     def declare(kind: C) -> C:
         setting = f"upgrade of {getattr(kind, '__name__', kind)}"
-        is_class = isinstance(kind, type) and not issubclass(kind, (dict, tuple, Enum))
-        if not is_class or getattr(kind, "__pydantic_root_model__", False):
+        if not _can_have_version(kind):
             raise ConfigError(setting, kind, WHERE_ALLOWED)
         steps, expected = _steps(kind), version_of(kind) + 1
         if type(version) is not int or version != expected:
             raise ConfigError(
                 setting, version, f"version {expected}: a class begins at 1, and decorators count upwards"
             )
-        if not callable(up) or not (down is None or callable(down)):
-            raise ConfigError(setting, down if callable(up) else up, "a function that takes and returns a dict")
+        functions: list[object] = [up] if down is None else [up, down]
+        if wrong := [function for function in functions if not callable(function)]:
+            raise ConfigError(setting, wrong[0], "a function that takes and returns a dict")
         if down is None and steps and steps[-1].down is not None:
             raise ConfigError(setting, f"version {version} without down", f"down, while version {version - 1} has it")
         setattr(kind, _ATTRIBUTE, (*steps, _Step(version, up, down)))
         return kind
 
     return declare
+
+
+def _can_have_version(kind: object) -> bool:
+    """Return False for a type that is surely no map of a class. ``@dataclass`` may still follow the decorator."""
+    is_class = isinstance(kind, type) and not issubclass(kind, (dict, tuple, Enum))
+    return is_class and not getattr(kind, "__pydantic_root_model__", False)
 
 
 def _steps(kind: object) -> tuple[_Step, ...]:
