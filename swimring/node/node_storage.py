@@ -53,7 +53,8 @@ class NodeStorage:
                 self.without_records = str(error)
                 if any(owned.indexes is not None or owned.record_kinds for owned in durable):
                     raise
-        if isinstance(self.opened, SqlStorage):
+        # A storage that the program has opened has a cluster name of its own.
+        if isinstance(self.opened, SqlStorage) and self.opened is not self._settings.storage:
             await self._find_other_names(self.opened, dict.fromkeys(owned.service for owned in durable))
         return self.opened
 

@@ -44,6 +44,8 @@ class ConnectionOptions:
         self.working = _read_options(url)
         """The options that the server has accepted last."""
         self.name: Final = _name_of(self.working)
+        if not psycopg.capabilities.has_pipeline():
+            raise ConfigError("storage", self.name, "this needs libpq 14 or later: pip install 'psycopg[binary]'")
         self._read_again = read_again
         self._warned = ""
 

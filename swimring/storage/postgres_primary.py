@@ -16,6 +16,7 @@ a statement waits, so a statement that did it would never reach the last host.
 from __future__ import annotations
 
 import logging
+import math
 import random
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ SILENT_AFTER: Final = 4.0
 LOCK_WAIT: Final = 0.5
 """Seconds for which a write waits for a lock. All other writes of the node wait behind it."""
 _CHECK_WITHIN: Final = 5.0
+_MAX_LOST: Final = 16
 _HARMLESS: Final = ("22", "23", "40", "53", "54", "55", "57014")
 """SQLSTATEs that leave no doubt about the server: bad data, conflicts, a full disk, limits, locks, a cancellation."""
 _READ_ONLY: Final = "25006"
@@ -98,8 +100,9 @@ class Primary:
         self._opened: AsyncExitStack | None = None
         self._server: _Server | None = None
         self._search: _Search | None = None
-        self._lost: list[str] = []
-        """The last addresses that were lost, the latest one last."""
+        self._last_address: str | None = None
+        self._lost: dict[str, tuple[bool, float]] = {}
+        """For the last addresses that were lost: whether they were silent, and when."""
         self._rng = random.Random()  # noqa: S311 - jitter
         self._failures = 0
         self._search_at = 0.0
@@ -172,13 +175,13 @@ class Primary:
             except (psycopg.Error, StatementFailed, trio.TooSlowError) as error:
                 failure = self._explain(error, reason=server.loss)
                 if not (isinstance(error, StatementFailed) and error.code.startswith(_HARMLESS)):
-                    self._give_up(server, failure.reason)
+                    self._give_up(server, failure.reason, is_silent=isinstance(error, trio.TooSlowError))
                 raise failure from None
             except trio.Cancelled:
                 # A caller that leaves early, as a browser does, says nothing about the server, and must not cost the
                 # other callers their connections.
                 if connection.sent_at is not None and trio.current_time() >= connection.sent_at + SILENT_AFTER:
-                    self._give_up(server, f"no answer from {server.address}")
+                    self._give_up(server, f"no answer from {server.address}", is_silent=True)
                 raise
             return rows
 
@@ -193,26 +196,33 @@ class Primary:
                 try:
                     with trio.fail_at(max(connection.sent_at + SILENT_AFTER, trio.current_time() + 0.1)):
                         await connection.finish()
-                except (psycopg.Error, StatementFailed, trio.TooSlowError):
-                    self._give_up(server, f"no answer from {server.address}")
+                except (psycopg.Error, StatementFailed, trio.TooSlowError) as error:
+                    is_silent = isinstance(error, trio.TooSlowError)
+                    self._give_up(server, f"no answer from {server.address}", is_silent=is_silent)
             elif connection.is_alive():
                 return server
             else:
                 self._give_up(server, f"the server at {server.address} has closed a connection")
 
-    def _give_up(self, server: _Server, reason: str) -> None:
+    def _give_up(self, server: _Server, reason: str, *, is_silent: bool = False) -> None:
         if server.loss is not None:
             return
         server.loss = reason
         if server is self._server:
             self._server = None
-            self._lost = [*(address for address in self._lost[-16:] if address != server.address), server.address]
+            self._note_lost(server.address, is_silent=is_silent)
         for connection in server.connections:
             if connection.sent_at is None or self._opened is None:
                 connection.close()
             else:
                 connection.interrupt()
                 self._nursery.start_soon(_cancel_and_close, connection)
+
+    def _note_lost(self, address: str, *, is_silent: bool) -> None:
+        self._lost.pop(address, None)
+        self._lost[address] = is_silent, trio.current_time()
+        if len(self._lost) > _MAX_LOST:  # a managed database gets another address at each fail-over
+            del self._lost[next(iter(self._lost))]
 
     def _explain(self, error: Exception, *, reason: str | None = None) -> StorageError:
         code = error.code if isinstance(error, StatementFailed) else ""
@@ -243,11 +253,12 @@ class Primary:
             self._failures = min(self._failures + 1, 5)
             self._server = server = await self._connect()
             self._failures = 0
+            before, self._last_address = self._last_address, server.address
             if self._NEEDS_WRITES:
                 self.any_server.disconnect()
-            if self._NEEDS_WRITES and self._lost and self._lost[-1] != server.address:
-                text = "storage %s: the primary is at %s, in the place of %s"
-                _log.warning(text, self._name, server.address, self._lost[-1], extra={"event": "storage.switched"})
+                if before not in {None, server.address}:
+                    text = "storage %s: the primary is at %s, in the place of %s"
+                    _log.warning(text, self._name, server.address, before, extra={"event": "storage.switched"})
         except StorageError as error:
             search.failure = error
         except trio.Cancelled:
@@ -258,15 +269,18 @@ class Primary:
             search.ended.set()
 
     async def _connect(self) -> _Server:
-        """Connect to the first host that can be written. Hosts that were lost come last, since they may be silent."""
+        """Connect to the first host that can be written.
+
+        Hosts that were lost come last, and the silent ones among them after the others: a machine that is gone for good
+        would otherwise delay each later connection by ``connect_timeout``.
+        """
         failures: dict[str, StorageError] = {}
         for options in await trio.to_thread.run_sync(self._options.candidates, abandon_on_cancel=True):
             try:
                 attempts = await trio.to_thread.run_sync(split_by_address, options, abandon_on_cancel=True)
             except psycopg.Error as error:
                 raise self._explain_connecting(error) from None
-            rank = {address: number for number, address in enumerate(self._lost)}
-            for attempt in sorted(attempts, key=lambda one: rank.get(address_of(one), -1)):
+            for attempt in sorted(attempts, key=lambda one: self._lost.get(address_of(one), (False, -math.inf))):
                 try:
                     server = await self._connect_to(attempt)
                 except StorageError as error:
@@ -292,6 +306,8 @@ class Primary:
                 server.connections.append(await self._dial(options))
         except BaseException as error:
             self._give_up(server, "it cannot be used")
+            if isinstance(error, trio.TooSlowError):
+                self._note_lost(server.address, is_silent=True)
             if isinstance(error, psycopg.Error | StatementFailed | trio.TooSlowError):
                 raise self._explain(error) from None
             if isinstance(error, ConfigError):
@@ -312,6 +328,7 @@ class Primary:
         try:
             return Connection(await trio.to_thread.run_sync(dial, abandon_on_cancel=True))
         except psycopg.errors.ConnectionTimeout:
+            self._note_lost(address_of(options), is_silent=True)
             raise StorageError(self._name, f"no answer from {address_of(options)}") from None
         except psycopg.Error as error:
             raise self._explain_connecting(error) from None

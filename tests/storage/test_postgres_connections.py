@@ -34,8 +34,11 @@ def silent_host():
             listener = stack.enter_context(socket.socket(socket.AF_UNIX))
             listener.bind(f"{folder}/.s.PGSQL.5432")
             listener.listen(100)
+            listener.setblocking(False)
+            listen.listeners.append(listener)
             return folder
 
+        listen.listeners = []
         yield listen
 
 
@@ -46,25 +49,29 @@ def end_connections(postgres, database, count=2):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("in_service_file", [False, True])
-async def test_connecting_outlives_the_statements_that_wait_for_it(
-    postgres, database, silent_host, in_service_file, tmp_path, monkeypatch
-):
-    hosts = f"{silent_host()},{silent_host()},{postgres.folder}"
-    (tmp_path / "services").write_text(f"[links]\nhost={hosts}\n")
-    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
-    url = f"{'service=links' if in_service_file else f'host={hosts}'} dbname={database} user=postgres connect_timeout=2"
+async def test_connecting_outlives_its_statements_and_then_tries_silent_hosts_last(postgres, database, silent_host):
+    url = f"host={postgres.folder},{silent_host()},{silent_host()} dbname={database} user=postgres connect_timeout=2"
     async with open_storage(url, cluster="c") as storage:
-        if in_service_file:
-            return
-        end_connections(postgres, database)  # so the only host that answers comes last
-        saved, attempts = None, 0
-        while not saved and attempts < 200:
-            attempts += 1
-            with trio.move_on_after(0.5):
-                saved = await storage.save([SAVE])
-        assert saved == [True]
-        assert attempts > 1
+        for _ in range(2):
+            end_connections(postgres, database)  # so the only host that answers was lost, and comes last at first
+            for _ in range(200):
+                with trio.move_on_after(0.5):
+                    await storage.save([SAVE])
+                    break
+            else:
+                pytest.fail("the last host was never reached")
+    for listener in silent_host.listeners:
+        listener.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            listener.accept()
+
+
+@pytest.mark.slow
+async def test_each_host_in_a_service_file_has_its_own_time(postgres, database, silent_host, tmp_path, monkeypatch):
+    (tmp_path / "services").write_text(f"[links]\nhost={silent_host()},{postgres.folder}\n")
+    monkeypatch.setenv("PGSERVICEFILE", str(tmp_path / "services"))
+    async with open_storage(f"service=links dbname={database} user=postgres connect_timeout=2", cluster="c") as storage:
+        assert await storage.save([SAVE]) == [True]
 
 
 async def test_both_connections_are_made_anew_when_one_is_lost(postgres, database):
