@@ -11,7 +11,7 @@ import pytest
 import trio
 
 import swimring
-from swimring.testing import open_simulated_network, run_simulation
+from swimring.testing import SimulatedDatabase, open_simulated_network, run_simulation
 from tests.support.simulated_nodes import node_at
 
 PAGES = Path(__file__).parents[2] / "docs" / "recipes"
@@ -24,8 +24,15 @@ PRINTED = {
     "schedule": "JobStatus(next=",
     "sets": "",
     "topics": "sport/tennis game\n",
+    "workflows": "paid\ndeclined; ada has 70\n",
 }
 """By page, how the output of its program begins."""
+
+
+def open_simulated_node(network: Any, *services: Any, **settings: Any) -> Any:
+    if "storage" in settings:
+        settings["storage"] = SimulatedDatabase(0).connect("a")
+    return node_at(network, "a", *services, **settings)
 
 
 @pytest.mark.parametrize("page", PRINTED)
@@ -34,7 +41,7 @@ def test_the_first_program_on_a_page_runs(
 ) -> None:
     async def main() -> None:
         async with open_simulated_network() as network:
-            monkeypatch.setattr(swimring, "open_node", partial(node_at, network, "a"))
+            monkeypatch.setattr(swimring, "open_node", partial(open_simulated_node, network))
             exec(compile(program[1], page, "exec", dont_inherit=True), names)
             with trio.move_on_after(200):  # a program with jobs goes on until it is stopped
                 await names["main"]()

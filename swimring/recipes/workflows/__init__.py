@@ -1,0 +1,509 @@
+"""Work that outlives its caller: async functions whose finished steps are stored, and never run again.
+
+A run is a durable key (`run_state`), and one reminder of that key executes it (`execution`). The reminder calls the
+function anew (`invocation`) and gives it the stored outcomes (`replay`). Steps run in tasks of the node (`step_tasks`).
+`runner` has what a node does with a run, and this module has the declarations, the handlers and the functions for
+callers. The modules that need Trio are imported when a node opens the service.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+
+from swimring import (
+    CallError,
+    ConfigError,
+    HandlerFailed,
+    KeyState,
+    Reminder,
+    Serializer,
+    Service,
+    SwimringError,
+    current_trace,
+    to_key,
+    to_seconds,
+)
+from swimring.recipes._shared.late_annotations import annotated
+
+from .access import Given, check_access, digest_given
+from .errors import NoSuchRun, RunCancelled, RunExists, RunFailed, rebuild_error
+from .operations import Rules
+from .operator_commands import OperatorCommands, encode_decision
+from .reports import RunInfo, StepInfo, describe_run
+from .run_keys import RunKeys, read_run_id
+from .run_state import MAX_SIGNALS, MAX_VALUE, STATUSES, RunState, RunStatusName, TryResult, WaitingSignal
+from .signatures import signature_of
+from .workflow_run import Signal, WorkflowRun
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, Awaitable, Callable
+    from contextlib import AbstractAsyncContextManager
+
+    from swimring import Caller, Duration, Endpoint, FollowedStream, KeyLike, NodeView, OwnedKeys, Request
+
+    from .runner import Runner
+
+__all__ = ["MOST_COUNTED", "Workflow", "Workflows"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+MOST_COUNTED: Final = 1_000
+"""Runs of one status at which `Workflows.counts` stops."""
+
+_NO_RESULT: Final[Any] = object()
+_PAGE: Final = 100
+
+_log = logging.getLogger("swimring.recipes")
+
+
+@dataclass(frozen=True, slots=True)
+class _Start:
+    """A run that starts because the state of another key was stored."""
+
+    workflow: str
+    run_id: str
+    arguments: dict[str, bytes]
+
+
+class Workflow(Generic[P, R]):
+    """A declared workflow: made by `Workflows.workflow`.
+
+    Attributes:
+        name: its name, which is the command that starts a run.
+        version: the version of the runs that this program starts.
+        function: the undecorated function.
+    """
+
+    def __init__(
+        self, service: Workflows, keys: RunKeys, function: Callable[..., Awaitable[R]], *, name: str, version: int
+    ) -> None:
+        """Register the handlers ``NAME`` and ``NAME.result``."""
+        self.name: Final = name
+        self.version: Final = version
+        self.function: Final = function
+        self._service, self._keys = service, keys
+        self._signature = signature_of(function)
+        if odd := [one for one in self._signature.parameters if one.kind is one.VAR_KEYWORD]:
+            raise ConfigError(f"workflow {name}", str(odd[0]), "each parameter has a name: take a dict")
+        self._start: Endpoint[..., RunInfo] = service.on(name, once=True)(self._make_start_handler())
+
+        @service.on(f"{name}.result", idempotent=True)
+        @annotated(returns=self._signature.hints.get("return", Any) or type(None))
+        async def result(request: Request, swimring_given: Given = None) -> Any:
+            """Wait for the end of a run, and return its result."""
+            async for state in keys.states.of(request).changes():
+                state = check_access(request, state, swimring_given, keys.functions, workflow=name)
+                if state.has_ended:
+                    return self._read_result(state, with_problem=not swimring_given)
+            raise NoSuchRun(f"the run {request.key!r} has not ended")  # only in a unit test
+
+        self._result = result
+
+    def __repr__(self) -> str:
+        return f"<Workflow {self._service.name}:{self.name}, version {self.version}>"
+
+    def _make_start_handler(self) -> Callable[..., Any]:
+        """Return a handler with the parameters of the workflow, so that it has their checks, schema and route."""
+
+        async def start(request: Request, /, *, swimring_given: Given = None, **arguments: Any) -> RunInfo:
+            return await self._start_here(request, arguments, swimring_given)
+
+        request, given, _ = inspect.signature(start).parameters.values()
+        vars(start)["__signature__"] = inspect.Signature([request, *self._signature.parameters, given])
+        start.__annotations__ = {**self._signature.hints, "swimring_given": Given, "return": RunInfo}
+        start.__name__, start.__qualname__, start.__doc__ = self.name, self.function.__qualname__, self.function.__doc__
+        return start
+
+    async def _start_here(self, request: Request, arguments: dict[str, Any], given: Given) -> RunInfo:
+        own, run_id, raw = self._keys.states.of(request), read_run_id(request.key), self._dump((), arguments)
+        if not own.state.workflow:
+            host, trace = request.node.host, current_trace()
+            own.state = RunState(
+                workflow=self.name,
+                version=self.version,
+                token=host.entropy(16).hex(),
+                arguments=raw,
+                starter=digest_given(given),
+                trace="" if trace is None else trace.context,
+                started=host.wall_ms() / 1000,
+            )
+            await self._keys.wake(request)
+        elif not self._is_same_start(request, own.state, raw, given):
+            raise RunExists(f"the run {run_id!r} was started with another workflow or other arguments")
+        return describe_run(own.state, with_problem=not given)
+
+    def _dump(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, bytes]:
+        """Encode arguments with their defaults, so that a later default changes no run."""
+        raw = self._signature.dump(self._signature.bind(args, kwargs, with_defaults=True))
+        if (size := sum(map(len, raw.values()))) > MAX_VALUE:
+            raise ValueError(f"the arguments of a run have {size} bytes, and may have at most {MAX_VALUE}")
+        return raw
+
+    def _is_same_start(self, request: Request, state: RunState, raw: dict[str, bytes], given: Given) -> bool:
+        signature = self._signature
+        try:
+            check_access(request, state, given, self._keys.functions, workflow=self.name)
+            return signature.digest(signature.load(state.arguments)) == signature.digest(signature.load(raw))
+        except SwimringError:
+            return False
+
+    def _read_result(self, state: RunState, *, with_problem: bool) -> Any:
+        outcome = state.result
+        if outcome is not None and not outcome.error:
+            return self._signature.result.load(outcome.value)
+        error = None if outcome is None else rebuild_error(self._service, outcome.error, outcome.value)
+        raise error or RunFailed(state.problem if with_problem else "the workflow has failed; the log has the reason")
+
+    async def start(
+        self, caller: Caller | WorkflowRun | KeyState[Any], run_id: KeyLike, /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
+        """Start the run ``run_id``, unless it exists. When this returns, the run is stored.
+
+        ``caller`` is a node, a client, or the run of another workflow. It can also be the state of a key that was
+        passed to `Workflows.started_by`: the run then starts if and only if that state is stored.
+
+        Raises:
+            RunExists: a run with this id has another workflow or other arguments.
+            ValueError: the arguments have more than 64 KiB.
+            CallError: as for `Caller.call`.
+        """
+        if not isinstance(caller, KeyState):
+            await caller.call(self._start, run_id, *args, **kwargs)
+            return
+        reminder = _start_reminder(self._service)
+        if reminder not in caller.owned.reminders:
+            allowed = f"pass them to started_by of {self._service.name} where they are declared"
+            raise ConfigError(f"workflow {self.name}: start", f"keys of {caller.owned.service}", allowed)
+        self._start.load_arguments(self._start.message(args, kwargs))  # the reminder could only fail again and again
+        start = _Start(self.name, read_run_id(to_key(run_id)), self._dump(args, kwargs))
+        await caller.remind(reminder, data=start, after=0)
+
+    async def result(self, caller: Caller, run_id: KeyLike) -> R:
+        """Wait for the end of a run, however long that takes, and return its result. Leaving does not affect the run.
+
+        Raises:
+            Exception: the workflow raised it, and the service declares it.
+            RunFailed: the workflow raised any other error.
+            RunCancelled: the run was cancelled.
+            NoSuchRun: there is no such run of this workflow.
+            CallError: as for `Caller.call`.
+        """
+        try:
+            result: R = await caller.call(self._result, run_id)
+        except HandlerFailed:
+            raise
+        except CallError:  # a call has a limit of time and of attempts, which a stream does not have
+            async with self._service.watch(caller, run_id) as statuses:
+                async for _ in statuses:
+                    pass
+            result = await caller.call(self._result, run_id)
+        return result
+
+
+class Workflows(Service):
+    """A service that runs workflows. Each run is a durable key, whose name is the id of the run."""
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        errors: Iterable[type[Exception]] = (),
+        at_once: int = 256,
+        tries: int = 20,
+        step_within: Duration | None = None,
+        keep: Duration = 7 * 86_400,
+    ) -> None:
+        """Create the service.
+
+        Args:
+            name: the name of the service.
+            errors: what steps and workflows raise on purpose. A step is tried again after any other error.
+            at_once: runs that execute on each node. Those that sleep or wait do not count.
+            tries: failures of one step or call after which its run is stuck.
+            step_within: seconds after which a try of a step is cancelled, and has failed. Default: an hour.
+            keep: seconds for which a run is kept after its end. Then its id is free again.
+
+        Raises:
+            ConfigError: one of these is wrong.
+        """
+        errors = list(errors) if isinstance(errors, Iterable) else errors
+        super().__init__(name, errors=errors)
+        for own_error in (NoSuchRun, RunExists, RunCancelled, RunFailed):
+            self.error(own_error)
+        limit, keep = to_seconds(step_within, f"service {name}: step_within"), to_seconds(keep, f"service {name}: keep")
+        for setting, number in ("at_once", at_once), ("tries", tries):
+            if type(number) is not int or number < 1:
+                raise ConfigError(f"service {name}: {setting}", number, "a whole number above 0")
+        for setting, seconds in ("step_within", limit), ("keep", keep):
+            if seconds is not None and not seconds > 0:
+                raise ConfigError(f"service {name}: {setting}", seconds, "seconds, above 0")
+        built_in = frozenset(errors).difference(self.errors.declared)
+        self._rules = Rules(
+            service=self,
+            built_in_errors=built_in,
+            tries=tries,
+            step_within=limit or 3600.0,
+            has_step_limit=limit is not None,
+            keep=keep,
+        )
+        self._workflows: dict[str, Workflow[..., Any]] = {}
+        self._keys = RunKeys(self, at_once=at_once, open_runner=self._open_runner)
+        self._operator = OperatorCommands(self, self._keys)
+        self._register_reports()
+        self._register_gauges()
+
+    # ---------------------------------------------------------------------------------------------------- declarations
+
+    def workflow(
+        self, name: str, *, version: int = 1
+    ) -> Callable[[Callable[Concatenate[WorkflowRun, P], Awaitable[R]]], Workflow[P, R]]:
+        """Declare the decorated function as a workflow, with the handlers ``NAME`` to start it and ``NAME.result``.
+
+        Raise ``version`` when the steps change, and branch on `WorkflowRun.version` while older runs are in progress.
+
+        Raises:
+            ConfigError: the name is taken, or the version is wrong. When decorating: the function is not async, or one
+                of its annotations is not supported.
+        """
+        if not isinstance(name, str):
+            raise ConfigError(f"service {self.name}: workflow", name, "name the workflow: @workflow('purchase')")
+        if type(version) is not int or version < 1:
+            raise ConfigError(f"workflow {name}: version", version, "a whole number from 1 on")
+
+        def register(function: Callable[..., Awaitable[R]]) -> Workflow[P, R]:
+            workflow = self._workflows[name] = Workflow[P, R](self, self._keys, function, name=name, version=version)
+            self._keys.functions[name], self._keys.versions[name] = function, version
+            return workflow
+
+        return register
+
+    def signal(self, name: str, kind: type[T], *, public: bool = False) -> Signal[T]:
+        """Declare a signal with values of the type ``kind``, and the handler ``NAME`` that sends it.
+
+        Web clients can send it only if it is ``public``. Otherwise buyers could approve their own orders.
+
+        Raises:
+            ConfigError: the name is taken, or the type is not supported.
+        """
+        serializer, keys = Serializer(kind), self._keys
+
+        @annotated(value=kind)
+        async def send(request: Request, value: Any, swimring_given: Given = None) -> None:
+            """Send a signal to a run."""
+            state, raw = keys.state_of(request, swimring_given), serializer.dump(value)
+            if state.has_ended:
+                raise NoSuchRun(f"the run {request.key!r} has ended")
+            size = len(raw) + sum(len(one.value) for one in state.signals)
+            if len(state.signals) >= MAX_SIGNALS or size > MAX_VALUE:
+                raise ValueError(f"at most {MAX_SIGNALS} signals, of {MAX_VALUE} bytes together, wait for a run")
+            state.signals.append(WaitingSignal(name, raw, request.node.host.wall_ms() / 1000))
+            await keys.wake(request)
+
+        endpoint = self.on(name, once=True)(send)
+        return Signal(name=name, endpoint=endpoint if public else self.internal(endpoint), serializer=serializer)
+
+    def started_by(self, keys: OwnedKeys[Any]) -> None:
+        """Let handlers of ``keys`` pass their state to `Workflow.start`, so that a write and a start are atomic."""
+
+        @keys.on_reminder(_start_reminder(self))
+        async def start(request: Request, reminder: Reminder[_Start]) -> None:
+            workflow = self._workflows[reminder.data.workflow]
+            arguments = signature_of(workflow.function).load(reminder.data.arguments)
+            try:
+                await workflow.start(request.node, reminder.data.run_id, **arguments)
+            except RunExists as error:
+                text, facts = "key %r of %s has started no %s: %s", {"event": "run.exists"}
+                _log.error(text, request.key, keys.service, workflow.name, error, extra=facts)
+
+    # ------------------------------------------------------------------------------------- on each node that offers it
+
+    @asynccontextmanager
+    async def _open_runner(self, node: NodeView) -> AsyncGenerator[Runner]:
+        from .runner import open_runner  # noqa: PLC0415 - it imports Trio, which clients need not have loaded
+
+        async def ask(member: str, name: str, process: str) -> TryResult:
+            return await node.peer(member).call(self._collect, None, name, process)
+
+        async def count_stuck() -> int:
+            return await self._count(node, "stuck")
+
+        async with open_runner(node, self._rules, ask=ask, count_stuck=count_stuck) as runner:
+            yield runner
+
+    def _register_reports(self) -> None:
+        keys = self._keys
+
+        @self.on("status", idempotent=True, shared=True)
+        async def status(request: Request, swimring_given: Given = None) -> RunInfo:
+            """Return the status of a run."""
+            return describe_run(keys.state_of(request, swimring_given), with_problem=not swimring_given)
+
+        @self.on("watch", idempotent=True)
+        async def watch(request: Request, swimring_given: Given = None) -> AsyncIterator[RunInfo]:
+            """Yield the status of a run after each change, until the run ends."""
+            async for state in keys.states.of(request).changes():
+                state = check_access(request, state, swimring_given, keys.functions)
+                yield describe_run(state, with_problem=not swimring_given)
+                if state.has_ended:
+                    return
+
+        @self.internal
+        @self.on("runs", idempotent=True)
+        async def runs(request: Request, status: RunStatusName | None = None) -> AsyncIterator[tuple[str, RunInfo]]:
+            """Yield the id and the status of each run, for a caller without the program."""
+            async for run in self.runs(request.node, status):
+                yield run
+
+        @self.internal
+        @self.on("swimring.collect", idempotent=True)
+        async def collect(request: Request, name: str, process: str) -> TryResult:
+            """Wait for the end of a step that this node has begun before its run moved."""
+            return await keys.runner.of(request).steps.hand_off(name, process)
+
+        self._status, self._watch, self._collect = status, watch, collect
+
+    def _register_gauges(self) -> None:
+        runner = self._keys.runner
+
+        @self.gauge
+        def executing_runs(node: NodeView) -> int:
+            return len(runner.of(node).executions)
+
+        @self.gauge
+        def running_steps(node: NodeView) -> int:
+            return runner.of(node).steps.running
+
+        @self.gauge
+        def stuck_runs(node: NodeView) -> int:
+            return runner.of(node).stuck
+
+        @self.gauge
+        def done_since_start(node: NodeView) -> int:
+            return runner.of(node).ended["done"]
+
+        @self.gauge
+        def failed_since_start(node: NodeView) -> int:
+            return runner.of(node).ended["failed"]
+
+    # ----------------------------------------------------------------------------------------------------- for callers
+
+    async def status(self, caller: Caller, run_id: KeyLike) -> RunInfo:
+        """Return the status of a run.
+
+        Raises:
+            NoSuchRun: there is no such run.
+            CallError: as for `Caller.call`.
+        """
+        return await caller.call(self._status, run_id)
+
+    def watch(self, caller: Caller, run_id: KeyLike) -> AbstractAsyncContextManager[FollowedStream[RunInfo]]:
+        """Iterate over the status of a run until it ends: ``async with orders.watch(node, "o1") as statuses``."""
+        return caller.follow(self._watch, run_id)
+
+    async def runs(self, caller: Caller, status: RunStatusName | None = None) -> AsyncGenerator[tuple[str, RunInfo]]:
+        """Yield the id and the status of each run that has ``status``, the newest first; without one, of all runs.
+
+        The runs are read in pages, so one whose status changes meanwhile may come twice or not at all.
+
+        Raises:
+            ConfigError: this is no status.
+            CallError: as for `Caller.find`.
+        """
+        if status is not None and status not in STATUSES:
+            raise ConfigError("status", status, f"one of {', '.join(STATUSES)}")
+        for wanted in STATUSES if status is None else (status,):
+            after = None
+            while True:
+                where = {"status": wanted}
+                found = await caller.find(self._keys.states, where, order="-started", limit=_PAGE, after=after)
+                for run_id, state in found.states.items():
+                    yield read_run_id(run_id), describe_run(state)
+                if (after := found.after) is None:
+                    break
+
+    async def counts(self, caller: Caller) -> dict[RunStatusName, int]:
+        """Return the number of runs with each status. Counting stops at 1,000."""
+        return {status: await self._count(caller, status) for status in STATUSES}
+
+    async def _count(self, caller: Caller, status: RunStatusName) -> int:
+        found = await caller.find(self._keys.states, {"status": status}, order="started", limit=MOST_COUNTED)
+        return len(found.states)
+
+    async def steps(self, caller: Caller, run_id: KeyLike) -> list[StepInfo]:
+        """Return the steps, calls, sleeps and waits of a run, in the order in which they began; raises as `status`."""
+        steps: dict[int, StepInfo] = {}
+        after: int | None = 0
+        while after is not None:
+            page, after = await caller.call(self._operator.steps, run_id, after)
+            steps.update((one.number, one) for one in page)
+        return [steps[number] for number in sorted(steps)]
+
+    async def cancel(self, caller: Caller, run_id: KeyLike, *, force: bool = False) -> None:
+        """Raise `RunCancelled` in the current or next sleep or wait of a run. It has no effect on one that has ended.
+
+        With ``force`` the run ends at once, and none of its code runs, so nothing is compensated. A step that is in
+        flight still runs to its end.
+
+        Raises:
+            NoSuchRun: there is no such run.
+            CallError: as for `Caller.call`.
+        """
+        await caller.call(self._operator.cancel, run_id, force=force)
+
+    async def retry(self, caller: Caller, run_id: KeyLike) -> list[str]:
+        """Let a stuck or failed run go on from its journal, with the current program. Steps keep their ids.
+
+        Returns:
+            A warning for each try in doubt that is more than a day old, because banks forget idempotency keys.
+
+        Raises:
+            ValueError: the run is done or cancelled, or has failed and compensated.
+            NoSuchRun: there is no such run.
+            CallError: as for `Caller.call`.
+        """
+        return await caller.call(self._operator.retry, run_id)
+
+    async def resolve(
+        self,
+        caller: Caller,
+        run_id: KeyLike,
+        step: int | str,
+        *,
+        result: Any = _NO_RESULT,
+        error: str | None = None,
+        arguments: Any = None,
+        again: bool = False,
+    ) -> None:
+        """Decide the outcome of a step or call that has none, and let the run go on.
+
+        If the decision does not fit the types of the program, the run is stuck again, and its problem says why.
+
+        Args:
+            caller: a node or a client.
+            run_id: the id of the run.
+            step: the number or the name that `steps` returns.
+            result: the step has had its effect, and returned this: a value, or its form in JSON.
+            error: the step has had no effect, and raised the declared error of this name.
+            arguments: those of ``error``, if it needs any: a list, or a map by name.
+            again: the step has had no effect, and runs again with a new id.
+
+        Raises:
+            ValueError: not exactly one decision is given, or the run has no such step between two tries.
+            NoSuchRun: there is no such run.
+            CallError: as for `Caller.call`.
+        """
+        if (result is not _NO_RESULT) + (error is not None) + again != 1 or (arguments is not None and not error):
+            raise ValueError("give exactly one of result, error and again; only an error has arguments")
+        decision = None if again else encode_decision(arguments if error else result, error=error or "")
+        await caller.call(self._operator.resolve, run_id, step, decision)
+
+
+def _start_reminder(service: Service) -> str:
+    return f"start {service.name}"

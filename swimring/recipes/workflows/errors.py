@@ -1,0 +1,77 @@
+"""The errors of workflows, and how an error is written into a journal and read from it."""
+
+from __future__ import annotations
+
+import traceback
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Final
+
+from swimring import HandlerFailed, SwimringError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from types import FrameType
+
+    from swimring import Endpoint, Service
+
+_MAX_TEXT: Final = 400
+
+
+class NoSuchRun(SwimringError, LookupError):
+    """No run has this id, or the run belongs to another user. Nothing was changed."""
+
+
+class RunExists(SwimringError):
+    """A run with this id was started with another workflow or other arguments. It goes on unchanged."""
+
+
+class RunCancelled(SwimringError):
+    """`Workflows.cancel` was called. `WorkflowRun.sleep` or `WorkflowRun.wait` raises it, once."""
+
+
+class RunFailed(SwimringError):
+    """The workflow raised an error that its service does not declare. `Workflows.retry` continues the run."""
+
+
+class Stuck(Exception):
+    """The run cannot go on without an operator. The workflow never sees this error, so it compensates nothing."""
+
+
+def rebuild_error(declaring: Service | Endpoint[..., object], name: str, arguments: bytes) -> Exception | None:
+    """Return the error that was stored as ``name`` and ``arguments``; None if this program cannot create it."""
+    failed = HandlerFailed(type_name=name, message="", declared=(name, arguments))
+    error = declaring.errors.rebuild(failed)
+    if error is failed:
+        return None
+    error.__cause__ = None
+    return error
+
+
+def leaves_of(error: BaseException) -> Iterator[BaseException]:
+    """Yield the members of nested exception groups, or ``error`` itself."""
+    if isinstance(error, BaseExceptionGroup):
+        for member in error.exceptions:
+            yield from leaves_of(member)
+    else:
+        yield error
+
+
+def describe_error(error: BaseException, *, module: str = "") -> str:
+    """Return a short text for ``error``, with the line at which it left the package of ``module``."""
+    text = f"{type(error).__name__}: {error}".removesuffix(": ")[:_MAX_TEXT]
+    text = text.encode(errors="backslashreplace").decode()  # it may name a file whose name is not UTF-8
+    return with_line(text, find_line(traceback.walk_tb(error.__traceback__), module))
+
+
+def find_line(frames: Iterable[tuple[FrameType, int]], module: str) -> str:
+    """Return the innermost of ``frames`` in the package of ``module``, such as ``shop.py:31``; else an empty text."""
+    package, found = module.partition(".")[0], ""
+    for frame, line in frames:
+        if str(frame.f_globals.get("__name__")).partition(".")[0] == package:
+            found = f"{PurePath(frame.f_code.co_filename).name}:{line}"
+    return found
+
+
+def with_line(text: str, line: str) -> str:
+    """Return ``text``, followed by ``line`` if that is known."""
+    return f"{text} (at {line})" if line else text

@@ -1,0 +1,467 @@
+"""One execution of a run: replay its journal, then go on until it ends, waits for long, or loses its key.
+
+The invariant: **a try begins only after a checkpoint has stored that it does, together with all earlier outcomes.** So
+an effect never rests on an outcome that a crash takes back, and a step whose outcome is stored never runs again.
+
+    checkpoint: claim returned 1000, try 1 of debit begins on n1
+    debit takes effect; n1 dies
+    n2 replays claim, finds try 1 without a result, and repeats debit under the same id: it counts once
+
+A failing handler of the key replaces the state object, so no part of the state is kept in a variable over an await.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections import deque
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring import ProtocolError, SwimringError
+
+from .errors import RunCancelled, Stuck, describe_error, leaves_of
+from .invocation import Invocation
+from .operations import Draw, Effect, Step, Timer, Try, encode_error, encode_result
+from .replay import Replay
+from .run_state import MAX_ENTRIES, MAX_LOST, NO_ARGUMENTS, Entry, Outcome, Pending, TryResult
+from .signatures import signature_of
+from .workflow_run import WorkflowRun
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
+
+    from .invocation import End
+    from .operations import Operation, Rules
+    from .replay import ReadEntries
+    from .run_state import OpenRun, RunState
+    from .step_tasks import StepTasks
+
+STAY: Final = 2.0
+"""Seconds that a run waits in memory. For a longer wait it is suspended."""
+MAX_EFFECTS: Final = 64
+"""Steps and calls of one run that are in progress. Further ones wait, so that the row of the run stays small."""
+MAX_TIMERS: Final = 500
+"""Sleeps and waits of one run at the same time."""
+
+_MAX_NOTES: Final = 64 * 1024
+_MAX_UNSAVED: Final = 1024 * 1024
+"""Bytes of records after which a checkpoint is made although no try begins."""
+_ENTRY_BYTES: Final = 2_000
+"""What an entry counts with besides its value, so that many small ones make a checkpoint, too."""
+_PAGE: Final = 200
+_REPLAYED_EACH: Final = 100
+"""Outcomes after each of which a simulation replays the run. From there on it does so when their number has doubled."""
+
+_log = logging.getLogger("swimring.recipes")
+
+
+class Execution:
+    """Drives the function of one run.
+
+    Attributes:
+        is_woken: whether another handler has changed the state since the execution last looked at it.
+    """
+
+    def __init__(
+        self, run: OpenRun, function: Callable[..., Awaitable[Any]], *, rules: Rules, steps: StepTasks
+    ) -> None:
+        self._run, self._function, self._rules, self._node, self._steps = run, function, rules, run.node, steps
+        self._nursery: trio.Nursery
+        self._wakeup = run.node.event_loop.wakeup()
+        self._invocation = self._new_invocation()
+        self.is_woken = False
+        self._queue = deque[Effect]()
+        """Steps and calls that the workflow has asked for, and that are not stored yet."""
+        self._draws = deque[Draw]()
+        self._trying: set[str] = set()
+        self._results = deque[tuple[str, TryResult]]()
+        self._collected: list[str] = []
+        """The names of the tries whose results are in the state, and not stored yet."""
+        self._unsaved = 0
+        """Above 0 while the state has changes that no checkpoint of this execution has stored."""
+        self._history: list[Entry] | None = [] if run.node.host.is_simulated else None
+        """The journal, in a simulation: see `_check_repeats`."""
+        self._replayed = -1
+
+    @property
+    def _state(self) -> RunState:
+        return self._run.own.state
+
+    def _now(self) -> float:
+        return self._node.host.wall_ms() / 1000
+
+    def wake(self) -> None:
+        """Let the execution look at the state again."""
+        self.is_woken = True
+        self._wakeup.wake()
+
+    def release_steps(self) -> None:
+        """Let the node forget the results of steps, which a checkpoint has stored."""
+        while self._collected:
+            self._steps.release(self._collected.pop())
+
+    async def run(self, *, only_replay: bool) -> float | None:
+        """Execute the run; return the seconds after which it has to go on, or None. The caller stores the state.
+
+        Raises:
+            OwnershipLost: the key has moved, or the storage does not answer.
+        """
+        async with trio.open_nursery() as self._nursery:
+            try:
+                return await self._run_until_stuck(only_replay=only_replay)
+            except Exception as error:  # noqa: BLE001 - it is raised below, without the group of the nursery
+                failure = error
+            finally:
+                self._invocation.close()
+                self._nursery.cancel_scope.cancel()
+        raise failure
+
+    async def _run_until_stuck(self, *, only_replay: bool) -> float | None:
+        if not only_replay:
+            self._take_over_tries()
+        try:
+            await self._replay(self._invocation, self._read_journal)
+            if only_replay:
+                return 0.0
+            self._admit([one for one in self._invocation.waiting.values() if one.id not in self._state.pending])
+            return await self._advance()
+        except Stuck as stuck:
+            reason = str(stuck)
+        self._invocation.close()
+        await self._finish_tries()
+        if self._state.status == "running":
+            self._state.status, self._state.problem = "stuck", reason
+            text = "run %r of %s is stuck: %s"
+            _log.error(text, self._run.id, self._state.workflow, reason, extra={"event": "run.stuck"})
+        return None
+
+    # ---------------------------------------------------------------------------------------------------------- replay
+
+    def _new_invocation(self) -> Invocation:
+        return Invocation(self._node, module=self._function.__module__, on_stray=self._wakeup.wake)
+
+    async def _replay(self, invocation: Invocation, read: ReadEntries) -> None:
+        state, signature = self._state, signature_of(self._function)
+        try:
+            arguments = signature.bind((), signature.load(state.arguments))
+        except (SwimringError, TypeError) as error:
+            raise Stuck(f"the arguments of the run do not fit this program: {error}") from None
+        run = WorkflowRun(self._run.id, version=state.version, rules=self._rules, perform=invocation.perform)
+        function = partial(self._function, run, **arguments)
+        self._nursery.start_soon(invocation.run, function, name=f"swimring workflow {state.workflow}")
+        await Replay(invocation, self._run.arguments.get).run(read, dict(state.pending))
+
+    async def _read_journal(self, after: int) -> Sequence[Entry]:
+        if after >= self._state.finished:
+            return []
+        try:
+            page = await self._run.journal.page(after=after, limit=_PAGE)
+        except ProtocolError as error:
+            raise Stuck(f"the journal cannot be read behind its entry {after}: {error}") from None
+        if not page or page[-1].id != after + len(page):  # going on behind a gap would run stored steps again
+            raise Stuck(f"the journal has lost entries behind number {after} of {self._state.finished}")
+        entries = [record.value for record in page]
+        if self._history is not None:
+            self._history += entries
+        return entries
+
+    async def _read_history(self, after: int) -> Sequence[Entry]:
+        return (self._history or [])[after:]
+
+    async def _check_repeats(self) -> None:
+        """In a simulation, replay the run beside itself. So a test finds code that would be stuck after a move."""
+        history = self._history
+        if history is None or len(history) == self._replayed or _REPLAYED_EACH < len(history) < 2 * self._replayed:
+            return
+        self._replayed, second = len(history), self._new_invocation()
+        try:
+            await self._replay(second, self._read_history)
+            identities = [{one.identity for one in each.waiting.values()} for each in (self._invocation, second)]
+            for invocation, others in (self._invocation, identities[1]), (second, identities[0]):
+                for operation in invocation.waiting.values():
+                    if operation.identity not in others:
+                        raise invocation.stuck_at(operation, f"{operation.title} differs")
+        except Stuck as stuck:
+            advice = "take time and chance from `run`, and read all else in steps"
+            raise Stuck(f"the workflow does not repeat in a replay: {stuck}; {advice}") from None
+        finally:
+            second.close()
+
+    # -------------------------------------------------------------------------------------------------------- going on
+
+    async def _advance(self) -> float | None:
+        while True:
+            self._admit(await self._invocation.settle())
+            if self._unsaved >= _MAX_UNSAVED:
+                await self._checkpoint()
+            if self._state.status != "running":  # it was cancelled by force
+                return None
+            if self._deliver_next():
+                continue
+            await self._check_repeats()
+            if self._invocation.end is not None:
+                self._finish(self._invocation.end)
+                return None
+            if not self._node.owns(self._run.id, service=self._rules.service.name):
+                return 0.0  # the next owner begins the next step, so that this node can leave
+            tries = self._plan_tries()
+            pause = self._seconds_to_wait()
+            if not self._trying and pause > STAY:
+                return None if pause == math.inf else pause
+            if self._unsaved:
+                await self._checkpoint()
+            for begin in tries if self._state.status == "running" else ():
+                begin()
+            if not self._results:
+                with trio.move_on_after(pause):
+                    await self._wakeup.wait()
+
+    async def _checkpoint(self) -> None:
+        self._unsaved = 0
+        await self._run.own.checkpoint()
+        self.release_steps()
+
+    def _admit(self, new: Iterable[Operation]) -> None:
+        """Take note of the operations that the workflow has asked for, and of the sleeps that it has cancelled."""
+        pending, waiting = self._state.pending, self._invocation.waiting
+        for cancelled in [one for one in pending if one not in waiting]:
+            del pending[cancelled]
+        for operation in new:
+            if self._state.finished + len(waiting) > MAX_ENTRIES:
+                text = f"a journal has at most {MAX_ENTRIES} entries: let a long run start a successor"
+                raise self._invocation.stuck_at(operation, text)
+            if isinstance(operation, Effect):
+                self._queue.append(operation)
+            elif isinstance(operation, Draw):
+                self._draws.append(operation)
+            elif isinstance(operation, Timer):
+                self._set_timer(operation)
+
+    def _set_timer(self, timer: Timer) -> None:
+        if sum(not one.has_effect for one in self._state.pending.values()) >= MAX_TIMERS:
+            raise self._invocation.stuck_at(timer, f"a run has at most {MAX_TIMERS} sleeps and waits at a time")
+        pending = self._store(timer)
+        pending.pause = timer.seconds
+        pending.due = timer.until if timer.seconds is None else pending.began + timer.seconds
+
+    def _store(self, operation: Operation) -> Pending:
+        state = self._state
+        state.begun += 1
+        pending = Pending(kind=operation.kind, name=operation.name, number=state.begun, began=self._now())
+        state.pending[operation.id] = pending
+        self._unsaved += 1
+        return pending
+
+    # -------------------------------------------------------------------------------------------------------- outcomes
+
+    def _deliver_next(self) -> bool:
+        """Give the workflow one outcome, if there is one."""
+        self.is_woken = False
+        found = self._next_of_tries() or self._next_draw() or self._next_of_pending()
+        if found is None:
+            return False
+        operation = self._invocation.waiting[found[0]]
+        self._append(*found, asked=self._invocation.asked)
+        self._invocation.deliver(operation, found[1])
+        return True
+
+    def _next_of_tries(self) -> tuple[str, Outcome] | None:
+        while self._results:
+            operation_id, result = self._results.popleft()
+            state = self._state
+            pending = state.pending[operation_id]
+            self._trying.remove(operation_id)
+            self._collected.append(self._name_of_try(operation_id))
+            self._unsaved += 1
+            if result.notes and sum(len(one.notes) for one in state.pending.values()) > _MAX_NOTES:
+                result = replace(result, notes=None)
+            outcome = pending.end_try(result, now=self._now(), jitter=self._node.host.rng.uniform(0.8, 1.0))
+            if outcome is not None:
+                return operation_id, outcome
+        return None
+
+    def _next_draw(self) -> tuple[str, Outcome] | None:
+        if not self._draws:
+            return None
+        draw = self._draws.popleft()
+        self._store(draw)
+        return draw.id, draw.draw(self._node.host)
+
+    def _next_of_pending(self) -> tuple[str, Outcome] | None:
+        """Return the first decision of an operator, or the outcome of the first sleep or wait that has ended."""
+        state, now = self._state, self._now()
+        over: list[tuple[float, str]] = []
+        for operation_id, pending in state.pending.items():
+            pending.clamp(now=now)
+            if pending.has_effect:
+                if pending.decision is not None:
+                    return operation_id, self._accept_decision(operation_id)
+            elif state.is_cancelling:
+                state.is_cancelling = False
+                return operation_id, Outcome(NO_ARGUMENTS, RunCancelled.__name__)
+            elif (value := state.take_signal(pending.name, before=pending.due)) is not None:
+                return operation_id, Outcome(value)
+            elif pending.due is not None and pending.due <= now:
+                over.append((pending.due, operation_id))
+        if not over:
+            return None
+        _, first = min(over)  # after an outage several are over, and a race has to keep its winner
+        return first, Outcome() if state.pending[first].kind == "sleep" else Outcome(NO_ARGUMENTS, "TimeoutError")
+
+    def _accept_decision(self, operation_id: str) -> Outcome:
+        pending, operation = self._state.pending[operation_id], self._invocation.waiting[operation_id]
+        assert pending.decision is not None
+        assert isinstance(operation, Effect)
+        try:
+            return operation.accept(pending.decision)
+        except Stuck:
+            pending.decision = None
+            raise
+
+    def _append(self, operation_id: str, outcome: Outcome, *, asked: int | None) -> None:
+        """Move an operation from the state to the journal."""
+        state = self._state
+        pending = state.pending[operation_id]
+        entry = Entry(
+            id=operation_id,
+            kind=pending.kind,
+            name=pending.name,
+            number=pending.number,
+            outcome=outcome,
+            asked=asked,
+            tries=pending.tries,
+            began=pending.began,
+            ended=self._now(),
+            is_resolved=pending.decision is not None,
+        )
+        self._run.journal.append(entry)
+        del state.pending[operation_id]
+        state.finished += 1
+        self._unsaved += _ENTRY_BYTES + len(outcome.value)
+        if self._history is not None:
+            self._history.append(entry)
+
+    def _finish(self, end: End) -> None:
+        state, now = self._state, self._now()
+        if state.status != "running":
+            return
+        if end.error is None:
+            try:
+                state.end("done", encode_result(signature_of(self._function).result, end.value), now=now)
+            except Stuck as stuck:
+                raise Stuck(f"the workflow has returned, but {stuck}") from None
+            return
+        # A mistake in one task must not hide behind the declared error of another.
+        error = min(leaves_of(end.error), key=self._rules.is_declared)
+        outcome = encode_error(self._rules.service, error) if self._rules.is_declared(error) else None
+        if outcome is None:
+            text, facts = "run %r of %s has failed", {"event": "run.failed"}
+            _log.error(text, self._run.id, state.workflow, exc_info=end.error, extra=facts)
+        problem = describe_error(error, module=self._function.__module__)
+        state.end("cancelled" if isinstance(error, RunCancelled) else "failed", outcome, now=now, problem=problem)
+        state.has_compensated = self._invocation.has_compensated(end.error)
+
+    # ----------------------------------------------------------------------------------------------------------- tries
+
+    def _plan_tries(self) -> list[Callable[[], None]]:
+        """Write the tries that are due into the state; return what begins them when a checkpoint has stored that."""
+        state, now = self._state, self._now()
+        effects = [one for one, pending in state.pending.items() if pending.has_effect]
+        for operation_id in effects:
+            self._check_may_go_on(operation_id)
+        while self._queue and len(effects) < MAX_EFFECTS and self._unsaved < 2 * _MAX_UNSAVED:
+            effect = self._queue.popleft()
+            pending = self._store(effect)
+            effects.append(effect.id)
+            if (arguments := effect.dump_arguments()) is not None:
+                self._run.arguments.put(pending.number, arguments)
+                self._unsaved += sum(map(len, arguments.values()))
+        due = [one for one in effects if one not in self._trying and (state.pending[one].due or 0.0) <= now]
+        return [self._plan_try(one, now=now) for one in due]
+
+    def _check_may_go_on(self, operation_id: str) -> None:
+        pending = self._state.pending[operation_id]
+        if pending.is_unstorable:
+            text = f"{pending.title} has run, but {pending.problem}"
+        elif pending.lost >= MAX_LOST:
+            text = f"{pending.lost} tries of {pending.title} in a row have ended with their node"
+        elif pending.failures >= self._rules.tries:
+            often = "once" if pending.failures == 1 else f"{pending.failures} times"
+            text = f"{pending.title} has failed {often}: {pending.problem}"
+        else:
+            return
+        raise self._invocation.stuck_at(self._invocation.waiting[operation_id], text)
+
+    def _plan_try(self, operation_id: str, *, now: float) -> Callable[[], None]:
+        state, effect = self._state, self._invocation.waiting[operation_id]
+        assert isinstance(effect, Effect)
+        pending = state.pending[operation_id]
+        age = pending.begin_try(node=self._node.name, process=self._steps.process, now=now)
+        step = Step(id=state.id_of_tries(operation_id), attempt=pending.tries, node=self._node, run_id=self._run.id)
+        attempt = Try(
+            step=step,
+            rules=self._rules,
+            age=age,
+            stored_errors=pending.stored_errors,
+            notes=pending.notes,
+            has_all_notes=pending.has_all_notes,
+            trace=state.trace,
+        )
+        self._trying.add(operation_id)
+        self._unsaved += 1
+        if effect.kind == "call":  # a call ends with this execution, because repeating it is safe
+            return partial(self._nursery.start_soon, self._await_result, operation_id, partial(effect.run, attempt))
+        name = self._name_of_try(operation_id)
+
+        def begin() -> None:
+            self._steps.begin(name, effect, attempt)
+            self._collect(operation_id)
+
+        return begin
+
+    def _take_over_tries(self) -> None:
+        """Await the tries that an earlier execution has begun, here or on another node."""
+        for operation_id, pending in self._state.pending.items():
+            if pending.node:
+                self._trying.add(operation_id)
+                if pending.kind == "step":
+                    self._collect(operation_id)
+                else:
+                    self._results.append((operation_id, TryResult("interrupted", problem="the run has moved")))
+
+    def _collect(self, operation_id: str) -> None:
+        pending = self._state.pending[operation_id]
+        wait = partial(self._steps.collect, self._name_of_try(operation_id), node=pending.node, process=pending.process)
+        self._nursery.start_soon(self._await_result, operation_id, wait)
+
+    async def _await_result(self, operation_id: str, wait: Callable[[], Awaitable[TryResult]]) -> None:
+        self._results.append((operation_id, await wait()))
+        self._wakeup.wake()
+
+    def _name_of_try(self, operation_id: str) -> str:
+        pending = self._state.pending[operation_id]
+        return f"{self._state.token} {pending.number} {pending.tries}"
+
+    def _seconds_to_wait(self) -> float:
+        """Return the time until the next try, sleep or wait is due."""
+        pending = self._state.pending
+        if self._queue and sum(one.has_effect for one in pending.values()) < MAX_EFFECTS:
+            return 0.0  # their arguments did not fit into this checkpoint
+        if self.is_woken:
+            return 0.0
+        times = [one.due for name, one in pending.items() if one.due is not None and name not in self._trying]
+        return max(0.0, min(times, default=math.inf) - self._now())
+
+    async def _finish_tries(self) -> None:
+        """Store the outcomes of the tries in flight, although the run is stuck. Otherwise `retry` would repeat them."""
+        while self._trying and self._state.status == "running":
+            if (found := self._next_of_tries()) is not None:
+                self._append(*found, asked=None)
+            elif self._trying:
+                await (self._checkpoint() if self._unsaved else self._wakeup.wait())
+            if self._unsaved >= _MAX_UNSAVED:
+                await self._checkpoint()

@@ -1,0 +1,280 @@
+"""One invocation of a workflow function, which moves only when it is given an outcome.
+
+A run continues after a pause by calling its function anew and giving it the stored outcomes: deterministic replay, as
+in Temporal and Azure's Durable Functions. Trio runs tasks in a random order, so the course of a nursery must not depend
+on that order. The invariant: **the function gets one outcome at a time, and only when all its tasks wait.**
+
+Without it, a race could have another winner in the replay:
+
+    first time                             replay, with both outcomes at once
+    A returns, and cancels the nursery     B's signal arrives first, and B goes on
+    B is cancelled while it waits          B takes a step that the journal does not have
+
+Trio has no way to wait until some tasks are blocked, so `Invocation.settle` uses two of its details, which a test pins:
+it clears `Task.custom_sleep_data` when it wakes a task, and it numbers tasks in the order of their creation.
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+import zlib
+from collections import Counter
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from .errors import Stuck, find_line, leaves_of, with_line
+from .operations import Effect
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from trio.lowlevel import Task
+
+    from swimring import NodeView
+
+    from .operations import Operation
+    from .run_state import Outcome
+
+_MOST_ITERATIONS: Final = 100_000
+"""Iterations of the event loop after which a workflow that still runs counts as polling."""
+_REPEATABLE_WAITS: Final = frozenset({"__aexit__", "start", "wait", "sleep_forever"})
+"""The functions of Trio in which a task waits only for other tasks of the workflow: nurseries and events."""
+
+
+class _Abandoned(BaseException):
+    """Takes the place of `trio.Cancelled` in a shielded block, when the invocation is closed."""
+
+
+@dataclass(frozen=True, slots=True)
+class End:
+    """How the function has ended."""
+
+    value: Any = None
+    error: Exception | None = None
+
+
+class Invocation:
+    """The tasks of one call of a workflow function, and the operations that they wait for.
+
+    Attributes:
+        waiting: the operations that tasks wait for, by id.
+        seen: the ids of all operations so far.
+        asked: a checksum of their kinds and names, which does not depend on their order.
+        end: None until the function has returned or raised.
+    """
+
+    def __init__(self, node: NodeView, *, module: str, on_stray: Callable[[], None]) -> None:
+        """``module`` has the user's lines. ``on_stray`` is called when a task moves without an outcome."""
+        self._node, self._module, self._on_stray = node, module, on_stray
+        self.waiting: Final[dict[str, Operation]] = {}
+        self.seen: Final[set[str]] = set()
+        self.asked = 0
+        self.end: End | None = None
+        self._root: Task | None = None
+        # Shielded, so that the function is cancelled only by `close`, and sees no deadline of the node's.
+        self._scope = trio.CancelScope(shield=True)
+        self._tasks: dict[Operation, Task] = {}
+        self._parked_leaves: set[Task] = set()
+        """The tasks that wait for an operation and have no nursery. `settle` need not look at them."""
+        self._parked: set[Task] = set()
+        self._new: list[Operation] = []
+        self._counts = Counter[str]()
+        self._open_effects: set[str] = set()
+        self._answers: dict[Operation, tuple[Any, Exception | None]] = {}
+        self._handled: dict[int, BaseException] = {}
+        """The errors during whose handling a step or call was asked for."""
+        self._may_move, self._is_closed = True, False
+
+    # ------------------------------------------------------------------------------------------ in the workflow's tasks
+
+    async def run(self, function: Callable[[], Awaitable[Any]]) -> None:
+        """Be the first task of the workflow."""
+        self._root = trio.lowlevel.current_task()
+        with self._scope:
+            try:
+                self.end = End(await function())
+            except BaseException as error:  # noqa: BLE001 - it is the end of the run, or is ignored after `close`
+                failure, propagating = self._node.event_loop.failure_in(error)
+                self.end = End(error=failure)
+                if propagating is not None:
+                    raise propagating from None
+        if not self._may_move:
+            self._on_stray()
+
+    async def perform(self, operation: Operation) -> Any:
+        """Wait until `deliver` is called for ``operation``; return its value or raise its error."""
+        if not self._is_closed:
+            await self._park(operation)
+        if self._is_closed:
+            await trio.lowlevel.checkpoint()
+            raise _Abandoned
+        value, error = self._answers.pop(operation)
+        if error is not None:
+            raise error
+        return value
+
+    async def _park(self, operation: Operation) -> None:
+        task = self._tasks[operation] = trio.lowlevel.current_task()
+        if math.isfinite(trio.current_effective_deadline()):
+            operation.refusal = "a time limit of Trio is not stored: use run.wait(within=), or put it into the step"
+        if not self._may_move:
+            operation.refusal = "a task went on after something that is not stored: put that into a step"
+            self._on_stray()
+        if isinstance(operation, Effect) and (handled := sys.exception()) is not None:
+            self._handled.update((id(one), one) for one in leaves_of(handled))
+        self._new.append(operation)
+        self._parked.add(task)
+        if not task.child_nurseries:
+            self._parked_leaves.add(task)
+
+        def abort(_raise_cancel: object) -> trio.lowlevel.Abort:
+            # A step or call goes on, and even begins, in a cancelled scope. It may be the refund of a task whose
+            # sibling has failed, or the debit whose refund the next line registers.
+            if not operation.is_cancellable:
+                return trio.lowlevel.Abort.FAILED
+            self._forget(operation)
+            return trio.lowlevel.Abort.SUCCEEDED
+
+        await trio.lowlevel.wait_task_rescheduled(abort)
+
+    def _forget(self, operation: Operation) -> Task:
+        task = self._tasks.pop(operation)
+        self._parked.remove(task)
+        self._parked_leaves.discard(task)
+        self.waiting.pop(operation.id, None)
+        self._open_effects.discard(operation.identity)
+        return task
+
+    # ------------------------------------------------------------------------------------------------ for the execution
+
+    def deliver(self, operation: Operation, outcome: Outcome) -> None:
+        """Give one task its value or error. `settle` has to follow.
+
+        Raises:
+            Stuck: the outcome does not fit the types of this program.
+        """
+        try:
+            self._answers[operation] = operation.read(outcome)
+        except Stuck as unreadable:
+            raise self.stuck_at(operation, str(unreadable)) from None
+        self._may_move = True
+        trio.lowlevel.reschedule(self._forget(operation))
+
+    def rename(self, operation: Operation, stored_id: str) -> None:
+        """Let a waiting operation have the id under which an earlier version of the program has stored it."""
+        self.waiting[stored_id] = self.waiting.pop(operation.id)
+        self.seen.add(stored_id)
+        operation.id = stored_id
+
+    def close(self) -> None:
+        """Unwind the function. From here on each operation raises, so its ``finally`` blocks compensate nothing."""
+        self._is_closed = self._may_move = True
+        self._scope.cancel()
+        for operation in list(self._tasks):
+            trio.lowlevel.reschedule(self._forget(operation))
+
+    async def settle(self) -> list[Operation]:
+        """Wait until all tasks wait, or the function has ended; return the operations that are new.
+
+        Raises:
+            Stuck: the function breaks a rule of replay.
+        """
+        others = await self._wait_blocked() if self._may_move else []
+        self._may_move = False
+        for task in others:
+            self._check_repeatable(task)
+        new, self._new = [one for one in self._new if one in self._tasks], []
+        if len(new) > 1:
+            # Sleeps have no arguments, so their counts tell them apart. The order in which Trio ran them is random.
+            new.sort(key=lambda operation: _place_of(self._tasks[operation], self._root))
+        for operation in new:
+            self._identify(operation)
+        if self.end is None and not self.waiting:
+            raise self._stuck("the workflow waits for something that is not stored: put it into a step", others[-1])
+        return new
+
+    async def _wait_blocked(self) -> list[Task]:
+        """Wait until no task can run; return the tasks that wait for something other than an operation."""
+        quiet, others = 0, list["Task"]()
+        for _ in range(_MOST_ITERATIONS):
+            await trio.lowlevel.checkpoint()
+            if self.end is not None:
+                return []
+            if self._root is None:
+                continue
+            others = list(self._find_unparked(self._root))
+            awake = [task for task in others if task.custom_sleep_data is None]
+            for task in awake:
+                task.custom_sleep_data = self
+            # A task that was ready when it was marked has run two iterations later. If its mark is still there, it has
+            # blocked, and nothing has woken it since.
+            quiet = 0 if awake else quiet + 1
+            if not others or quiet == 2:
+                return others
+        raise self._stuck("the workflow polls: wait with run.sleep or run.wait", others[-1])
+
+    def _find_unparked(self, task: Task) -> Iterator[Task]:
+        if task not in self._parked:
+            yield task
+        for nursery in task.child_nurseries:
+            for child in nursery.child_tasks - self._parked_leaves:
+                yield from self._find_unparked(child)
+
+    def _check_repeatable(self, task: Task) -> None:
+        if task.custom_sleep_data is not self:
+            raise self._stuck("a task waits for a lock, a limiter or a channel, whose order is not stored", task)
+        for frame, _ in task.iter_await_frames():
+            if str(frame.f_globals.get("__name__")).startswith("trio."):
+                if frame.f_code.co_name not in _REPEATABLE_WAITS:
+                    raise self._stuck("a task waits for something that is not stored: put it into a step", task)
+                return
+
+    def _identify(self, operation: Operation) -> None:
+        identity = operation.identity
+        if operation.refusal:
+            raise self.stuck_at(operation, operation.refusal)
+        if isinstance(operation, Effect):
+            if identity in self._open_effects:
+                text = f"two tasks await {operation.title} with equal arguments: add one that tells them apart"
+                raise self.stuck_at(operation, text)
+            self._open_effects.add(identity)
+        self._counts[identity] += 1
+        operation.id = f"{identity} {self._counts[identity]}"
+        self.waiting[operation.id] = operation
+        self.seen.add(operation.id)
+        self.asked = (self.asked + zlib.crc32(operation.title.encode())) % 2**32
+
+    def stuck_at(self, operation: Operation, text: str) -> Stuck:
+        """Return the error for ``text``, with the line at which the workflow awaits ``operation``."""
+        return self._stuck(text, self._tasks[operation])
+
+    def _stuck(self, text: str, task: Task) -> Stuck:
+        # The task of `nursery.start_soon(run.step, ...)` has no line of the user's, but its parent has.
+        while not (line := find_line(task.iter_await_frames(), self._module)) and task is not self._root:
+            assert task.parent_nursery is not None
+            task = task.parent_nursery.parent_task
+        return Stuck(with_line(text, line))
+
+    def has_compensated(self, error: BaseException) -> bool:
+        """Return whether a step or call was made while ``error``, with which the function ended, was on its way out."""
+        is_of_nursery = isinstance(error, BaseExceptionGroup)
+        if is_of_nursery and any(isinstance(one, trio.Cancelled) for one in self._handled.values()):
+            return True  # the error has cancelled a sibling, which has cleaned up
+        found, seen = list(leaves_of(error)), set[int]()
+        for one in found:
+            if id(one) not in seen and one.__cause__ is not None:
+                found += leaves_of(one.__cause__)
+            seen.add(id(one))
+        return not seen.isdisjoint(self._handled)
+
+
+def _place_of(task: Task, root: Task | None) -> list[int]:
+    """Return what sorts the tasks below ``root`` alike in each invocation: children in the order of their start."""
+    place = []
+    while task is not root and task.parent_nursery is not None:
+        place.append(task._counter)  # noqa: SLF001 - see the top of this file
+        task = task.parent_nursery.parent_task
+    return place[::-1]

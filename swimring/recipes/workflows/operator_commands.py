@@ -1,0 +1,120 @@
+"""The handlers with which an operator looks into a run and gets it going. None of them has a route."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring import Serializer, SwimringError
+
+from .errors import RunCancelled
+from .reports import StepInfo, describe_entry, describe_pending, warn_of_old_try
+from .run_state import MAX_VALUE, NO_ARGUMENTS, Outcome
+
+if TYPE_CHECKING:
+    from swimring import Request, Service
+
+    from .run_keys import RunKeys
+    from .run_state import Pending, RunState
+
+_PAGE: Final = 200
+
+_log = logging.getLogger("swimring.recipes")
+
+
+class OperatorCommands:
+    """Registers the handlers ``steps``, ``cancel``, ``retry`` and ``resolve``: see the methods of `Workflows`."""
+
+    def __init__(self, service: Service, keys: RunKeys) -> None:
+        self._keys = keys
+        self.steps: Final = service.internal(service.on("steps", idempotent=True, shared=True)(self._steps))
+        self.cancel: Final = service.internal(service.on("cancel", once=True)(self._cancel))
+        self.retry: Final = service.internal(service.on("retry", once=True)(self._retry))
+        self.resolve: Final = service.internal(service.on("resolve", once=True)(self._resolve))
+
+    async def _steps(self, request: Request, after: int = 0) -> tuple[list[StepInfo], int | None]:
+        """Return a page of the steps of a run, and the `after` of the next page."""
+        state = self._keys.state_of(request)
+        page = await self._keys.journals.of(request).page(after=after, limit=_PAGE)
+        finished = [describe_entry(record.value) for record in page]
+        if len(page) == _PAGE:
+            return finished, after + _PAGE
+        # The journal may be newer than the state, so its entries come last, and take the place of pending ones.
+        return [*(describe_pending(state, one, now=_now(request)) for one in state.pending), *finished], None
+
+    async def _cancel(self, request: Request, *, force: bool = False) -> None:
+        """Raise RunCancelled in the next sleep or wait of a run. With force, end the run without running its code."""
+        state = self._keys.state_of(request)
+        if state.has_ended:
+            return
+        state.is_cancelling = True
+        if force or not state.begun:  # a run that has not begun has nothing to compensate
+            state.end("cancelled", Outcome(NO_ARGUMENTS, RunCancelled.__name__), now=_now(request))
+        await self._keys.wake(request)
+
+    async def _retry(self, request: Request) -> list[str]:
+        """Let a stuck or failed run go on from its journal. Return warnings about old tries that are in doubt."""
+        state = self._keys.state_of(request)
+        if state.status in {"done", "cancelled"}:
+            raise ValueError(f"the run {request.key!r} is {state.status}")
+        if state.has_compensated:
+            raise ValueError(f"the run {request.key!r} has compensated its steps: start a new run")
+        resumed = [one for one in state.pending.values() if one.has_effect and not one.node]
+        warnings = [text for one in resumed if (text := warn_of_old_try(one, now=_now(request)))]
+        for text in warnings:
+            _log.warning("run %r is retried, but %s", request.key, text, extra={"event": "run.old_try"})
+        for pending in resumed:
+            pending.resume()
+        state.resume()
+        await self._keys.wake(request)
+        return warnings
+
+    async def _resolve(self, request: Request, step: int | str, decision: Outcome | None) -> None:
+        """Give a step or call the outcome that an operator has decided. Without one, run it again with a new id."""
+        state = self._keys.state_of(request)
+        if state.has_ended:
+            raise ValueError(f"the run {request.key!r} is {state.status}")
+        pending = _find_pending(state, step)
+        if decision is None:
+            pending.renew_id()
+            pending.resume()
+        elif len(decision.value) > MAX_VALUE:
+            raise ValueError(f"a result has at most {MAX_VALUE} bytes")
+        pending.decision = decision
+        state.resume()
+        how = "runs again" if decision is None else f"raises {decision.error}" if decision.error else "returns"
+        text, facts = "%s of run %r %s, by a decision from %s", {"event": "run.resolved"}
+        _log.info(text, pending.title, request.key, how, request.peer, extra=facts)
+        await self._keys.wake(request)
+
+
+def _find_pending(state: RunState, step: int | str) -> Pending:
+    effects = [one for one in state.pending.values() if one.has_effect]
+    found = [one for one in effects if str(step) in {str(one.number), one.name, one.title}]
+    if len(found) != 1:
+        there_are = ", ".join(f"{one.number} ({one.title})" for one in found or effects) or "none"
+        raise ValueError(f"{step!r} does not name one step or call without an outcome; there are: {there_are}")
+    if found[0].node:
+        raise ValueError(f"{found[0].title} runs on {found[0].node}: wait for the end of that try")
+    return found[0]
+
+
+def encode_decision(value: object, *, error: str) -> Outcome:
+    """Return the decision that a step has returned ``value``, or has raised ``error`` with these arguments.
+
+    Raises:
+        ValueError: the value cannot be encoded.
+    """
+    if error and value is None:
+        return Outcome(error=error)
+    kinds: tuple[Any, ...] = (Any, type(value))  # wire values, and else an object of a class
+    for kind in kinds:
+        try:
+            return Outcome(Serializer(kind).dump(value), error)
+        except SwimringError:
+            continue
+    raise ValueError(f"a {type(value).__name__} cannot be sent as a decision: give its form in JSON")
+
+
+def _now(request: Request) -> float:
+    return request.node.host.wall_ms() / 1000

@@ -1,0 +1,85 @@
+"""Bring a new invocation to where the journal ends, and find out on the way whether the code still matches it."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypeAlias
+
+from .errors import Stuck
+from .operations import Effect
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
+
+    from .invocation import Invocation
+    from .operations import Operation
+    from .run_state import Entry, Pending
+
+ReadEntries: TypeAlias = "Callable[[int], Awaitable[Sequence[Entry]]]"
+"""Returns some entries of a journal that follow so many others; none at its end."""
+
+
+class Replay:
+    """Gives one invocation the stored outcomes. Nothing has an effect meanwhile."""
+
+    def __init__(
+        self, invocation: Invocation, read_arguments: Callable[[int], Awaitable[Mapping[str, bytes] | None]]
+    ) -> None:
+        """``read_arguments`` returns the stored arguments of an operation by its number, if there are any."""
+        self._invocation = invocation
+        self._read_arguments = read_arguments
+        self._newest: list[Operation] = []
+
+    async def run(self, read: ReadEntries, pending: Mapping[str, Pending]) -> None:
+        """Replay the journal, after which the workflow has to have asked for all that is ``pending``.
+
+        Raises:
+            Stuck: the code does not match the journal, or breaks a rule of replay.
+        """
+        invocation, replayed = self._invocation, 0
+        await self._settle()
+        while entries := await read(replayed):
+            replayed += len(entries)
+            for entry in entries:
+                await self._deliver(entry)
+        for stored_id, stored in pending.items():
+            # A sleep that its nursery has cancelled is still stored if the state was saved at that moment.
+            if stored_id not in invocation.seen:
+                await self._find(stored_id, stored)
+
+    async def _deliver(self, entry: Entry) -> None:
+        invocation, operation = self._invocation, await self._find(entry.id, entry)
+        if entry.asked not in {None, invocation.asked}:
+            raise self._mismatch("it asks for more or less than the journal has", entry)
+        invocation.deliver(operation, entry.outcome)
+        await self._settle()
+
+    async def _settle(self) -> None:
+        self._newest = await self._invocation.settle() or self._newest
+
+    async def _find(self, stored_id: str, stored: Entry | Pending) -> Operation:
+        """Return the operation that the workflow waits for in place of ``stored``."""
+        waiting = self._invocation.waiting
+        if stored_id in waiting:
+            return waiting[stored_id]
+        title = f"{stored.kind} {stored.name}".rstrip()
+        alike = [one for one in waiting.values() if one.title == title and isinstance(one, Effect)]
+        if alike and (arguments := await self._read_arguments(stored.number)) is not None:
+            for operation in alike:
+                if operation.has_arguments(arguments):  # their classes were upgraded, which has changed the digest
+                    self._invocation.rename(operation, stored_id)
+                    return operation
+        if alike:
+            raise self._mismatch("it asks for that with other arguments", stored, alike[0])
+        if self._invocation.end is not None:
+            raise self._mismatch("it ends before that", stored)
+        operation = self._last_asked() or next(iter(waiting.values()))
+        raise self._mismatch(f"it asks for {operation.title}", stored, operation)
+
+    def _last_asked(self) -> Operation | None:
+        return next((one for one in reversed(self._newest) if one.id in self._invocation.waiting), None)
+
+    def _mismatch(self, does: str, stored: Entry | Pending, operation: Operation | None = None) -> Stuck:
+        title = f"{stored.kind} {stored.name}".rstrip()
+        text = f"the code does not match the journal at number {stored.number}, {title}: {does}"
+        operation = operation or self._last_asked()
+        return Stuck(text) if operation is None else self._invocation.stuck_at(operation, text)

@@ -1,0 +1,131 @@
+"""What callers and operators see of a run."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+from swimring import Serializer, SwimringError
+
+from .run_state import RunStatusName  # noqa: TC001 - annotations of results are evaluated
+
+if TYPE_CHECKING:
+    from .run_state import Entry, Pending, RunState
+
+_MOST_PENDING: Final = 20
+_MAX_SHOWN: Final = 200
+_DAY: Final = 86_400.0
+_ANY: Final = Serializer[Any](Any)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RunInfo:
+    """The status of a run."""
+
+    workflow: str
+    """The name of its workflow."""
+    version: int
+    """The version of the workflow when the run started."""
+    status: RunStatusName
+    """``running``, ``stuck``, ``done``, ``failed`` or ``cancelled``."""
+    started: datetime
+    """When it was started."""
+    ended: datetime | None
+    """When it has ended, if it has."""
+    finished_steps: int
+    """The number of outcomes in its journal."""
+    pending: list[str]
+    """Up to 20 things that it does or waits for, such as ``step charge`` or ``wait approved``."""
+    error: str
+    """The name of the error with which it has ended; else empty."""
+    problem: str
+    """Why it is stuck or has failed, or why a step is tried again. It is empty for users of a web program."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StepInfo:
+    """One step, call, sleep or wait of a run."""
+
+    number: int
+    """Counts them in the order in which they began."""
+    kind: str
+    """The method of `WorkflowRun`, such as ``step``."""
+    name: str
+    """The function, handler or signal."""
+    status: Literal["running", "waiting", "returned", "raised", "resolved"]
+    """``waiting`` is a sleep or wait, or the time between two tries. ``resolved`` is the decision of an operator."""
+    tries: int
+    """How many tries have begun."""
+    began: datetime
+    """When the workflow asked for it."""
+    ended: datetime | None = None
+    """When its outcome came."""
+    detail: str = ""
+    """The beginning of its result or error, or the problem of its last try."""
+    idempotency_key: str = ""
+    """The `Step.id` of a step without an outcome: outside systems know its tries by that."""
+
+
+def describe_run(state: RunState, *, with_problem: bool = True) -> RunInfo:
+    """Return the status of a run. Problems name hosts, files and lines, which are not for everyone."""
+    pending = [] if state.has_ended else list(state.pending.values())
+    problem = state.problem or next((one.problem for one in pending if one.problem), "")
+    return RunInfo(
+        workflow=state.workflow,
+        version=state.version,
+        status=state.status,
+        started=_moment(state.started),
+        ended=None if state.ended is None else _moment(state.ended),
+        finished_steps=state.finished,
+        pending=[one.title for one in pending[:_MOST_PENDING]],
+        error=state.result.error if state.result is not None else "RunFailed" if state.has_ended else "",
+        problem=problem if with_problem else "",
+    )
+
+
+def describe_entry(entry: Entry) -> StepInfo:
+    """Describe an operation that has its outcome."""
+    shown = ""
+    with suppress(SwimringError):  # a sleep has no value
+        shown = repr(_ANY.load(entry.outcome.value))
+    if entry.outcome.error:
+        shown = entry.outcome.error if shown in {"[]", "{}"} else f"{entry.outcome.error} {shown}"
+    return StepInfo(
+        number=entry.number,
+        kind=entry.kind,
+        name=entry.name,
+        status="resolved" if entry.is_resolved else "raised" if entry.outcome.error else "returned",
+        tries=entry.tries,
+        began=_moment(entry.began),
+        ended=_moment(entry.ended),
+        detail=shown[:_MAX_SHOWN],
+    )
+
+
+def describe_pending(state: RunState, operation: str, *, now: float) -> StepInfo:
+    """Describe an operation without an outcome."""
+    pending = state.pending[operation]
+    return StepInfo(
+        number=pending.number,
+        kind=pending.kind,
+        name=pending.name,
+        status="running" if pending.node else "waiting",
+        tries=pending.tries,
+        began=_moment(pending.began),
+        detail="; ".join(filter(None, [pending.problem, warn_of_old_try(pending, now=now)])),
+        idempotency_key=state.id_of_tries(operation) if pending.kind == "step" else "",
+    )
+
+
+def warn_of_old_try(pending: Pending, *, now: float) -> str:
+    """Return a warning if a further try may count again, because outside systems forget idempotency keys."""
+    if pending.since is None or now - pending.since <= _DAY or (pending.kind == "call" and not pending.is_in_doubt):
+        return ""
+    hours = (now - pending.since) / 3600
+    return f"{pending.title} may have had its effect {hours:.0f} hours ago, and its receiver may have forgotten that"
+
+
+def _moment(seconds: float) -> datetime:
+    return datetime.fromtimestamp(seconds, UTC)

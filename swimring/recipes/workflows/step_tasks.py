@@ -1,0 +1,139 @@
+"""The steps that run on one node.
+
+A step is a task of the node and not of its run's key. So the key moves at once in a deploy, while a step of two minutes
+goes on where it began. The next owner finds the name of that node in the state, and collects the result from there.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring import CallError, NodeClosed
+
+from .run_state import TryResult
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring import NodeView
+
+    from .operations import Effect, Try
+
+_STAY_FOR: Final = 10.0
+"""Seconds for which a leaving node waits until the result of a step is collected."""
+_UNAWAITED_FOR: Final = 10.0
+"""Seconds without a waiting owner after which a try counts as replaced. A key remembers its answers for longer."""
+_KEEP_FOR: Final = 300.0
+"""Seconds for which any other node keeps it. The run may wait for a place at its next owner."""
+
+
+class _StepTask:
+    """One try of a step."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        self._now = now
+        self._awaited_at = now()
+        self._is_sole = True
+        self.result: TryResult | None = None
+        self.ended, self.collected = trio.Event(), trio.Event()
+        self.lifetime = trio.CancelScope()
+
+    def is_sole(self) -> bool:
+        """Return whether the run has waited for this try all the time, and so cannot have begun another one.
+
+        Otherwise the calls of this try need an age. A node that wakes from a pause of ten minutes would repeat, as a
+        first call, a debit that the next try has made meanwhile.
+        """
+        self._is_sole = self._is_sole and self._now() < self._awaited_at + _UNAWAITED_FOR
+        return self._is_sole
+
+    async def wait(self) -> TryResult:
+        """Wait for the end of the try, on behalf of the owner of its run."""
+        while self.result is None:
+            self.is_sole()  # a gap counts, also if it is over
+            self._awaited_at = self._now()
+            with trio.move_on_after(_UNAWAITED_FOR / 3):
+                await self.ended.wait()
+        return self.result
+
+
+class StepTasks:
+    """Runs steps in a nursery of the node, and keeps their results until they are stored.
+
+    Attributes:
+        process: distinguishes this process from earlier and later ones with the name of its node.
+        running: how many steps run.
+    """
+
+    def __init__(
+        self, node: NodeView, nursery: trio.Nursery, *, ask: Callable[[str, str, str], Awaitable[TryResult]]
+    ) -> None:
+        """``ask`` calls `hand_off` on another node, whose name it takes first."""
+        self._node, self._nursery, self._ask = node, nursery, ask
+        self.process: Final = node.host.entropy(6).hex()
+        self.running = 0
+        self._tasks: dict[str, _StepTask] = {}
+
+    def begin(self, name: str, step: Effect, attempt: Try) -> None:
+        """Begin the try ``name``."""
+        task = self._tasks[name] = _StepTask(self._node.host.boot_time)
+        self._nursery.start_soon(self._run, name, task, step, attempt, name=f"swimring {step.title}")
+
+    async def _run(self, name: str, task: _StepTask, step: Effect, attempt: Try) -> None:
+        with task.lifetime:
+            with self._node.delay_leaving():
+                self.running += 1
+                try:
+                    task.result = await step.run(replace(attempt, is_sole=task.is_sole))
+                finally:
+                    self.running -= 1
+                task.ended.set()
+                if self._has_owner(attempt):
+                    with trio.move_on_after(_STAY_FOR):
+                        await task.collected.wait()
+            await trio.sleep(_KEEP_FOR)  # a next owner that dies before its checkpoint has a successor
+        del self._tasks[name]
+
+    def _has_owner(self, attempt: Try) -> bool:
+        """Return whether any node takes the run. None does while the last one leaves."""
+        with suppress(CallError, NodeClosed):
+            self._node.lookup(attempt.step.run_id, service=attempt.rules.service.name)
+            return True
+        return False
+
+    def release(self, name: str) -> None:
+        """Forget a try of this node, whose result is stored."""
+        if (task := self._tasks.get(name)) is not None and task.result is not None:
+            task.lifetime.cancel()
+
+    async def collect(self, name: str, *, node: str, process: str) -> TryResult:
+        """Wait for the end of a try that has begun on ``node``, which may be this one."""
+        if node == self._node.name:
+            return await self._wait(name, process)
+        try:
+            return await self._ask(node, name, process)
+        except Exception:  # noqa: BLE001 - the node is gone or cut off, or middleware refuses the call
+            return _lost(node)
+
+    async def hand_off(self, name: str, process: str) -> TryResult:
+        """Wait for the end of a try of this node, for the next owner of its run."""
+        result = await self._wait(name, process)
+        if name in self._tasks:
+            self._tasks[name].collected.set()
+        return result
+
+    async def _wait(self, name: str, process: str) -> TryResult:
+        if process != self.process:
+            return _lost(self._node.name)
+        if (task := self._tasks.get(name)) is None:
+            # The checkpoint before the try was committed, but its answer came too late. That has ended no node.
+            return TryResult("interrupted", problem=f"the key moved, and {self._node.name} has no result of the try")
+        return await task.wait()
+
+
+def _lost(node: str) -> TryResult:
+    return TryResult("lost", problem=f"the try has ended with the node {node}")

@@ -1,0 +1,152 @@
+"""What a workflow function works with: its run, and signals."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
+from uuid import UUID
+
+from .operations import Draw, HandlerCall, StepCall, Timer
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring import Caller, Duration, Endpoint, KeyLike, Machine, Serializer
+
+    from .operations import Operation, Rules, Step
+
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+
+
+class WorkflowRun:
+    """The first argument of a workflow. All that the workflow awaits goes through it, so that it is stored.
+
+    A use that breaks the rules of replay raises nothing: the run becomes ``stuck``, with the cause and the line.
+
+    Attributes:
+        id: the id with which the run was started.
+        version: the ``version`` of the workflow when the run started.
+    """
+
+    def __init__(
+        self, run_id: str, *, version: int, rules: Rules, perform: Callable[[Operation], Awaitable[Any]]
+    ) -> None:
+        """Made by `Workflows`."""
+        self.id: Final = run_id
+        self.version: Final = version
+        self._rules = rules
+        self._perform = perform
+
+    def __repr__(self) -> str:
+        return f"<WorkflowRun {self.id!r} of {self._rules.service.name}>"
+
+    async def step(
+        self, function: Callable[Concatenate[Step, P], Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run ``function`` until it returns or raises a declared error, and store that outcome.
+
+        After any other error it is tried again. A nursery does not cancel it, so the next line can always register its
+        compensation. The annotations of ``function`` say how its arguments and its result are stored.
+        """
+        result: R = await self._perform(StepCall(function, args, kwargs, self._rules))
+        return result
+
+    async def call(self, endpoint: Endpoint[P, R], key: KeyLike | None, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call a handler with ``once=True`` or ``idempotent=True`` until it answers, and store that outcome.
+
+        With ``once=True`` it takes effect once, however long an outage lasts. The handler's declared and built-in
+        errors are raised here, except `TimeoutError`, after which it is tried again. A nursery does not cancel it.
+        """
+        result: R = await self._perform(HandlerCall(endpoint, key, args, kwargs))
+        return result
+
+    async def sleep(self, seconds: Duration) -> None:
+        """Wait for ``seconds``. A run that sleeps for long takes no memory.
+
+        Raises:
+            RunCancelled: the run was cancelled. A loop of steps calls ``sleep(0)`` to find that out.
+        """
+        timer = Timer("sleep", errors=self._rules.service, seconds=_to_seconds(seconds))
+        await self._perform(_checked(timer, seconds))
+
+    async def sleep_until(self, moment: datetime) -> None:
+        """Wait until ``moment``, which has a time zone; raises as `sleep`."""
+        is_valid = isinstance(moment, datetime) and moment.utcoffset() is not None
+        timer = Timer("sleep", errors=self._rules.service, until=moment.timestamp() if is_valid else None)
+        if not is_valid:
+            timer.refusal = f"run.sleep_until takes a datetime with a time zone: found {moment!r:.80}"
+        await self._perform(timer)
+
+    async def wait(self, signal: Signal[T], *, within: Duration | None = None) -> T:
+        """Return the next value of ``signal``, which may have been sent earlier.
+
+        Raises:
+            TimeoutError: none was sent ``within`` that time.
+            RunCancelled: the run was cancelled.
+        """
+        seconds = None if within is None else _to_seconds(within)
+        timer = Timer("wait", signal.name, result=signal.serializer, errors=self._rules.service, seconds=seconds)
+        value: T = await self._perform(timer if within is None else _checked(timer, within))
+        return value
+
+    async def now(self) -> datetime:
+        """Return the current time in UTC. A replay returns the same time."""
+        moment: datetime = await self._perform(Draw("now", _draw_time, errors=self._rules.service))
+        return moment
+
+    async def uuid(self) -> UUID:
+        """Return a random UUID. A replay returns the same one."""
+        drawn: UUID = await self._perform(Draw("uuid", _draw_uuid, errors=self._rules.service))
+        return drawn
+
+    async def random(self) -> float:
+        """Return a random number from 0 to below 1, which is not for secrets. A replay returns the same one."""
+        drawn: float = await self._perform(Draw("random", lambda host: host.rng.random(), errors=self._rules.service))
+        return drawn
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Signal(Generic[T]):
+    """A typed message to a run: made by `Workflows.signal`."""
+
+    name: str
+    """Its name, which is the command of its handler."""
+    endpoint: Endpoint[..., None]
+    """The handler that sends it."""
+    serializer: Serializer[T]
+    """Encodes its values."""
+
+    async def send(self, caller: Caller | WorkflowRun, run_id: KeyLike, value: T) -> None:
+        """Store ``value`` until the run waits for it. A workflow passes its own run as ``caller``.
+
+        Raises:
+            NoSuchRun: there is no such run, or it has ended.
+            ValueError: 100 signals, or 64 KiB of them, wait already.
+            CallError: as for `Caller.call`.
+        """
+        await caller.call(self.endpoint, run_id, value)
+
+
+def _to_seconds(duration: object) -> float | None:
+    """Return the seconds of a duration; None for anything else. A computed one may be negative, and is over at once."""
+    if isinstance(duration, timedelta):
+        duration = duration.total_seconds()
+    is_number = isinstance(duration, int | float) and duration == duration
+    return max(0.0, float(duration)) if is_number else None  # type: ignore[arg-type]  # checked above
+
+
+def _checked(timer: Timer, duration: object) -> Timer:
+    if _to_seconds(duration) is None:
+        timer.refusal = f"run.{timer.kind} takes seconds or a timedelta: found {duration!r:.80}"
+    return timer
+
+
+def _draw_time(host: Machine) -> datetime:
+    return datetime.fromtimestamp(host.wall_ms() / 1000, UTC)
+
+
+def _draw_uuid(host: Machine) -> UUID:
+    return UUID(bytes=host.entropy(16), version=4)

@@ -1,0 +1,113 @@
+"""Workflows over HTTP: which routes exist, and whose runs a user can reach."""
+
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Annotated
+
+import pytest
+from fastapi import FastAPI, Header, HTTPException
+
+from swimring import Request, Service, asgi
+from swimring.asgi.program_state import publish
+from swimring.recipes import WorkflowRun, Workflows
+from tests.support.asgi_program import RunningProgram
+
+
+@dataclass
+class User:
+    name: str
+
+
+orders, office = Workflows("orders"), Service("office")
+confirmed, approved = orders.signal("confirmed", bool, public=True), orders.signal("approved", str)
+
+
+@orders.workflow("purchase")
+async def purchase(run: WorkflowRun, seat: str, customer: User) -> str:
+    if not await run.wait(confirmed):
+        raise KeyError("the password of the database")
+    return f"{seat} for {customer.name}"
+
+
+@orders.workflow("report")
+async def report(run: WorkflowRun) -> int:
+    return 7
+
+
+@office.on("audit")
+async def audit(request: Request, admin: str) -> None: ...
+
+
+async def signed_in(user: Annotated[str, Header()]) -> User:
+    return User(user)
+
+
+async def only_admins() -> str:
+    raise HTTPException(403)
+
+
+@asynccontextmanager
+async def serving(cluster, **options):
+    [one], web = await cluster.start(1, orders, office), FastAPI()
+    web.include_router(asgi.routes(orders, office, **options))
+    async with publish(None, one.node) as state:
+        yield one.node, RunningProgram(web, state)
+
+
+GIVEN = {"customer": signed_in, "admin": only_admins}
+
+
+def test_operators_commands_and_signals_that_are_not_public_have_no_route():
+    web = FastAPI()
+    web.include_router(asgi.routes(orders, given={"customer": signed_in}))
+    commands = {"purchase", "purchase.result", "report", "report.result", "status", "watch", "confirmed"}
+    assert set(web.openapi()["paths"]) == {f"/orders/{command}" for command in commands}
+    assert "swimring_given" not in str(web.openapi())
+
+
+@pytest.mark.parametrize("starter", ["the web client", "a node"])
+async def test_only_the_user_in_the_arguments_reaches_a_run(cluster, starter):
+    async with serving(cluster, given=GIVEN) as (node, web):
+        if starter == "a node":
+            await purchase.start(node, "o1", "A7", User("ada"))
+        else:
+            assert (await web.post("/orders/purchase?key=o1", {"seat": "A7"}, user="ada")).status == 200
+        for command, fields in ("status", {}), ("purchase.result", {}), ("confirmed", {"value": False}):
+            foreign = await web.post(f"/orders/{command}?key=o1", fields, user="eve")
+            missing = await web.post(f"/orders/{command}?key=o2", fields, user="eve")
+            assert (foreign.json["title"], foreign.body) == ("NoSuchRun", missing.body.replace(b"o2", b"o1"))
+        assert b"NoSuchRun" in (await web.fetch("GET", "/orders/watch?key=o1", user="eve")).body
+        assert (await web.post("/orders/purchase?key=o1", {"seat": "A7"}, user="eve")).json["title"] == "RunExists"
+        forged = {"swimring_given": {"customer": {"name": "ada"}}}
+        assert (await web.post("/orders/status?key=o1", forged, user="eve")).status == 422
+
+        assert (await web.post("/orders/confirmed?key=o1", {"value": True}, user="ada")).status == 200
+        assert (await web.post("/orders/purchase.result?key=o1", user="ada")).json == "A7 for ada"
+        assert (await web.fetch("GET", "/orders/watch?key=o1", user="ada")).events[0].data["status"] == "done"
+
+
+async def test_a_run_without_the_user_among_its_arguments_belongs_to_its_starter(cluster):
+    async with serving(cluster, given=GIVEN) as (node, web):
+        await web.post("/orders/report?key=r1", user="ada")
+        await report.start(node, "r2")
+        assert (await web.post("/orders/report.result?key=r1", user="ada")).json == 7
+        assert (await web.post("/orders/report?key=r1", user="eve")).json["title"] == "RunExists"
+        for run_id, user in ("r1", "eve"), ("r2", "ada"):
+            assert (await web.post(f"/orders/report.result?key={run_id}", user=user)).json["title"] == "NoSuchRun"
+
+
+async def test_a_user_does_not_see_the_text_of_an_undeclared_error(cluster):
+    async with serving(cluster, given=GIVEN) as (node, web):
+        await web.post("/orders/purchase?key=o1", {"seat": "A7"}, user="ada")
+        await web.post("/orders/confirmed?key=o1", {"value": False}, user="ada")
+        result = await web.post("/orders/purchase.result?key=o1", user="ada")
+        status = await web.post("/orders/status?key=o1", user="ada")
+        assert (result.json["title"], status.json["error"]) == ("RunFailed", "RunFailed")
+        assert b"password" not in result.body + status.body
+        assert "password" in (await orders.status(node, "o1")).problem
+
+
+async def test_without_given_every_client_reaches_every_run(cluster):
+    async with serving(cluster) as (_, web):
+        await web.post("/orders/report?key=r1")
+        assert (await web.post("/orders/report.result?key=r1")).json == 7
