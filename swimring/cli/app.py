@@ -168,6 +168,34 @@ _SUBCOMMANDS: Final = {
             ),
         },
     ),
+    "workflows": (
+        "List and show the runs of workflows, and get stuck ones going.",
+        {
+            "list": _Command(
+                "workflows:list_runs",
+                "List the runs of a service by status, the newest first.",
+                "swimring workflows list orders --status stuck",
+            ),
+            "show": _Command(
+                "workflows:show", "Show the status and the steps of a run.", "swimring workflows show orders o1"
+            ),
+            "retry": _Command(
+                "workflows:retry",
+                "Let a stuck or failed run go on from its journal, with the current program.",
+                "swimring workflows retry orders o1",
+            ),
+            "resolve": _Command(
+                "workflows:resolve",
+                "Decide the outcome of a step that has none, and let its run go on.",
+                "swimring workflows resolve orders o1 charge --error Declined",
+            ),
+            "cancel": _Command(
+                "workflows:cancel",
+                "Raise RunCancelled in the next sleep or wait of a run, so that it compensates and ends.",
+                "swimring workflows cancel orders o1",
+            ),
+        },
+    ),
     "keys": (
         "Show and change the secret keys of all nodes.",
         {

@@ -1,0 +1,60 @@
+"""The runs of each `Workflows` service, for the dashboard. They are read only while a page is open."""
+
+from __future__ import annotations
+
+import math
+from contextlib import aclosing
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.errors import CallError, ConfigError
+from swimring.recipes import Workflows
+from swimring.recipes.workflows import MOST_COUNTED
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from swimring.node import Node
+
+FRESH: Final = 10.0
+"""Seconds for which the report is reused, unless the number of stuck runs has changed."""
+PATIENCE: Final = 2.0
+MOST_STUCK: Final = 20
+
+
+class WorkflowReport:
+    """Counts the runs by status, and lists the newest stuck ones."""
+
+    def __init__(self, node: Node) -> None:
+        """Search through `node`, which need not offer the services."""
+        self._node = node
+        self._rows: list[dict[str, Any]] = []
+        self._stuck: dict[str, float] = {}
+        self._read_at = -math.inf
+
+    async def rows(self, gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list[dict[str, Any]]:
+        """Return a row for each service that has the gauges of workflows; raises `NodeClosed`."""
+        stuck = {
+            service: sum(found["stuck_runs"].values())
+            for service, found in gauges.items()
+            if {"stuck_runs", "executing_runs"} <= found.keys()
+        }
+        if stuck != self._stuck or trio.current_time() >= self._read_at + FRESH:
+            self._rows = [await self._row(service) for service in stuck]
+            self._stuck, self._read_at = stuck, trio.current_time()
+        return self._rows
+
+    async def _row(self, service: str) -> dict[str, Any]:
+        workflows, stuck = Workflows(service), []
+        try:
+            with trio.fail_after(PATIENCE):
+                counts = await workflows.counts(self._node)
+                async with aclosing(workflows.runs(self._node, "stuck")) as runs:
+                    async for run_id, info in runs:
+                        stuck.append({"id": run_id, "workflow": info.workflow, "problem": info.problem})
+                        if len(stuck) == MOST_STUCK:
+                            break
+        except (CallError, ConfigError, trio.TooSlowError) as error:
+            return {"service": service, "error": str(error) or f"no answer within {PATIENCE:g} s"}
+        return {"service": service, "counts": counts, "most_counted": MOST_COUNTED, "stuck": stuck}
