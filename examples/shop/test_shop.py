@@ -1,0 +1,74 @@
+"""Money is conserved, whatever the seed breaks: `pytest examples/shop --swimring-seeds 100`."""
+
+import random
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+
+import httpx
+import trio
+
+from examples.shop import services as shop
+from examples.shop.bank import Bank
+from swimring import CallError, Node, NodeClosed, NodeView
+from swimring.testing import SimCluster, current_seed
+
+CUSTOMERS = ["ada", "bob", "eve"]
+BUDGET, PRICE = 10_000, 2_000
+
+
+async def test_money_is_conserved(cluster: SimCluster) -> None:
+    bank, dice = Bank(), random.Random(current_seed())  # noqa: S311 - the seed repeats it
+    transport = httpx.ASGITransport(bank.program())
+
+    @asynccontextmanager
+    async def open_bank(_node: NodeView) -> AsyncIterator[httpx.AsyncClient]:
+        async with httpx.AsyncClient(transport=transport, base_url="http://bank") as client:
+            yield client
+
+    async def buy(order: str) -> None:
+        """Buy a seat, and perhaps close the tab at any moment."""
+        seat, card = f"A{dice.randint(1, 20)}", dice.choice(["tok_4242", "tok_4242", "tok_0002"])
+        with trio.move_on_after(dice.choice([0.005, 0.02, 30, 30, 30])), suppress(CallError, NodeClosed):
+            node = dice.choice(cluster.running).node
+            await shop.purchase.start(node, order, "concert", seat, card, dice.choice(CUSTOMERS))
+            with suppress(LookupError):  # the run has ended, because the seat was taken
+                await shop.confirmed.send(node, order, True)  # noqa: FBT003 - the value of the signal
+
+    nodes = await cluster.start(3, *shop.services, resources=[shop.bank.opened_by(open_bank)])
+    await cluster.settled()
+    await nodes[0].node.call(shop.create, "concert", cents=PRICE, rows=1, columns=20)
+    for customer in CUSTOMERS:
+        await nodes[0].node.call(shop.credit, customer, BUDGET)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.random_faults, 30)
+        for number in range(30):
+            bank.is_down = number >= 20
+            nursery.start_soon(buy, f"order {number}")
+            await trio.sleep(dice.uniform(0, 2))
+    for one in cluster.running:
+        one.crash()
+    await trio.sleep(shop.HOLD_FOR)  # far longer than a key remembers the answers of its calls
+    bank.is_down = False
+    for one in nodes:
+        await one.restart()
+    await cluster.settled()
+    await check_books(nodes[0].node, bank)
+
+
+async def check_books(node: Node, bank: Bank) -> None:
+    with trio.fail_after(1_000):
+        while (await shop.orders.counts(node))["running"]:  # noqa: ASYNC110 - no event says that all have ended
+            await trio.sleep(5)
+    assert (await shop.orders.counts(node))["stuck"] == 0
+    sold = []
+    for customer in CUSTOMERS:
+        mine = (await node.find(shop.tickets, {"customer": customer}, order="bought")).states.values()
+        assert await node.call(shop.balance, customer) == BUDGET - PRICE * len(mine)
+        sold += mine
+    assert sold
+    assert await node.call(shop.balance, "event:concert") == PRICE * len(sold)
+    assert sorted(bank.charges) == sorted(ticket.receipt for ticket in sold)
+    async with node.open(shop.seat_map, "concert") as halls:
+        taken = {seat: status for seat, status in (await anext(halls)).seats.items() if status != "free"}
+    assert sorted(taken.items()) == sorted((ticket.seat, "sold") for ticket in sold)
