@@ -32,7 +32,7 @@ _log = logging.getLogger("swimring.ownership")
 class Opening:
     """The time in which a key is claimed or its state is made."""
 
-    __slots__ = ("_begun_for", "_ended", "_limit", "load", "waiting")
+    __slots__ = ("_begun_for", "_ended", "_limit", "_only_reads", "load", "waiting")
 
     def __init__(self) -> None:
         self._ended = trio.Event()
@@ -42,6 +42,15 @@ class Opening:
         """Ends the function that makes the state, while it runs."""
         self._begun_for: set[trio.lowlevel.Task] | None = None
         self._limit = FIRST_LIMIT
+        self._only_reads: bool | None = None
+
+    def note_call(self, *, is_read: bool) -> None:
+        """Note that a call is about to wait, and whether it may turn out to be a read."""
+        self._only_reads = is_read and self._only_reads is not False
+
+    def is_for_reads(self) -> bool:
+        """Return whether calls wait, and all of them may be reads."""
+        return self._only_reads is True
 
     async def wait(self, held: tuple[int, ...]) -> None:
         """Wait until the key is open, or could not be opened."""

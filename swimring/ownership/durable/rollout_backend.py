@@ -82,6 +82,8 @@ class RolloutBackend(DurableBackend):
         while True:
             # Asked anew after each wait, during which a member with the old program may have joined.
             in_memory = await self._memory.claim(lease) if rollout.claims_memory(row.owned, lease.state_key) else None
+            if in_memory is not None:
+                lease.is_for_reads = None  # the copy in memory may be later than the row
             try:
                 copy = await self._take(row, self._next_fence() if in_memory is None else in_memory.fence)
                 break

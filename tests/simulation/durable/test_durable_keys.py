@@ -458,7 +458,7 @@ def test_a_job_whose_key_a_call_has_taken_runs_again_after_it_was_cancelled(seed
         await owner.node.call(counters.remind, "k", 1)
         with cluster.isolate([owner]):
             await trio.sleep(20)
-            await other.node.call(counters.read, "k")
+            await other.node.call(counters.add, "k")
             await trio.sleep(200)
         first, second = counters.runs
         assert (first.has_ended, second.has_ended) == (False, True)
@@ -477,7 +477,7 @@ def test_a_job_that_was_taken_over_runs_after_a_pause_of_its_new_owner():
         await trio.sleep(1)
         owner.freeze()
         for key in keys:
-            await other.node.call(counters.read, key)
+            await other.node.call(counters.add, key)
         other.pause()
         await trio.sleep(40)
         other.resume()
