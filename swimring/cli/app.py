@@ -141,14 +141,19 @@ _SUBCOMMANDS: Final = {
                 "List the keys of a service that have a state.",
                 "swimring state list counter --prefix user:",
             ),
+            "find": _Command(
+                "state_find:find",
+                "Print the durable keys that an index of find_by has for some values, with their states.",
+                "swimring state find shop city=Oslo --order day",
+            ),
             "show": _Command(
                 "state:show",
-                "Print the state and the reminders of a key as JSON, as of its last checkpoint.",
+                "Print the state, the reminders and the last records of a key as JSON.",
                 "swimring state show counter k1",
             ),
             "delete": _Command(
                 "state:delete",
-                "Delete the state and the reminders of a key, also one that its type refuses.",
+                "Delete a key with its reminders and records, also a state that its type refuses.",
                 "swimring state delete counter k1",
             ),
             "export": _Command(

@@ -5,10 +5,14 @@ from __future__ import annotations
 import gzip
 import io
 import json
+import shutil
 import sys
+import tempfile
 import zlib
 from collections import Counter
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace as with_fields
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import anyio
@@ -18,7 +22,6 @@ from swimring._internal.control_characters import escape_control
 from swimring._internal.text_files import expand_home
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.builtin import NAMESPACE
-from swimring.cli.state_file import MAX_LINE, DamagedLine, End, Entry, Header, read_line, to_document
 from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NoSuchHandler
 from swimring.identity import key_bytes
 from swimring.service import list_keys as list_pages
@@ -28,12 +31,27 @@ from .completers import ServiceName
 from .entrypoint import FAILED
 from .key_lines import key_of_line, key_to_line
 from .output import encodes_all, print_json, print_text
+from .state_file import (
+    MAX_LINE,
+    VERSION,
+    WITH_RECORDS,
+    DamagedLine,
+    End,
+    Entry,
+    Header,
+    RecordsLine,
+    read_line,
+    to_document,
+)
+from .state_records import ExportedKey, ImportedKey, read_key
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
     from typing import TextIO
 
     from swimring.client import Mesh
+
+    from .state_file import Line
 
 T = TypeVar("T")
 
@@ -44,6 +62,7 @@ InHex = Annotated[bool, Parameter(name="--hex", negative="", help="The key is in
 _AT_ONCE: Final = 64
 """Keys that an export or import asks for at the same time."""
 _SHOWN_ERRORS: Final = 20
+_IN_MEMORY: Final = 16 * 1024 * 1024
 
 
 def list_keys(
@@ -72,7 +91,7 @@ def show(
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,  # noqa: ARG001 - every command has it; this one prints nothing else
 ) -> None:
-    """Print the state and the reminders of a key, as of its last checkpoint.
+    """Print the state and the reminders of a key as of its last checkpoint, and its last records.
 
     Raises:
         CallError: the key has no state.
@@ -80,10 +99,16 @@ def show(
     raw = _read_key(key, in_hex=in_hex)
 
     async def print_entry(mesh: Mesh) -> None:
-        entry = await _read(mesh, service, raw, within=client.within)
-        if entry is None:
+        if (found := await read_key(partial(ask, mesh, client.within), service, raw)) is None:
             raise CallError(f"this key of {service} has no state", key=key)
-        print_json(to_document(entry))
+        entry, mark = found
+        document = to_document(with_fields(entry, answers=None))
+        for name, last_id in mark.last_ids.items():
+            message = {"cmd": "read_records", "service": service, "of": raw, "mark": mark.to_wire(), "last_of": name}
+            line = to_document(RecordsLine(key=raw, records=await ask(mesh, client.within, message), receipts=[]))
+            last = [{"id": id_, "value": value} for _, id_, value in line.get("records", ())]
+            document.setdefault("records", {})[name] = {"last_id": last_id, "last": last}
+        print_json(document)
 
     run_with_client(print_entry, client, service=service, endless=True)
 
@@ -97,11 +122,11 @@ def delete(
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,
 ) -> None:
-    """Delete the state and the reminders of a key."""
+    """Delete the state, the reminders and the records of a key."""
     nothing = Entry(key=_read_key(key, in_hex=in_hex), state=b"", reminders=[])
 
     async def delete_entry(mesh: Mesh) -> None:
-        existed = await _write(mesh, service, nothing, replace=True, within=client.within)
+        existed = await _write(mesh, service, nothing, {}, replace=True, within=client.within)
         if as_json:
             print_json({"key": key, "deleted": existed})
         else:
@@ -124,31 +149,42 @@ def export(
         for name in more:  # before any output, which would look complete without the later services
             _check_offered(mesh, name)
         for name in dict.fromkeys((service, *more)):
-            count = await read_service(mesh, name, _print_line, prefix=prefix, within=client.within)
+            with closing(_Output()) as output:
+                count = await read_service(mesh, name, output.write, prefix=prefix, within=client.within)
             sys.stdout.flush()
             report(f"exported {count_keys(count)} of {name}")
 
     run_with_client(print_all, client, service=service, endless=True)
 
 
-async def read_service(
-    mesh: Mesh, service: str, take: Callable[[Header | Entry | End], None], *, prefix: str, within: float
-) -> int:
-    """Pass the lines of an export of one service to ``take``; return the number of its keys."""
-    count, batch = 0, list[bytes]()
+async def read_service(mesh: Mesh, service: str, take: Callable[[Line], None], *, prefix: str, within: float) -> int:
+    """Pass the lines of an export of one service to ``take``; return the number of its keys.
+
+    The header has the version `WITH_RECORDS` if a key may have any.
+    """
+    count, batch, send = 0, list[bytes](), partial(ask, mesh, within)
 
     async def read_batch() -> None:
         nonlocal count
-        for entry in await _each(lambda key: _read(mesh, service, key, within=within), batch):
-            if entry is not None:  # else it was deleted since the listing
-                take(entry)
-                count += 1
+        with ExitStack() as stack:
+            exported = [stack.enter_context(closing(ExportedKey(key))) for key in batch]
+            await _each(lambda one: one.read(send, service, with_receipts=may_have_records), exported)
+            for one in exported:
+                if one.entry is not None and one.entry.records is not None and not may_have_records:
+                    raise CallError(f"the export is not complete: {service} has got its first records; repeat it")
+                for line in one.lines():
+                    take(line)
+                count += one.entry is not None  # else it was deleted since the listing
         batch.clear()
         _show_progress(f"{count:,} keys")
 
     keys = _keys(mesh, service, prefix, within=within)
     key = await anext(keys, None)  # before any output, since it fails for a service that does not exist
-    take(Header(service=service))
+    try:
+        may_have_records = bool(await send({"cmd": "has_records", "service": service}))
+    except NoSuchHandler:  # other members may be updated already
+        may_have_records = True
+    take(Header(service=service, version=WITH_RECORDS if may_have_records else VERSION))
     while key is not None:
         batch.append(key_bytes(key))
         if len(batch) == _AT_ONCE:
@@ -200,64 +236,105 @@ class _Import:
         self._service = service or header.service
         self._replace = replace
         self._within = within
-        self._batch: dict[bytes, tuple[int, Entry]] = {}
+        self._batch: dict[bytes, tuple[int, Entry, ImportedKey | None]] = {}
+        self._records: ImportedKey | None = None
+        """The records whose key has not had its own line yet."""
         self._in_export: int | None = 0
         """Lines since the last header; None behind the end of its export."""
         self._lacks_header = False
         """Whether the line in the place of a header was damaged, so that the service of the next keys is unknown."""
 
-    async def read(self, mesh: Mesh, lines: Iterator[tuple[int, Header | Entry | End | DamagedLine]]) -> None:
+    async def read(self, mesh: Mesh, lines: Iterator[tuple[int, Line | DamagedLine]]) -> None:
         number = 1
         _check_offered(mesh, self._service)
         for number, line in lines:
-            if not isinstance(line, Entry) or line.key in self._batch or len(self._batch) == _AT_ONCE:
+            key = line.key if isinstance(line, Entry | RecordsLine) else None
+            if key is None or key in self._batch or len(self._batch) == _AT_ONCE:
                 await self._write_batch(mesh)  # so the lines of one key, and the errors, keep their order
-            match line:
-                case Header():
-                    self._check_ended(number)
-                    self._service, self._in_export = self._chosen or line.service, 0
-                    self._lacks_header = False
-                    _check_offered(mesh, self._service)
-                    continue
-                case End():
-                    if (found := self._in_export or 0) < line.keys and not self._lacks_header:
-                        self._fail(number, f"the export had {line.keys:,} keys, and the file has {found:,} of them")
-                    self._in_export = None
-                    continue
-                case Entry() if self._lacks_header:
-                    self._fail(number, "its service is unknown, because the header of its export is damaged")
-                case Entry():
-                    self._batch[line.key] = number, line
-                case DamagedLine():
-                    self._fail(number, str(line))
-                    self._lacks_header |= self._in_export is None
-            if self._in_export is not None:
-                self._in_export += 1
+            if self._records is not None and self._records.key != key and not isinstance(line, DamagedLine):
+                await self._drop_records()
+            await self._take(mesh, number, line)
         await self._write_batch(mesh)
+        await self._drop_records()
         self._check_ended(number)
+
+    async def _take(self, mesh: Mesh, number: int, line: Line | DamagedLine) -> None:
+        match line:
+            case Header():
+                self._check_ended(number)
+                self._service, self._in_export = self._chosen or line.service, 0
+                self._lacks_header = False
+                _check_offered(mesh, self._service)
+                return
+            case End():
+                if (found := self._in_export or 0) < line.keys and not self._lacks_header:
+                    self._fail(number, f"the export had {line.keys:,} keys, and the file has {found:,} of them")
+                self._in_export = None
+                return
+            case Entry() if self._lacks_header:
+                self._fail(number, "its service is unknown, because the header of its export is damaged")
+            case RecordsLine():
+                if not self._lacks_header:
+                    await self._add_records(mesh, number, line)
+                return
+            case Entry():
+                self._add_entry(mesh, number, line)
+            case DamagedLine():
+                self._fail(number, str(line))
+                self._lacks_header |= self._in_export is None
+        if self._in_export is not None:
+            self._in_export += 1
+
+    def _new_records(self, mesh: Mesh, number: int, key: bytes) -> ImportedKey:
+        return ImportedKey(partial(ask, mesh, self._within), self._service, key, number, replace=self._replace)
+
+    async def _add_records(self, mesh: Mesh, number: int, line: RecordsLine) -> None:
+        self._records = self._records or self._new_records(mesh, number, line.key)
+        if self._records.add(line):
+            with _stopping_at(number):
+                await self._records.store()
+
+    def _add_entry(self, mesh: Mesh, number: int, entry: Entry) -> None:
+        records, self._records = self._records, None
+        if records is None and (entry.records is not None or entry.answers is not None):
+            records = self._new_records(mesh, number, entry.key)
+        self._batch[entry.key] = number, entry, records
+
+    async def _drop_records(self) -> None:
+        if (records := self._records) is not None:
+            self._records = None
+            self._fail(records.number, "the line of the key is missing behind these records")
+            with _stopping_at(records.number):
+                await records.abandon()
 
     def _check_ended(self, number: int) -> None:
         if self._in_export is not None:
             self._fail(number, 'the export is cut off: its last line, {"exported": N}, is missing')
 
     async def _write_batch(self, mesh: Mesh) -> None:
-        async def write(line: tuple[int, Entry]) -> None:
-            number, entry = line
-            try:
-                existed = await _write(mesh, self._service, entry, replace=self._replace, within=self._within)
-            except InvalidRequest as error:
-                self._fail(number, error.reason)
-            except LocalProtocolError as error:  # it is too large to be sent
-                self._fail(number, str(error))
-            except CallError as error:
-                error.reason = f"the import stopped at line {number}, and can be repeated: {error.reason}"
-                raise
-            else:
-                self.counts["skipped" if existed and not self._replace else "imported"] += 1
+        async def write(line: tuple[int, Entry, ImportedKey | None]) -> None:
+            number, entry, records = line
+            with _stopping_at(number):
+                if not await self._write_key(mesh, number, entry, records) and records is not None:
+                    await records.abandon()
 
         await _each(write, list(self._batch.values()))
         self._batch.clear()
         _show_progress(f"{self.counts.total():,} lines")
+
+    async def _write_key(self, mesh: Mesh, number: int, entry: Entry, records: ImportedKey | None) -> bool:
+        """Write and count one key; return whether it was imported."""
+        try:
+            staged = {} if records is None else await records.finish(entry)
+            existed = staged is None or await _write(
+                mesh, self._service, entry, staged, replace=self._replace, within=self._within
+            )
+        except (InvalidRequest, LocalProtocolError) as error:  # the second: it is too large to be sent
+            self._fail(number, error.reason if isinstance(error, InvalidRequest) else str(error))
+            return False
+        is_skipped = existed and not self._replace
+        self.counts["skipped" if is_skipped else "imported"] += 1
+        return not is_skipped
 
     def _fail(self, number: int, reason: str) -> None:
         self.counts["errors"] += 1
@@ -266,6 +343,15 @@ class _Import:
 
 
 # ------------------------------------------------------------------------------------------------------------ the calls
+
+
+@contextmanager
+def _stopping_at(number: int) -> Iterator[None]:
+    try:
+        yield
+    except CallError as error:
+        error.reason = f"the import stopped at line {number}, and can be repeated: {error.reason}"
+        raise
 
 
 def _check_offered(mesh: Mesh, service: str) -> None:
@@ -284,25 +370,23 @@ def _keys(mesh: Mesh, service: str, prefix: str, *, within: float) -> AsyncItera
     """Iterate over the keys of a service. ``within`` bounds each page, since a listing may have any length."""
 
     async def request(message: dict[str, Any], *, idempotent: bool) -> Any:
-        with _bounded(within):
+        with bounded(within):
             return await mesh.request(message, idempotent=idempotent)
 
     return list_pages(request, service, prefix=prefix)
 
 
-async def _read(mesh: Mesh, service: str, key: bytes, *, within: float) -> Entry | None:
-    found = await _ask(mesh, {"cmd": "read_state", "service": service, "of": key}, within)
-    return None if found is None else Entry(key=key, state=found[0], reminders=found[1])
+async def _write(
+    mesh: Mesh, service: str, entry: Entry, staged: dict[str, Any], *, replace: bool, within: float
+) -> bool:
+    fields = {"service": service, "of": entry.key, "state": entry.state, "reminders": entry.reminders, **staged}
+    return bool(await ask(mesh, within, {"cmd": "write_state", **fields, "replace": replace}))
 
 
-async def _write(mesh: Mesh, service: str, entry: Entry, *, replace: bool, within: float) -> bool:
-    fields = {"service": service, "of": entry.key, "state": entry.state, "reminders": entry.reminders}
-    return bool(await _ask(mesh, {"cmd": "write_state", **fields, "replace": replace}, within))
-
-
-async def _ask(mesh: Mesh, message: dict[str, Any], within: float) -> Any:
+async def ask(mesh: Mesh, within: float, message: dict[str, Any]) -> Any:
+    """Send a command of the namespace ``swimring`` to any node, and return its answer."""
     try:
-        with _bounded(within):
+        with bounded(within):
             return await mesh.request({"ns": NAMESPACE, **message}, idempotent=True)
     except NoSuchHandler as error:
         text = f"{error.owner} runs an earlier release, which lacks this command: update it first"
@@ -310,7 +394,8 @@ async def _ask(mesh: Mesh, message: dict[str, Any], within: float) -> Any:
 
 
 @contextmanager
-def _bounded(within: float) -> Iterator[None]:
+def bounded(within: float) -> Iterator[None]:
+    """Raise `CallError` if the block takes longer than ``within``."""
     with anyio.move_on_after(within) as scope:
         yield
     if scope.cancelled_caught:
@@ -339,9 +424,34 @@ async def _each(call: Callable[[Any], Awaitable[T]], items: Sequence[Any]) -> li
 # ---------------------------------------------------------------------------------------------------- files and streams
 
 
-def _print_line(line: Header | Entry | End) -> None:
+class _Output:
+    """Prints the export of one service. Its header waits, with the lines behind it, until its version is known."""
+
+    def __init__(self) -> None:
+        self._header: Header | None = None
+        self._waiting = tempfile.SpooledTemporaryFile(_IN_MEMORY, mode="w+")  # noqa: SIM115 - see `close`
+
+    def close(self) -> None:
+        self._waiting.close()
+
+    def write(self, line: Line) -> None:
+        if isinstance(line, Header) and line.version == WITH_RECORDS:
+            self._header = line
+            return
+        if self._header is not None:
+            if isinstance(line, Entry) and line.records is None and line.answers is None:
+                self._waiting.write(_to_text(line))
+                return
+            header, self._header = self._header, None
+            sys.stdout.write(_to_text(with_fields(header, version=VERSION) if isinstance(line, End) else header))
+            self._waiting.seek(0)
+            shutil.copyfileobj(self._waiting, sys.stdout)
+        sys.stdout.write(_to_text(line))
+
+
+def _to_text(line: Line) -> str:
     # In ASCII, which passes every locale, shell and terminal unchanged.
-    sys.stdout.write(f"{json.dumps(to_document(line))}\n")
+    return f"{json.dumps(to_document(line))}\n"
 
 
 def count_keys(count: int) -> str:
@@ -361,7 +471,7 @@ def report(text: str) -> None:
 
 
 @contextmanager
-def read_export(file: str) -> Iterator[tuple[Header, Iterator[tuple[int, Header | Entry | End | DamagedLine]]]]:
+def read_export(file: str) -> Iterator[tuple[Header, Iterator[tuple[int, Line | DamagedLine]]]]:
     """Open an export. The block gets its first line, and the further ones with their numbers.
 
     Raises:
@@ -394,7 +504,7 @@ def _open_text(file: str) -> Iterator[TextIO]:
         yield io.TextIOWrapper(raw, *(("utf-16", "surrogatepass") if is_wide else ("utf-8", "surrogateescape")))
 
 
-def _read_lines(text: TextIO) -> Iterator[tuple[int, Header | Entry | End | DamagedLine]]:
+def _read_lines(text: TextIO) -> Iterator[tuple[int, Line | DamagedLine]]:
     """Yield each line that is not empty, with its number."""
     number = 0
     try:
@@ -410,7 +520,7 @@ def _read_lines(text: TextIO) -> Iterator[tuple[int, Header | Entry | End | Dama
         yield number + 1, DamagedLine(f"the rest of the file cannot be read: {error}")
 
 
-def _read_or_damaged(line: str) -> Header | Entry | End | DamagedLine:
+def _read_or_damaged(line: str) -> Line | DamagedLine:
     try:
         line.encode()
         return read_line(line)

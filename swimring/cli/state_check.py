@@ -18,13 +18,15 @@ from .importer import load_services
 from .key_lines import key_to_line
 from .output import print_json, print_text
 from .state import Prefix, count_keys, read_export, read_service, report
-from .state_file import DamagedLine, End, Entry, Header
+from .state_file import DamagedLine, End, Entry, Header, RecordsLine
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
     from swimring.client import Mesh
     from swimring.service import OwnedKeys, Service
+
+    from .state_file import Line
 
 _SHOWN: Final = 20
 _LISTED_IN_JSON: Final = 1_000
@@ -96,7 +98,7 @@ class _Trial:
         self._lines: int | None = None
         """Keys and damaged lines since the last header; None outside an export."""
 
-    def take(self, line: Header | Entry | End | DamagedLine, place: str = "") -> None:
+    def take(self, line: Line | DamagedLine, place: str = "") -> None:
         """Try one line. ``place`` precedes the texts of its problems."""
         match line:
             case Header():
@@ -104,6 +106,10 @@ class _Trial:
                 self._service, self._lines = self._services.get(line.service), 0
                 if self._service is None:
                     self._add(f"{place}the program has no service {line.service}")
+                return
+            case RecordsLine():
+                if self._service is not None and line.key.startswith(self._prefix):
+                    self._try_records(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
                 return
             case End():
                 if (found := self._lines or 0) < line.keys:
@@ -138,6 +144,14 @@ class _Trial:
         for reminder in read_reminders(entry.reminders, now=0.0):
             with self._trying(f"{place}, reminder {reminder.name} {reminder.id}".rstrip()):
                 _try_reminder(owned, reminder.name, reminder.data)
+
+    def _try_records(self, service: Service, line: RecordsLine, place: str) -> None:
+        owned = service.owned.find(line.key)
+        for name, id_, value in line.records:
+            if owned is not None and name in owned.record_kinds:  # others stay as they are, and no handler reads them
+                with self._trying(f"{place}, record {id_!r} of {name}"):
+                    form = owned.record_kinds[name].form
+                    form.dump(*form.restore(value))
 
     @contextmanager
     def _trying(self, place: str) -> Iterator[None]:

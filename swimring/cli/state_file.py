@@ -1,6 +1,7 @@
-"""The file of ``swimring state export``: JSON Lines, format version 1. docs/spec/storage.md describes it.
+"""The file of ``swimring state export``: JSON Lines, format version 1, or 2 with records.
 
-A state keeps its types: a value that JSON lacks is an object with one member, such as ``{"$decimal": "9.90"}``.
+docs/spec/storage.md describes it. A state keeps its types: a value that JSON lacks is an object with one member,
+such as ``{"$decimal": "9.90"}``.
 """
 
 from __future__ import annotations
@@ -9,22 +10,25 @@ import base64
 import json
 import math
 from contextlib import suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, cast
 from uuid import UUID
 
 from swimring._internal.value_class import value_class
 from swimring.codec import decode, encode
 from swimring.errors import SwimringError
 from swimring.identity import check_name, key_bytes
-from swimring.state import StoredReminder, read_reminders
+from swimring.state import StoredReminder, place_of, read_reminders
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 FORMAT: Final = "swimring states"
 VERSION: Final = 1
+WITH_RECORDS: Final = 2
+"""The version of a file with records or receipts. Release 0.3 refuses it, and still reads the files without any."""
 MAX_LINE: Final = 16 * 1024 * 1024
 """Characters in a line. The largest state needs less than half of them."""
 _ENCODED: Final = {"members": 1, "payloads": 1, "archive": 2}
@@ -36,6 +40,26 @@ class Header:
     """The first line of an export."""
 
     service: str
+    version: int = VERSION
+
+
+@value_class
+class RecordsSummary:
+    """What the line of a key says about its records, so that an import can tell whether it has all of them."""
+
+    count: int
+    last_ids: Mapping[str, int]
+
+
+@value_class
+class RecordsLine:
+    """Some records and receipts of the key whose own line follows, in the form of the command ``stage_records``."""
+
+    key: bytes
+    records: list[Any]
+    """Each is ``[name, id, value]``."""
+    receipts: list[Any]
+    """Each is ``[call, answer, end]``."""
 
 
 @value_class
@@ -45,6 +69,10 @@ class Entry:
     key: bytes
     state: bytes
     reminders: list[Any]
+    records: RecordsSummary | None = None
+    receipts: int = 0
+    answers: bytes | None = None
+    """The answers of calls that are not receipts yet; None if the key has no receipts."""
 
 
 @value_class
@@ -54,25 +82,41 @@ class End:
     keys: int
 
 
+Line: TypeAlias = Header | RecordsLine | Entry | End
+
+
 class DamagedLine(ValueError):
-    """A line is none of the three. The text says why."""
+    """A line is of no known kind. The text says why."""
 
 
-def to_document(line: Header | Entry | End) -> dict[str, Any]:
+def to_document(line: Line) -> dict[str, Any]:
     """Return a line with the types of JSON."""
     if isinstance(line, Header):
-        return {"format": FORMAT, "version": VERSION, "service": line.service}
+        return {"format": FORMAT, "version": line.version, "service": line.service}
     if isinstance(line, End):
         return {"exported": line.keys}
     try:
         key: object = line.key.decode()
     except UnicodeDecodeError:
         key = _to_json(line.key)
-    reminders = [_reminder_to_json(one) for one in read_reminders(line.reminders, now=0.0)]
-    return {"key": key, "state": _state_to_json(decode(line.state)), **({"reminders": reminders} if reminders else {})}
+    further: dict[str, object]
+    if isinstance(line, RecordsLine):
+        further = {
+            "records": [[name, id_, _to_json(decode(value))] for name, id_, value in line.records],
+            "receipts": [[call.hex(), _to_base64(answer), round(end)] for call, answer, end in line.receipts],
+        }
+    else:
+        records, answers = line.records, line.answers
+        further = {
+            "reminders": [_reminder_to_json(one) for one in read_reminders(line.reminders, now=0.0)],
+            "records": None if records is None else {"count": records.count, "last_ids": dict(records.last_ids)},
+            "receipts": None if answers is None else {"count": line.receipts, "answers": _to_base64(answers)},
+        }
+    state = {"state": _state_to_json(decode(line.state))} if isinstance(line, Entry) else {}
+    return {"key": key, **state, **{name: value for name, value in further.items() if value}}
 
 
-def read_line(text: str) -> Header | Entry | End:
+def read_line(text: str) -> Line:
     """Return what a line of an export means.
 
     Raises:
@@ -81,18 +125,24 @@ def read_line(text: str) -> Header | Entry | End:
     try:
         match json.loads(text, object_pairs_hook=_without_repetitions):
             case {"format": found, "version": version, **rest} if found == FORMAT:
-                if version != VERSION:
-                    raise DamagedLine(f"format version {version!r}, and this release of swimring reads {VERSION}")
-                return Header(service=check_name(cast("str", rest.get("service")), setting="service"))
+                if version not in (VERSION, WITH_RECORDS):
+                    reads = f"this release of swimring reads {VERSION} and {WITH_RECORDS}"
+                    raise DamagedLine(f"format version {version!r}, and {reads}")
+                return Header(service=check_name(cast("str", rest.get("service")), setting="service"), version=version)
             case {"exported": int(count), **rest} if not rest:
                 return End(keys=count)
-            case {"key": key, "state": state, **rest} if rest.keys() <= {"reminders"}:
+            case {"key": key, "state": state, **rest} if rest.keys() <= {"reminders", "records", "receipts"}:
                 if not isinstance(listed := rest.get("reminders", []), list):
                     raise DamagedLine("its reminders must be an array")
                 reminders = [_read_reminder(one).to_wire(now=0.0) for one in listed]
                 read_reminders(reminders, now=0.0)
                 encode(reminders)  # refuses a name with a lone surrogate, as it would when the line is sent
-                return Entry(key=key_bytes(_from_json(key)), state=encode(_from_json(state)), reminders=reminders)
+                entry = Entry(key=key_bytes(_from_json(key)), state=encode(_from_json(state)), reminders=reminders)
+                return _with_summaries(entry, rest.get("records"), rest.get("receipts"))
+            case {"key": key, **rest} if rest and rest.keys() <= {"records", "receipts"}:
+                records = [_read_record(one) for one in rest.get("records", ())]
+                receipts = [_read_receipt(one) for one in rest.get("receipts", ())]
+                return RecordsLine(key=key_bytes(_from_json(key)), records=records, receipts=receipts)
     except json.JSONDecodeError as error:
         raise DamagedLine(f"no JSON at column {error.colno}: {error.msg}") from error
     except RecursionError:
@@ -124,7 +174,11 @@ def _bytes_to_json(raw: bytes, encodings: int) -> object:
         with suppress(SwimringError, ValueError):
             if encode(_from_json(value := _to_json(decode(raw), encodings - 1))) == raw:
                 return {"$cbor": value}
-    return {"$bytes": base64.b64encode(raw).decode()}
+    return {"$bytes": _to_base64(raw)}
+
+
+def _to_base64(raw: bytes) -> str:
+    return base64.b64encode(raw).decode()
 
 
 def _to_json(value: object, encodings: int = 0) -> object:
@@ -231,3 +285,38 @@ def _read_reminder(document: Any) -> StoredReminder:
         is_parked=document.get("parked", False),
         **{name: document.get(name, 0) for name in _COUNTS},
     )
+
+
+# ------------------------------------------------------------------------------------------------- records and receipts
+
+
+def _read_record(document: object) -> list[Any]:
+    match document:
+        case [str(name), int() | str() as id_, value]:
+            place_of(check_name(name, setting="name of records"), id_)
+            return [name, id_, encode(_from_json(value))]
+    raise ValueError("a record is an array of its name, its id and its value")
+
+
+def _read_receipt(document: object) -> list[Any]:
+    match document:
+        case [str(call), str(answer), int() | float() as end] if math.isfinite(end):
+            return [bytes.fromhex(call), base64.b64decode(answer, validate=True), float(end)]
+    raise ValueError("a receipt is an array of its call, its answer and its end")
+
+
+def _with_summaries(entry: Entry, records: object, receipts: object) -> Entry:
+    match records:
+        case {"count": int(count), "last_ids": dict(last_ids)} if all(
+            type(number) is int and number >= 0 and place_of(check_name(name, setting="name of records"), number)
+            for name, number in last_ids.items()
+        ):
+            entry = replace(entry, records=RecordsSummary(count=count, last_ids=last_ids))
+        case _ if records is not None:
+            raise ValueError('its "records" must be an object with "count" and "last_ids"')
+    match receipts:
+        case {"count": int(count), "answers": str(answers)}:
+            entry = replace(entry, receipts=count, answers=base64.b64decode(answers, validate=True))
+        case _ if receipts is not None:
+            raise ValueError('its "receipts" must be an object with "count" and "answers"')
+    return entry

@@ -8,14 +8,33 @@ owner of the key.
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from swimring.errors import ConnectionLost, Draining, InvalidRequest, LocalProtocolError, NotOwner, Unreachable
+from swimring.errors import (
+    ConfigError,
+    ConnectionLost,
+    Draining,
+    InvalidRequest,
+    LocalProtocolError,
+    NotOwner,
+    Unreachable,
+)
 from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
-from swimring.state import NO_STATE, read_reminders, read_state_key, size_of_reminders
+from swimring.state import (
+    MAX_ANSWERS_BYTES,
+    MAX_REMINDERS,
+    NO_STATE,
+    Mark,
+    read_mark,
+    read_reminders,
+    read_state_key,
+    size_of_reminders,
+    split_mark,
+)
 
+from .durable import receipts_of
 from .lease import check_size
 from .peer_client import FIRST_PAUSE, MAX_PAUSE
 
@@ -26,11 +45,24 @@ if TYPE_CHECKING:
     from swimring.state import Reminders, StateCopy, StateKey
 
     from .context import Context
+    from .durable import DurableKeys, RecordTransfer
     from .lease import Lease, StateBackend
     from .lease_table import LeaseTable
 
 _MOVES: Final = (NotOwner, Draining, Unreachable, ConnectionLost)
 """Errors after which the key may have another owner."""
+
+
+class Staged(NamedTuple):
+    """The records and receipts that an import has staged for a key: see `RecordTransfer`."""
+
+    life: bytes
+    records: int
+    """How many there have to be."""
+    last_ids: dict[str, int] | None
+    """None if the key has only receipts."""
+    answers: bytes | None
+    """The answers in the row, which complete its receipts; None if the key has no receipts."""
 
 
 class _Command:
@@ -47,7 +79,7 @@ class _Command:
 
 
 class StateCommands:
-    """Answers ``read_state`` and ``write_state``. Their reminders are due at seconds since 1970."""
+    """Answers the commands in docs/spec/storage.md. Their reminders are due at seconds since 1970."""
 
     def __init__(
         self,
@@ -55,14 +87,32 @@ class StateCommands:
         leases: LeaseTable,
         backend_of: Callable[[OwnedKeys[Any]], StateBackend],
         states: Mapping[str, KeyedStates],
+        durable: Callable[[], DurableKeys | None],
     ) -> None:
         self._context = context
         self._leases = leases
         self._backend_of = backend_of
         self._states = states
+        self._durable = durable
 
     async def read_state(self, request: Request, service: str, of: bytes, *, here: bool = False) -> Any:
-        """Return the state and the reminders of the last checkpoint of a key; null if it has none."""
+        """Return the state and the reminders of the last checkpoint of a key; null if it has none.
+
+        It refuses a key with records: the export of release 0.3, which sends this command, would silently lack them.
+        """
+        state_key = read_state_key(service, of)
+        found = await self._at_owner(request, state_key, lambda: self._read(state_key), here=here)
+        if found is None:
+            return None
+        reminders, mark = split_mark(read_reminders(found[1], now=0.0))  # an owner of release 0.3 returns it there
+        if (mark is not None and mark.life) or any(read_mark(wire).life for wire in found[2:3]):
+            raise InvalidRequest(
+                "this key has records: use the command of swimring 0.4 or later, on updated nodes", key=of
+            )
+        return [found[0], [one.to_wire(now=0.0) for one in reminders]]
+
+    async def read_key(self, request: Request, service: str, of: bytes, *, here: bool = False) -> Any:
+        """Return state, reminders, mark and answers of the last checkpoint of a key; null if it has none."""
         state_key = read_state_key(service, of)
         return await self._at_owner(request, state_key, lambda: self._read(state_key), here=here)
 
@@ -75,16 +125,106 @@ class StateCommands:
         state: bytes,
         reminders: list[Any],
         replace: bool,
+        staged: Staged | None = None,
         here: bool = False,
     ) -> Any:
         """Give a key a state, or delete it with an empty one. Return whether it had one, which needs ``replace``.
 
         A state that the service has made by itself at its start gives way without ``replace``, and does not count.
+        The key's records end, and the ``staged`` ones take their place.
         """
         state_key, due = read_state_key(service, of), read_reminders(reminders, now=self._boot_time_of_1970())
+        due, mark = split_mark(due)
+        if mark is not None and mark.life:  # it would name the records of another key, or ones that are gone
+            raise InvalidRequest("release 0.3 has exported this key without its records: export it again", key=of)
         return await self._at_owner(
-            request, state_key, lambda: self._write(state_key, state, due, replace=replace), here=here
+            request, state_key, lambda: self._write(state_key, state, due, staged, replace=replace), here=here
         )
+
+    # --------------------------------------------------------------------------------------------------------- records
+
+    async def has_records(self, request: Request, service: str, *, here: bool = False) -> Any:
+        """Return whether a key of ``service`` may have records or receipts."""
+
+        async def look() -> bool:
+            owned, durable = self._states.get(service, ()), self._durable()
+            if durable is None or not durable.has_service(service):
+                return False
+            return any(one.record_kinds for one in owned) or await durable.transfer.has_any(service)
+
+        return await self._at_owner(request, read_state_key(service, b""), look, here=here)
+
+    async def read_records(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        mark: list[Any],
+        after: bytes = b"",
+        receipts: bool = False,
+        last_of: str | None = None,
+        here: bool = False,
+    ) -> Any:
+        """Return a portion of the records or ``receipts`` of a mark, or the last records of the name ``last_of``."""
+        state_key, read = read_state_key(service, of), read_mark(mark)
+
+        async def run() -> Any:
+            _, transfer = self._with_records(state_key)
+            if last_of is not None:
+                return await transfer.read_last(service, read, last_of)
+            return await (
+                transfer.read_receipts(service, read, after)
+                if receipts
+                else transfer.read_records(state_key, read, after)
+            )
+
+        return await self._at_owner(request, state_key, run, here=here)
+
+    async def stage_records(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        life: bytes,
+        records: list[tuple[str, int | str, bytes]],
+        receipts: list[tuple[bytes, bytes, float]],
+        replace: bool,
+        here: bool = False,
+    ) -> Any:
+        """Store records for a later ``write_state``, and return their life. An empty ``life`` begins one.
+
+        The result is null if the key exists, and would not be replaced.
+        """
+        state_key = read_state_key(service, of)
+
+        async def run() -> bytes | None:
+            owned, transfer = self._with_records(state_key)
+            if not (life or replace) and _exists(owned, (await self._find(state_key))[0], replace=False):
+                return None
+            claimed = life or await transfer.claim(state_key)
+            await transfer.stage(owned, state_key, claimed, records, receipts)
+            return claimed
+
+        return await self._at_owner(request, state_key, run, here=here)
+
+    async def abandon_records(
+        self, request: Request, service: str, of: bytes, *, life: bytes, here: bool = False
+    ) -> Any:
+        """Let the sweep remove staged records."""
+        state_key = read_state_key(service, of)
+        return await self._at_owner(
+            request, state_key, lambda: self._with_records(state_key)[1].abandon(state_key, life), here=here
+        )
+
+    def _with_records(self, state_key: StateKey) -> tuple[OwnedKeys[Any], RecordTransfer]:
+        owned, durable = self._declaration_of(state_key), self._durable()
+        if owned is None or durable is None or not owned.options.durable:
+            raise InvalidRequest(f"only durable keys have records, and this key of {state_key[0]} is none")
+        return owned, durable.transfer
+
+    # ---------------------------------------------------------------------------------------------------- at the owner
 
     async def _at_owner(
         self, request: Request, state_key: StateKey, run: Callable[[], Awaitable[Any]], *, here: bool
@@ -108,37 +248,41 @@ class StateCommands:
                 pause = min(2 * pause, MAX_PAUSE)
 
     async def _read(self, state_key: StateKey) -> list[Any] | None:
-        copy = await self._find(state_key)
+        copy, mark = await self._find(state_key)
         if copy is None or copy.is_deleted:
             return None
-        return [copy.state, [one.to_wire(now=self._boot_time_of_1970()) for one in copy.reminders]]
+        reminders = [one.to_wire(now=self._boot_time_of_1970()) for one in copy.reminders]
+        return [copy.state, reminders, mark.to_wire(), copy.answers if mark.receipts else b""]
 
-    async def _find(self, state_key: StateKey) -> StateCopy | None:
-        """Return the newest copy of a key, without disturbing the calls that run in it."""
+    async def _find(self, state_key: StateKey) -> tuple[StateCopy | None, Mark]:
+        """Return the newest copy of a key and its mark, without disturbing the calls that run in it."""
         owned = self._declaration_of(state_key)
         while (lease := await self._wait_claimed(state_key)) is not None:
             if not isinstance(lease.holder, _Command):
-                return await lease.backend.read(lease)
+                return await lease.backend.read(lease), _saved_mark(lease)
             await lease.wait_closed()
         if owned is None:  # a key of `Node.own`
-            return self._context.store.get(state_key)
+            return self._context.store.get(state_key), Mark()
         async with self._open(state_key, owned) as lease:
-            return lease.restored
+            return lease.restored, _saved_mark(lease)
 
-    async def _write(self, state_key: StateKey, state: bytes, reminders: Reminders, *, replace: bool) -> bool:
+    async def _write(
+        self, state_key: StateKey, state: bytes, reminders: Reminders, staged: Staged | None, *, replace: bool
+    ) -> bool:
         owned = self._declaration_of(state_key)
         if owned is None:
             raise InvalidRequest(f"service {state_key[0]!r} has no own_keys for this key", key=state_key[1])
         if state != NO_STATE:
             _check_fits(owned, state, reminders)
-
-        def exists(copy: StateCopy | None) -> bool:
-            if copy is None or copy.is_deleted:
-                return False
-            return replace or not _is_placeholder(owned, copy.state)
-
-        if not replace and exists(await self._find(state_key)):
-            return True
+        if staged is not None or not replace:
+            copy, mark = await self._find(state_key)
+            if staged is not None and staged.life == mark.life:  # this command is a repetition
+                return replace
+            if not replace and _exists(owned, copy, replace=False):
+                return True
+        if staged is not None:
+            _check_staged(staged, state, reminders)
+            await self._with_records(state_key)[1].check(owned, state_key, staged.life, staged.records)
         # Running calls get their budget, as when the key moves. Later ones wait, and then find the new state.
         while (other := await self._wait_claimed(state_key)) is not None:
             if not isinstance(other.holder, _Command):
@@ -146,10 +290,13 @@ class StateCommands:
             await other.wait_closed()
         async with self._open(state_key, owned) as lease:
             found = lease.restored
-            existed = exists(found)
+            existed = _exists(owned, found, replace=replace)
             if replace if existed else state != NO_STATE:
                 # The answers stay, so that a call that is repeated still takes effect once.
-                await lease.backend.commit(lease, lambda: (state, b"" if found is None else found.answers, reminders))
+                answers = b"" if found is None else found.answers
+                _replace_records(lease, staged)
+                answers = answers if staged is None or staged.answers is None else staged.answers
+                await lease.backend.commit(lease, lambda: (state, answers, reminders))
             return existed
 
     async def _wait_claimed(self, state_key: StateKey) -> Lease | None:
@@ -186,6 +333,35 @@ class StateCommands:
 
     def _boot_time_of_1970(self) -> float:
         return self._context.boot_time() - self._context.wall_ms() / 1000
+
+
+def _saved_mark(lease: Lease) -> Mark:
+    return (None if lease.records is None else lease.records.saved.mark) or Mark()
+
+
+def _check_staged(staged: Staged, state: bytes, reminders: Reminders) -> None:
+    if state == NO_STATE or len(reminders) >= MAX_REMINDERS or len(staged.answers or b"") > 2 * MAX_ANSWERS_BYTES:
+        raise InvalidRequest(f"a key with records has a state, at most {MAX_REMINDERS - 1} reminders, and few answers")
+
+
+def _replace_records(lease: Lease, staged: Staged | None) -> None:
+    """Let the next checkpoint end the records of a key, and switch to the ``staged`` ones."""
+    records = lease.records if staged is None else lease.backend.open_records(lease)
+    if records is None:
+        return
+    mark = Mark()
+    if staged is not None:
+        try:
+            records.check_editable()
+        except ConfigError as error:
+            raise InvalidRequest(str(error)) from error
+        life, receipts = b"" if staged.last_ids is None else staged.life, receipts_of(staged.life)
+        mark = Mark(life=life, last_ids=staged.last_ids or {}, receipts=b"" if staged.answers is None else receipts)
+    records.replace(mark)
+
+
+def _exists(owned: OwnedKeys[Any], copy: StateCopy | None, *, replace: bool) -> bool:
+    return copy is not None and not copy.is_deleted and (replace or not _is_placeholder(owned, copy.state))
 
 
 def _is_placeholder(owned: OwnedKeys[Any], state: bytes) -> bool:

@@ -118,7 +118,7 @@ def test_a_damaged_file_is_reported_by_line_and_its_other_keys_are_imported(stat
         (None, "no such file"),
         ("", "the file is empty"),
         (ENTRIES[0], "header of an export is missing"),
-        (HEADER.replace("1", "2"), "format version 2"),
+        (HEADER.replace("1", "3"), "format version 3"),
         (HEADER.replace("orders", "links"), "links"),
     ],
 )

@@ -131,3 +131,7 @@ class PlainStorage:
     async def save(self, saves):
         assert not any(save.records or save.entries for save in saves)
         return await self._storage.save(saves)
+
+
+served = Chats()
+app = served.service

@@ -14,12 +14,14 @@ docs/spec/durable.md has the rules.
 from .announcement import Announcement, announce_storage, announces, check_members, checksum_of_index, durable_keys_of
 from .durable_keys import DurableKeys
 from .index_passes import IndexPasses
+from .record_transfer import RecordTransfer, receipts_of
 from .storage_client import StatementStatistics, StorageStatistics
 
 __all__ = [
     "Announcement",
     "DurableKeys",
     "IndexPasses",
+    "RecordTransfer",
     "StatementStatistics",
     "StorageStatistics",
     "announce_storage",
@@ -27,4 +29,5 @@ __all__ = [
     "check_members",
     "checksum_of_index",
     "durable_keys_of",
+    "receipts_of",
 ]

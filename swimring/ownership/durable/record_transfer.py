@@ -1,0 +1,183 @@
+"""Records and receipts on their way into an export, or out of one. Neither direction needs a lease.
+
+An export reads the state of a key first, and its records afterwards. It leaves out what was appended in between, and
+learns from the mark in the row whether anything else has changed.
+
+An import must not destroy a key before all of its replacement is stored and checked. So it *stages* the records under a
+life that no row names, and one save then switches the key to that life. The life has a head, its *claim*, which keeps
+the sweep away until then, and lets the sweep remove what an import has abandoned.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+
+from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, StateUnavailable, StorageError
+from swimring.identity import check_name
+from swimring.state import HEAD, LIFE_SIZE, MAX_STATE_BYTES, Mark, RecordEdit, Span, place_of, read_place, span_of
+from swimring.storage import PAGE_ROWS, Existing
+
+from .open_records import NUMBER_SIZE, RECEIPT_LASTS
+from .row_content import read_stored
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from swimring.ownership.context import Context
+    from swimring.service import OwnedKeys
+    from swimring.state import RecordId, StateKey
+    from swimring.storage import RecordStorage
+
+    from .storage_client import StorageClient
+
+T = TypeVar("T")
+
+CLAIM_LASTS: Final = 86_400.0
+"""Seconds for which staged records last after each step of their import. No save is in flight for that long."""
+_SHOWN: Final = 10
+_END: Final = b"\xff" * 1_200
+"""Behind the place of every record and receipt."""
+
+
+def receipts_of(life: bytes) -> bytes:
+    """Return the life of the receipts that are staged together with the records of ``life``."""
+    return hashlib.blake2b(life, digest_size=LIFE_SIZE).digest()
+
+
+class RecordTransfer:
+    """Reads and stages records for the commands of an operator. The ends of receipts are seconds since 1970.
+
+    Each method raises `StateUnavailable` if the storage does not answer, and `InvalidRequest` if it has no records.
+    """
+
+    def __init__(self, context: Context, client: StorageClient, rng: random.Random) -> None:
+        self._context, self._client, self._rng = context, client, rng
+
+    @property
+    def _storage(self) -> RecordStorage:
+        if self._client.without_records is not None:
+            raise InvalidRequest(f"{self._context.me} cannot store records: {self._client.without_records}")
+        return self._client.record_storage
+
+    async def _run(self, statement: Callable[[], Awaitable[T]]) -> T:
+        try:
+            return await self._client.read("transfer", statement)
+        except StorageError as error:
+            raise StateUnavailable(str(error), owner=self._context.me) from None
+
+    # ---------------------------------------------------------------------------------------------------------- export
+
+    async def has_any(self, service: str) -> bool:
+        """Return whether the storage has a record or a receipt of ``service``."""
+        if self._client.without_records is not None:
+            return False
+        return bool((await self._run(partial(self._storage.read_lives, service, None))).items)
+
+    async def read_records(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
+        """Return the next ``[name, id, value]`` of ``mark``, and the place behind which more may follow.
+
+        The result is None in the place of the last portion if the key has changed by more than appends since ``mark``.
+        """
+        span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
+        items, edge = await self._run(partial(self._storage.read_records, state_key[0], mark.life, span))
+        if edge is None and not await self._is_unchanged(state_key, mark):
+            return None
+        records = [(*read_place(item.place), item.value) for item in items]
+        return [[[*one] for one in records if isinstance(one[1], str) or one[1] <= mark.last_ids.get(one[0], 0)], edge]
+
+    async def _is_unchanged(self, state_key: StateKey, mark: Mark) -> bool:
+        # The row decides, and not the owner: a save can be committed, and so be seen, before the owner learns of that.
+        service, key = state_key
+        page = await self._run(partial(self._storage.scan, service, Existing(), prefix=key, limit=1, contents=True))
+        now = read_stored(page.rows[0].content).mark if page.rows and page.rows[0].key == state_key else Mark()
+        return (now.life, now.rewrites) == (mark.life, mark.rewrites)
+
+    async def read_last(self, service: str, mark: Mark, name: str) -> list[Any]:
+        """Return the last few ``[name, id, value]`` of one name."""
+        span = span_of(name, limit=_SHOWN, reverse=True)
+        items, _ = await self._run(partial(self._storage.read_records, service, mark.life, span))
+        return [[*read_place(item.place), item.value] for item in reversed(items)]
+
+    async def read_receipts(self, service: str, mark: Mark, after: bytes) -> list[Any]:
+        """Return the next ``[call, answer, end]`` of ``mark``, and the place behind which more may follow."""
+        span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
+        items, edge = await self._run(partial(self._storage.read_records, service, mark.receipts, span))
+        now = self._context.wall_ms() / 1000
+        # A later receipt may be that of a call whose effect the exported state lacks.
+        receipts = [
+            [item.place, item.value[NUMBER_SIZE:], now + (item.ends_in or 0.0)]
+            for item in items
+            if item.value and int.from_bytes(item.value[:NUMBER_SIZE]) <= mark.receipt_count
+        ]
+        return [receipts, edge]
+
+    # ---------------------------------------------------------------------------------------------------------- import
+
+    async def claim(self, state_key: StateKey) -> bytes:
+        """Return a new life in which records can be staged."""
+        unique = f"{self._context.me} {self._context.wall_ms()} {self._rng.getrandbits(128)}"
+        life = hashlib.blake2b(unique.encode(), digest_size=LIFE_SIZE).digest()
+        await self._run(partial(self._storage.write_heads, state_key[0], {life: state_key[1]}, CLAIM_LASTS))
+        return life
+
+    async def stage(
+        self,
+        owned: OwnedKeys[Any],
+        state_key: StateKey,
+        life: bytes,
+        records: Sequence[tuple[str, RecordId, bytes]],
+        receipts: Sequence[tuple[bytes, bytes, float]],
+    ) -> None:
+        """Store records and receipts under a claimed life, and renew the claim.
+
+        Raises:
+            InvalidRequest: a record does not fit its type, or the claim has ended.
+        """
+        now, receipt_life = self._context.wall_ms() / 1000, receipts_of(life)
+        edits = {
+            (place := _checked_place(owned, name, id_, value)): RecordEdit(life, place, value)
+            for name, id_, value in records
+        }
+        lasting = {
+            call: RecordEdit(receipt_life, call, bytes(NUMBER_SIZE) + answer, min(end - now, RECEIPT_LASTS))
+            for call, answer, end in receipts
+            if call and end > now
+        }
+        stage = partial(self._storage.stage_records, state_key, life, [*edits.values(), *lasting.values()], CLAIM_LASTS)
+        if not await self._run(stage):
+            raise InvalidRequest("the records of this key have waited too long for its line: import it again")
+
+    async def abandon(self, state_key: StateKey, life: bytes) -> None:
+        """Let the next sweep delete a life, unless a key has switched to it."""
+        await self._run(partial(self._storage.stage_records, state_key, life, [], 0.0))
+
+    async def check(self, owned: OwnedKeys[Any], state_key: StateKey, life: bytes, count: int) -> None:
+        """Renew the claim of a life, and check that it has ``count`` records.
+
+        Raises:
+            InvalidRequest: it has not, or the claim has ended.
+        """
+        await self.stage(owned, state_key, life, [], [])
+        found, after = 0, cast("bytes | None", HEAD)
+        while after is not None:
+            counted, after = await self._run(partial(self._storage.count_records, state_key[0], life, after))
+            found += counted
+        if found != count:
+            raise InvalidRequest(f"the key had {count:,} records, and {found:,} different ones were stored")
+
+
+def _checked_place(owned: OwnedKeys[Any], name: str, id_: RecordId, value: bytes) -> bytes:
+    """Return the place of a record. One whose declaration is gone is stored as it is, as it was before its export."""
+    try:
+        if not 0 < len(value) <= MAX_STATE_BYTES:
+            raise InvalidRequest(
+                f"record {id_!r} of {name} has {len(value)} bytes; at most {MAX_STATE_BYTES} are stored"
+            )
+        if name in owned.record_kinds:
+            owned.record_kinds[name].form.load(value)
+        return place_of(check_name(name, setting="name of records"), id_)
+    except (ConfigError, LocalProtocolError) as error:
+        raise InvalidRequest(f"record {id_!r:.80}: {error}") from error

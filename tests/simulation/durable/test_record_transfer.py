@@ -1,0 +1,177 @@
+"""An export has a key as of one checkpoint or fails, and an import replaces a key in one save or not at all."""
+
+import json
+
+import pytest
+import trio
+
+from swimring import CallError, InvalidRequest
+from swimring.cli.state_file import Entry, RecordsLine, read_line, to_document
+from swimring.cli.state_records import ExportedKey, ImportedKey
+from swimring.codec import decode
+from swimring.ownership.durable import record_transfer
+from tests.support.durable_chats import simulate, stored_records
+
+
+def asking(node, before=None):
+    """Return what sends commands. ``before`` is called with each one."""
+
+    async def ask(message):
+        if before is not None:
+            await before(message)
+        return await node.request({"ns": "swimring", **message})
+
+    return ask
+
+
+async def export(ask, key=b"k"):
+    """Return the lines of a key, after their way through a file."""
+    exported = ExportedKey(key)
+    try:
+        await exported.read(ask, "chats", with_receipts=True)
+        return [read_line(json.dumps(to_document(line))) for line in exported.lines()]
+    finally:
+        exported.close()
+
+
+def values(lines):
+    return [decode(value) for line in lines if isinstance(line, RecordsLine) for _, _, value in line.records]
+
+
+async def stage(node, lines, key=b"k"):
+    imported = ImportedKey(asking(node), "chats", key, 1, replace=True)
+    for line in lines[:-1]:
+        imported.add(line)
+    await imported.store()
+    return imported
+
+
+async def switch(node, imported, entry: Entry):
+    fields = {"service": "chats", "of": imported.key, "state": entry.state, "reminders": entry.reminders}
+    message = {"cmd": "write_state", **fields, "replace": True, **await imported.finish(entry)}
+    await asking(node)(message)
+    return message
+
+
+async def say(node, chats, texts):
+    for text in texts:
+        await node.call(chats.say, "k", text)
+
+
+def test_an_export_leaves_out_what_is_appended_behind_its_state():
+    async def scenario(cluster, chats, node):
+        await say(node, chats, "ab")
+        lines = await export(asking(node, lambda message: say(node, chats, "c" * (message["cmd"] == "read_records"))))
+        assert (values(lines), decode(lines[-1].state)["count"], lines[-1].records.count) == (["a", "b"], 2, 2)
+
+    simulate(scenario)
+
+
+async def rewrite(own, mine):
+    own.state.user += "x"
+    mine.put(1, own.state.user)
+
+
+async def begin_anew(own, mine):
+    await own.delete()
+    await rewrite(own, mine)
+    await own.checkpoint()
+
+
+@pytest.mark.parametrize("change", [rewrite, begin_anew])
+@pytest.mark.parametrize("changes", [2, 100])
+def test_a_key_that_changes_by_more_than_appends_is_read_again_and_the_export_fails_if_that_does_not_end(
+    change, changes
+):
+    async def scenario(cluster, chats, node):
+        await chats.run(node, "k", rewrite)
+        left = [change] * changes
+
+        async def disturb(message):
+            if message["cmd"] == "read_records" and left:
+                await chats.run(node, "k", left.pop())
+
+        if changes == 2:
+            lines = await export(asking(node, disturb))
+            assert values(lines) == [decode(lines[-1].state)["user"]] == ["xxx"]
+        else:
+            with pytest.raises(CallError, match="the export is not complete"):
+                await export(asking(node, disturb))
+
+    simulate(scenario)
+
+
+def test_the_read_state_of_earlier_releases_is_refused_for_a_key_with_records():
+    async def scenario(cluster, chats, node):
+        await say(node, chats, "a")
+        await node.call(chats.name, "without", "ada")
+        assert (await asking(node)({"cmd": "read_state", "service": "chats", "of": b"without"}))[1] == []
+        with pytest.raises(InvalidRequest, match="this key has records"):
+            await asking(node)({"cmd": "read_state", "service": "chats", "of": b"k"})
+
+    simulate(scenario, nodes=2)
+
+
+def test_staged_records_outlast_sweeps_and_passes_and_count_only_from_the_switch_on():
+    async def scenario(cluster, chats, node):
+        await say(node, chats, "ab")
+        lines = await export(asking(node))
+        await say(node, chats, "c")
+        imported = await stage(node, lines)
+        await trio.sleep(130)
+        assert await chats.texts(node, "k") == ["a", "b", "c"]
+        message = await switch(node, imported, lines[-1])
+        assert await node.call(chats.say, "k", "d") == 3
+        await asking(node)(message)  # a repetition
+        await imported.abandon()
+        await trio.sleep(61)
+        assert (await chats.texts(node, "k"), stored_records(cluster)) == (["a", "b", "d"], 3)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_abandoned", [True, False], ids=["abandoned", "claim ended"])
+def test_the_records_of_an_import_that_has_stopped_are_swept_and_replace_nothing(is_abandoned, monkeypatch):
+    monkeypatch.setattr(record_transfer, "CLAIM_LASTS", 100.0)
+
+    async def scenario(cluster, chats, node):
+        await say(node, chats, "ab")
+        lines = await export(asking(node))
+        await say(node, chats, "c")
+        imported = await stage(node, lines)
+        if is_abandoned:
+            await imported.abandon()
+        else:
+            await trio.sleep(100)
+        with pytest.raises(InvalidRequest, match="waited too long"):
+            await switch(node, imported, lines[-1])
+        await trio.sleep(61)
+        assert (await chats.texts(node, "k"), stored_records(cluster)) == (["a", "b", "c"], 3)
+
+    simulate(scenario)
+
+
+def test_receipts_and_answers_move_with_their_key_without_those_of_later_calls():
+    def adding(call):
+        async def add(own, mine):
+            own.open_records()[0].add_receipt(call, b"answer")
+
+        return add
+
+    async def read(own, mine):
+        return [await own.open_records()[0].read_receipt(call) for call in (b"early", b"late")]
+
+    async def scenario(cluster, chats, node):
+        async def call_meanwhile(message):
+            if message["cmd"] == "read_records":
+                await chats.run(node, "k", adding(b"late"), "once")
+
+        await chats.run(node, "k", adding(b"early"), "once")
+        lines = await export(asking(node, call_meanwhile))
+        await switch(node, await stage(node, lines, b"copy"), lines[-1])
+        assert await chats.run(node, "copy", read) == [b"answer", None]
+        copied = await export(asking(node), b"copy")
+        assert copied[-1].answers == lines[-1].answers != b""
+        assert copied[0].receipts == lines[0].receipts
+
+    simulate(scenario)
