@@ -7,7 +7,8 @@ marks a snapshot: an item that every caller with the same message would get. The
 that has a version with its number, when it asks for the next item.
 
 `swimring.ownership` notes the version of each state that a handler reads. The endpoint takes it for the next item that
-the same task yields.
+the same task yields. An item that was made from a record has no version, and its position behind the null: see
+`stream_positions`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from swimring.errors import RemoteProtocolError
+
+from .stream_positions import is_position, take_position
 
 if TYPE_CHECKING:
     from .item_stream import ItemStream
@@ -66,7 +69,9 @@ class VersionedSender(Generic[T]):
         """
         version, number = _read.get(), self._items.begun
         _read.set(None)
-        await self._entries.send([number, None] if version is None else [number, [*version], *self._mark])
+        position = take_position()
+        unversioned = [number, None] if position is None else [number, None, position]
+        await self._entries.send(unversioned if version is None else [number, [*version], *self._mark])
         await self._items.send(item)
         while version is not None and self._taken < number:
             taken = await anext(self._entries, math.inf)
@@ -92,3 +97,8 @@ def read_entry(entry: object) -> tuple[int, ItemVersion | None]:
 def marks_snapshot(entry: list[Any]) -> bool:
     """Return whether an entry that `read_entry` has accepted belongs to a snapshot."""
     return len(entry) > 2 and entry[1] is not None and entry[2] is True
+
+
+def position_in(entry: list[Any]) -> str | None:
+    """Return the position in an entry that `read_entry` has accepted, if it has one."""
+    return entry[2] if len(entry) > 2 and entry[1] is None and is_position(entry[2]) else None

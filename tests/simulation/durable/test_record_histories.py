@@ -1,0 +1,140 @@
+"""Under every fault no record is lost, doubled or visible without its state, and ``find`` has what was acknowledged.
+
+Each rule that is left out is found.
+"""
+
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+
+from swimring import CallError, NodeClosed
+from swimring.codec import decode
+from swimring.ownership.durable.index_passes import IndexPasses
+from swimring.ownership.durable.open_records import OpenRecords
+from swimring.ownership.durable.row_content import read_stored
+from swimring.ownership.kept_state import KeptState
+from swimring.ownership.once_calls import Change
+from swimring.service import records as key_records
+from swimring.state import Point, RecordLog, read_place
+from swimring.testing import Outcome, SimulatedDatabase, current_seed, dice
+from tests.support.audited_records import KEYS, AuditedRecords
+from tests.support.planted_bugs import is_found
+from tests.support.quick_profile import QUICK
+
+PARTITION = ("partition", 3, 12)
+FAULTS = (
+    PARTITION, PARTITION, ("wipe", 0.1, 2), ("replace", 0.1, 2), ("pause", 0.5, 8), ("power cut", 0.1, 2),
+    ("storage", 1, 7), ("slow storage", 1, 4),
+)  # fmt: skip
+
+
+async def audit_rows(database, audited):
+    """Compare the committed states with the committed records, until cancelled."""
+    checked = {}
+    while True:
+        await trio.sleep(0.25)
+        for (_, key), row in database.rows.items():
+            if key.decode() in KEYS and row.exists and checked.get(key) != (row.content, database.refused_saves):
+                checked[key] = row.content, database.refused_saves
+                state, mark = read_stored(row.content)
+                stored = sorted(database.tables.records.get(("ledgers", mark.life), {}).items())
+                lines = [decode(one.value)[1] for place, one in stored if read_place(place)[0] == "lines"]
+                audited.expect(lines == decode(state)["lines"], f"the storage has other lines of {key} than its row")
+
+
+async def follow_from_any_node(cluster, audited):
+    while True:
+        with suppress(CallError, NodeClosed, IndexError):  # its own node may end, or all of them
+            await audited.follow(cluster.awake[0].node, "k0")
+        await trio.sleep(1)
+
+
+async def record_under_faults(cluster, kinds=FAULTS, seconds=16):
+    """Roll an index in under load, then break the cluster, and return the findings."""
+    audited = AuditedRecords()
+    without_index = AuditedRecords(find_by=(), findings=audited.findings)
+    await cluster.start(2, audited.service, profile=QUICK, gradual=False)
+    (older,) = await cluster.start(1, without_index.service, profile=QUICK, gradual=False)
+    await cluster.settled()
+
+    async def call(node, number):
+        await audited.call(node, number, dice("call", current_seed(), number))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(audit_rows, cluster.database, audited)
+        nursery.start_soon(follow_from_any_node, cluster, audited)
+        with cluster.slow_storage(0.001, 0.03):
+            async with cluster.load(call, rate=8, patience=20) as load:
+                await cluster.random_faults(5, kinds=[("partition", 1, 4), ("pause", 0.5, 3)])
+                await cluster.start(1, audited.service, profile=QUICK, gradual=False)
+                await older.drain()
+                with cluster.failing_storage(0.01):
+                    await cluster.random_faults(seconds, kinds=kinds, at_most=3)
+        await cluster.power_cut()
+        await cluster.settled()
+        with trio.fail_after(60):
+            await audited.check_end(cluster.running[0].node)
+        nursery.cancel_scope.cancel()
+    assert not [record for record in load.records if record.outcome is Outcome.UNEXPLAINED]
+    return audited.findings
+
+
+@pytest.mark.invariant
+@pytest.mark.costly
+async def test_records_and_searches_agree_with_the_acknowledged_states(cluster, seed):
+    assert await record_under_faults(cluster) == []
+
+
+# ------------------------------------------------------------------------------------------------------- planted bugs
+
+save, begin_write, acknowledge = SimulatedDatabase.save, KeptState.begin_write, RecordLog.acknowledge
+good_state, combine = KeptState.good_state, key_records.combine
+
+
+def save_records_anyway(database, one):
+    database._tables.write_records(one.key, one.records)
+    return save(database, one)
+
+
+def restore_only_the_state(key):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(KeptState, "undo_edits", lambda *_: None)
+        return good_state(key)
+
+
+async def fetch_without_a_check(records, life, span):
+    if span is None:
+        return [], None
+    found = await records._client.storage.read_records("ledgers", life, span)
+    return [(item.place, item.value) for item in found.items], found.after
+
+
+def show_all_stored(name, span, stored, edge, start, stop):
+    unbounded = Point(stop.life, {name: 2**62}, 0)
+    return combine(name, span, stored, edge, *((unbounded, unbounded) if start is stop else (start, stop)))
+
+
+PLANTED = {
+    "a refused save writes records": (SimulatedDatabase, "save", save_records_anyway),
+    "no undo after an error": (Change, "undo", lambda change: change._key.restore(change.before)),
+    "no undo after a refused state": (KeptState, "good_state", restore_only_the_state),
+    "edits go with an earlier state": (KeptState, "begin_write", lambda key, raw, **_: begin_write(key, raw)),
+    "a deletion keeps the life": (RecordLog, "end", lambda _log: None),
+    "edits alone are not saved": (KeptState, "_has_edits", False),
+    "an acknowledgement covers unsent edits": (RecordLog, "acknowledge", lambda log, _: acknowledge(log, log.written)),
+    "a lacking member is ignored": (IndexPasses, "lacking", lambda *_: None),
+    "no check after a read": (OpenRecords, "fetch", fetch_without_a_check),
+    "appends are visible before their commit": (OpenRecords, "acknowledged", property(lambda one: one.log.written)),
+    "appends are visible before their acknowledgement": (key_records, "combine", show_all_stored),
+}
+FOUND_BY = {}
+"""Seeds that are known to find them."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", PLANTED)
+def test_each_rule_that_is_left_out_is_found_within_200_seeds(bug, monkeypatch):
+    monkeypatch.setattr(*PLANTED[bug])
+    assert is_found(partial(record_under_faults, kinds=[PARTITION], seconds=8), first=FOUND_BY.get(bug, 0))
