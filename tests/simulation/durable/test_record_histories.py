@@ -77,8 +77,7 @@ async def record_under_faults(cluster, kinds=FAULTS, seconds=16):
         with trio.fail_after(60):
             await audited.check_end(cluster.running[0].node)
         nursery.cancel_scope.cancel()
-    assert not [record for record in load.records if record.outcome is Outcome.UNEXPLAINED]
-    return audited.findings
+    return audited.findings + [repr(one.error) for one in load.records if one.outcome is Outcome.UNEXPLAINED]
 
 
 @pytest.mark.invariant
