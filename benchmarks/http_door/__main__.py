@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from statistics import median
@@ -125,9 +126,8 @@ def show(title, found, *columns):
 
 def measure_calls(systems, rounds, seconds, connections):
     for system in systems.values():
-        opened = 0
-        while opened < KEYS:  # wrk begins with the first key each time
-            opened = system.load(CALLS["durable"], 100, seconds + 1 + bool(opened) * 3)[0]
+        with ThreadPoolExecutor(20) as clients:  # the first call of a key opens it, which is not what is measured
+            list(clients.map(system.add, [f"k{number}" for number in range(1, KEYS + 1)]))
     for at_once in connections:
         for kind, path in CALLS.items():
             found = defaultdict(list)
@@ -187,6 +187,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true", help="three short rounds, with 100 connections only")
     parser.add_argument("--only", choices=["calls", "events"])
+    parser.add_argument("--seconds", type=int, help="of each run of wrk; a busy machine needs 15 or more")
     parser.add_argument("--soak", type=float, metavar="MINUTES")
     options = parser.parse_args()
     if find_programs() is None:
@@ -203,7 +204,7 @@ def main():
         if options.soak:
             soak(systems[TODAY], options.soak)
         if options.only != "events":
-            measure_calls(systems, rounds, seconds, connections)
+            measure_calls(systems, rounds, options.seconds or seconds, connections)
         if options.only != "calls":
             measure_events(stack, systems, rounds)
     print(f"load of the machine: {os.getloadavg()[0]:.1f}")

@@ -1,4 +1,4 @@
-"""curl, dig and a generated TypeScript client, as the guide shows them, and schemathesis on all kinds of routes."""
+"""curl, dig and generated clients, as the guide shows them, and schemathesis on all kinds of routes."""
 
 import re
 import shlex
@@ -75,6 +75,93 @@ async def test_the_files_and_commands_of_the_guide_work(tmp_path):
     client.write_text(client.read_text() + wrong)
     status, output = await shell("npx tsc --strict --module nodenext --skipLibCheck --noEmit client.mts", tmp_path)
     assert (status, "Type 'string' is not assignable to type 'number'" in output) == (2, True), output
+
+
+GENERATED_CLIENT = """
+import sys
+from shop_client import Client
+from shop_client.api.shop import shop_buy
+from shop_client.models import ShopBuyFields
+
+for cookie, fields in [
+    ("ada", {"item": "tea"}), ("", {"item": "tea"}), ("eve", {"item": "tea"}), ("ada", {"item": "tea", "n": 0}),
+    ("ada", {"item": "x" * 2**20}), ("ada", {"item": "none"}),
+]:
+    client = Client(sys.argv[1], cookies={"session": cookie}, raise_on_unexpected_status=True)
+    answer = shop_buy.sync_detailed(client=client, body=ShopBuyFields(**fields))
+    print(answer.status_code.value, type(answer.parsed).__name__)
+print(answer.parsed.error.item)
+"""
+WITH_COOKIES = """
+from typing import Annotated
+
+from fastapi import Cookie, FastAPI, HTTPException
+from fastapi.middleware.cors import CORSMiddleware
+from fastapi.responses import HTMLResponse
+
+from swimring import asgi
+from tests.support.web_shop import prices, shop
+
+services = shop, prices
+
+
+async def signed_in(session: Annotated[str, Cookie()] = "") -> str:
+    if session != "ada":
+        raise HTTPException(403 if session else 401)
+    return session
+
+
+web, pages = FastAPI(), ["http://localhost:8600"]
+everything = {"allow_methods": ["*"], "allow_headers": ["*"], "allow_credentials": True}
+web.add_middleware(CORSMiddleware, allow_origins=pages, **everything)
+web.include_router(asgi.routes(shop, given={"user": signed_in}))
+web.include_router(asgi.routes(prices, given={"key": signed_in}, origins=pages), prefix="/mine")
+web.get("/", response_class=HTMLResponse, include_in_schema=False)(lambda: "<title>Page</title>")
+"""
+ALONE = "--cluster", "cookies", "--join", "127.0.0.1:1", "--admin", "off", "--web", "program:web"
+
+
+async def test_the_generated_python_client_reads_each_kind_of_answer(tmp_path):
+    (tmp_path / "program.py").write_text(WITH_COOKIES)
+    (tmp_path / "use.py").write_text(GENERATED_CLIENT)
+    python = Path(shutil.which("openapi-python-client")).with_name("python")
+    with trio.fail_after(HANGS):
+        async with running("program:services", *ALONE, "--http", "0", cwd=tmp_path) as node:
+            url = re.search(r"http://127\.0\.0\.1:\d+", await node.wait_said("answers HTTP"))[0]
+            options = f"--url {url}/openapi.json --meta none --output-path shop_client"
+            status, output = await shell(f"openapi-python-client generate {options}", tmp_path)
+            assert status == 0, output
+            _, output = await shell(f"env -u PYTHONPATH {python} use.py {url}", tmp_path)
+    refusals = [f"{status} Refusal" for status in (401, 403, 422, 413)]
+    assert output.splitlines() == ["200 Receipt", *refusals, "409 ShopSoldOutProblem", "none"], output
+
+
+async def test_a_page_of_an_allowed_origin_sends_its_cookie_if_it_asks_for_that(tmp_path):
+    """Two ports are two origins, and share their cookies."""
+    page, api = with_free_ports("8600 8000").split()
+    (tmp_path / "program.py").write_text(WITH_COOKIES.replace("8600", page))
+    module = f"""
+        import {{ call, live }} from "http://localhost:{api}/mine/live.js"
+        document.cookie = "session=ada"
+        const url = "http://localhost:{api}/mine/prices"
+        window.refused = await call(`${{url}}/put`, {{ value: 6 }}).catch(error => error.status)
+        await call(`${{url}}/put`, {{ value: 7 }}, {{ credentials: "include", once: true }})
+        live(`${{url}}/watch`, price => window.price = price, {{ credentials: "include" }})
+    """
+    with trio.fail_after(HANGS):
+        async with (
+            running("program:services", *ALONE, "--http", api, cwd=tmp_path) as node,
+            running("program:services", *ALONE, "--http", page, cwd=tmp_path) as other,
+            open_browser() as browser,
+        ):
+            for one in (node, other):
+                await one.wait_said("answers HTTP")
+            await browser.go(f"http://localhost:{page}/")
+            await browser.run(
+                "document.body.append(Object.assign(document.createElement('script'), arguments[0]))",
+                {"type": "module", "textContent": module},
+            )
+            await browser.until("return window.refused === 401 && window.price === 7")
 
 
 async def test_schemathesis_gets_no_server_error_and_only_documented_answers(tmp_path):

@@ -1,0 +1,108 @@
+"""The file for nginx and the chat of the guide for browsers work together."""
+
+import getpass
+import json
+import re
+import shutil
+import ssl
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+import trio
+import trustme
+from trio_websocket import open_websocket
+
+from tests.support.hanging import HANGS
+from tests.support.processes import running, started
+from tests.support.web_workers import free_port
+
+GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
+NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
+AROUND = """
+daemon off; master_process off; user {user}; pid nginx.pid; error_log stderr notice;
+events {{}}
+http {{
+    access_log off; gzip on; gzip_types *; gzip_proxied any;
+    client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
+    include shop.conf;
+}}
+"""
+WITH_A_CHANNEL = """
+from swimring import Channel
+
+@chat.on("echo")
+async def echo(channel: Channel[str, str]) -> None:
+    async for text in channel:
+        await channel.send(text)
+"""
+
+
+def file_of_guide(name):
+    return re.search(rf"```\w+\n(# {name}\n.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+
+
+@asynccontextmanager
+async def chat_behind_nginx(folder, cluster):
+    """Yield the port of nginx, and a context that trusts its certificate."""
+    (folder / "chat.py").write_text(file_of_guide("chat.py") + WITH_A_CHANNEL)
+    authority, trusting, port = trustme.CA(), ssl.create_default_context(), free_port()
+    authority.configure_trust(trusting)
+    for name in ("shop.pem", "shop.key"):
+        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / name)
+    options = "--cluster", cluster, "--admin", "off", "--http", "0", "--http-host", "shop.example.com"
+    async with running("chat:chat", *options, cwd=folder) as node:
+        address = re.search(r"127\.0\.0\.1:\d+", await node.wait_said("answers HTTP"))[0]
+        site = file_of_guide("shop.conf").replace("127.0.0.1:8000", address).replace("/etc/nginx", str(folder))
+        (folder / "shop.conf").write_text(site.replace("listen 443", f"listen 127.0.0.1:{port}"))
+        (folder / "nginx.conf").write_text(AROUND.format(user=getpass.getuser()))
+        async with started(command=(NGINX, "-p", str(folder), "-c", "nginx.conf", "-e", "stderr")) as nginx:
+            await nginx.wait_said("using the")  # "event method": its sockets listen
+            yield port, trusting
+        assert "Traceback" not in node.said
+
+
+async def next_data(lines):
+    async for line in lines:
+        if line.startswith("data: "):
+            return json.loads(line[6:])
+    return None
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
+async def test_calls_streams_and_websockets_pass_nginx(tmp_path, cluster):
+    site = {"Host": "shop.example.com", "Origin": "https://shop.example.com"}
+    with trio.fail_after(HANGS):
+        async with (
+            chat_behind_nginx(tmp_path, cluster) as (port, trusting),
+            httpx.AsyncClient(
+                base_url=f"https://127.0.0.1:{port}/chat",
+                headers=site,
+                verify=trusting,
+                http2=True,
+                trust_env=False,
+                timeout=None,
+            ) as client,
+        ):
+
+            async def say(text):
+                assert (await client.post("/say?key=lobby", json={"text": text})).status_code == 200
+
+            for text in ("one", "two"):
+                await say(text)
+            async with (
+                client.stream("GET", "/count?key=lobby") as counts,
+                client.stream("GET", "/lines?key=lobby", headers={"Last-Event-ID": "1"}) as lines,
+            ):
+                assert "no-transform" in counts.headers["cache-control"]
+                counts, lines = counts.aiter_lines(), lines.aiter_lines()
+                assert [await next_data(counts), await next_data(lines)] == [2, {"id": 2, "text": "two"}]
+                await say("three")
+                assert [await next_data(counts), await next_data(lines)] == [3, {"id": 3, "text": "three"}]
+                await counts.aclose()
+                await lines.aclose()
+            async with open_websocket("127.0.0.1", port, "/chat/echo", use_ssl=trusting) as socket:
+                await socket.send_message('{"item": "hi"}')
+                assert json.loads(await socket.get_message()) == {"item": "hi"}
