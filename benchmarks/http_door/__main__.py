@@ -137,13 +137,14 @@ def measure_calls(systems, rounds, seconds, connections):
             show(f"{kind} calls, {at_once} connections", found, "{:7,.0f} a second,", "{:6,.0f} µs of processor time,")
 
 
-def wait_all(pages, count):
-    """Read until each page has the event with ``count``."""
-    event, left, until = b"data: %d\n" % count, set(pages.get_map()), time.monotonic() + PATIENCE
+def wait_all(pages, count, among=None):
+    """Read until each page has the event with ``count``. ``among`` are the descriptors of some of them."""
+    event, left, until = b"data: %d\n" % count, set(among or pages.get_map()), time.monotonic() + PATIENCE
     while left:
         assert time.monotonic() < until, f"{len(left)} pages lack {event}"
         for page, _ in pages.select(1):
-            page.data.extend(page.fileobj.recv(65536))
+            page.data.extend(received := page.fileobj.recv(65536))
+            assert received, f"the server has closed a stream: {page.data}"
             if event in page.data:
                 page.data.clear()
                 left.discard(page.fd)
@@ -154,11 +155,12 @@ def measure_events(stack, systems, rounds):
     pages, memory, found = {}, {}, defaultdict(list)
     for name, system in systems.items():
         pages[name], before, count = selectors.DefaultSelector(), system.memory(), system.add("live")
-        for _ in range(PAGES):
-            page = stack.enter_context(socket.create_connection(("127.0.0.1", system.port)))
-            page.sendall(request)
-            pages[name].register(page, selectors.EVENT_READ, bytearray())
-        wait_all(pages[name], count)
+        for _ in range(PAGES // 50):
+            some = [stack.enter_context(socket.create_connection(("127.0.0.1", system.port))) for _ in range(50)]
+            for page in some:
+                page.sendall(request)
+                pages[name].register(page, selectors.EVENT_READ, bytearray())
+            wait_all(pages[name], count, among=[page.fileno() for page in some])
         memory[name] = (system.memory() - before) / PAGES
     for _ in range(3 * rounds):
         for name, system in systems.items():

@@ -125,12 +125,14 @@ async def test_each_error_fits_the_entry_of_its_status_in_the_document(network):
             await web.post("/api/shop/buy", {"item": "none"}),
             await web.post("/api/shop/buy", {}),
             await web.post("/api/shop/buy", {"item": "x" * 2**20}),
+            await web.post("/api/shop/buy", {"item": "tea"}, content_length=str(2**21)),
             await web.post("/api/shop/buy", {"item": "tea"}, content_type="text/plain"),
             await web.post("/api/shop/buy", {"item": "tea"}, origin="http://other.example"),
             await web.post("/api/shop/buy", {"item": "tea"}, idempotency_key="a"),
             *[await web.post("/api/shop/buy", {"item": "tea"}, x_refuse=status) for status in ("401", "403")],
         ]
-    assert [one.status for one in answers] == [409, 422, 413, 415, 403, 400, 401, 403]
+    assert [one.status for one in answers] == [409, 422, 413, 413, 415, 403, 400, 401, 403]
+    assert str(2**20) in answers[2].json["detail"]
     for answer in answers:
         content = entries[str(answer.status)]["content"]
         for media_type in (answer.headers["content-type"], next(iter(content))):  # generators read only the first

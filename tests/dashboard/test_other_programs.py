@@ -87,8 +87,8 @@ for cookie, fields in [
     ("ada", {"item": "tea"}), ("", {"item": "tea"}), ("eve", {"item": "tea"}), ("ada", {"item": "tea", "n": 0}),
     ("ada", {"item": "x" * 2**20}), ("ada", {"item": "none"}),
 ]:
-    client = Client(sys.argv[1], cookies={"session": cookie}, raise_on_unexpected_status=True)
-    answer = shop_buy.sync_detailed(client=client, body=ShopBuyFields(**fields))
+    client = Client(sys.argv[1], raise_on_unexpected_status=True)
+    answer = shop_buy.sync_detailed(client=client, body=ShopBuyFields(**fields), session=cookie)
     print(answer.status_code.value, type(answer.parsed).__name__)
 print(answer.parsed.error.item)
 """
@@ -111,7 +111,7 @@ async def signed_in(session: Annotated[str, Cookie()] = "") -> str:
     return session
 
 
-web, pages = FastAPI(), ["http://localhost:8600"]
+web, pages = FastAPI(separate_input_output_schemas=False), ["http://localhost:8600"]
 everything = {"allow_methods": ["*"], "allow_headers": ["*"], "allow_credentials": True}
 web.add_middleware(CORSMiddleware, allow_origins=pages, **everything)
 web.include_router(asgi.routes(shop, given={"user": signed_in}))

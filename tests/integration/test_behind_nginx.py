@@ -49,8 +49,9 @@ async def chat_behind_nginx(folder, cluster):
     (folder / "chat.py").write_text(file_of_guide("chat.py") + WITH_A_CHANNEL)
     authority, trusting, port = trustme.CA(), ssl.create_default_context(), free_port()
     authority.configure_trust(trusting)
+    certificate = authority.issue_cert("127.0.0.1")
     for name in ("shop.pem", "shop.key"):
-        authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(folder / name)
+        certificate.private_key_and_cert_chain_pem.write_to_path(folder / name)
     options = "--cluster", cluster, "--admin", "off", "--http", "0", "--http-host", "shop.example.com"
     async with running("chat:chat", *options, cwd=folder) as node:
         address = re.search(r"127\.0\.0\.1:\d+", await node.wait_said("answers HTTP"))[0]
@@ -103,6 +104,7 @@ async def test_calls_streams_and_websockets_pass_nginx(tmp_path, cluster):
                 assert [await next_data(counts), await next_data(lines)] == [3, {"id": 3, "text": "three"}]
                 await counts.aclose()
                 await lines.aclose()
+            trusting.set_alpn_protocols(["http/1.1"])  # httpx has set h2
             async with open_websocket("127.0.0.1", port, "/chat/echo", use_ssl=trusting) as socket:
                 await socket.send_message('{"item": "hi"}')
                 assert json.loads(await socket.get_message()) == {"item": "hi"}
