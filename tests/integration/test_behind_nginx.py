@@ -8,7 +8,6 @@ import ssl
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-import httpx
 import pytest
 import trio
 import trustme
@@ -45,10 +44,10 @@ def file_of_guide(name):
 
 @asynccontextmanager
 async def chat_behind_nginx(folder, cluster):
-    """Yield the port of nginx, and a context that trusts its certificate."""
+    """Yield the port of nginx."""
     (folder / "chat.py").write_text(file_of_guide("chat.py") + WITH_A_CHANNEL)
-    authority, trusting, port = trustme.CA(), ssl.create_default_context(), free_port()
-    authority.configure_trust(trusting)
+    authority, port = trustme.CA(), free_port()
+    authority.cert_pem.write_to_path(folder / "authority.pem")
     certificate = authority.issue_cert("127.0.0.1")
     for name in ("shop.pem", "shop.key"):
         certificate.private_key_and_cert_chain_pem.write_to_path(folder / name)
@@ -60,51 +59,36 @@ async def chat_behind_nginx(folder, cluster):
         (folder / "nginx.conf").write_text(AROUND.format(user=getpass.getuser()))
         async with started(command=(NGINX, "-p", str(folder), "-c", "nginx.conf", "-e", "stderr")) as nginx:
             await nginx.wait_said("using the")  # "event method": its sockets listen
-            yield port, trusting
+            yield port
         assert "Traceback" not in node.said
-
-
-async def next_data(lines):
-    async for line in lines:
-        if line.startswith("data: "):
-            return json.loads(line[6:])
-    return None
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
 async def test_calls_streams_and_websockets_pass_nginx(tmp_path, cluster):
-    site = {"Host": "shop.example.com", "Origin": "https://shop.example.com"}
+    def curl(path, *more):
+        site = "-H", "Host: shop.example.com", "-H", "Origin: https://shop.example.com"
+        options = "-fsSiN", "--compressed", "--noproxy", "*", "--cacert", str(tmp_path / "authority.pem")
+        return "curl", *options, *site, *more, f"https://127.0.0.1:{port}/chat/{path}"
+
+    async def say(text):
+        await trio.run_process(curl("say?key=lobby", "--json", json.dumps({"text": text})), capture_stdout=True)
+
     with trio.fail_after(HANGS):
-        async with (
-            chat_behind_nginx(tmp_path, cluster) as (port, trusting),
-            httpx.AsyncClient(
-                base_url=f"https://127.0.0.1:{port}/chat",
-                headers=site,
-                verify=trusting,
-                http2=True,
-                trust_env=False,
-                timeout=None,
-            ) as client,
-        ):
-
-            async def say(text):
-                assert (await client.post("/say?key=lobby", json={"text": text})).status_code == 200
-
+        async with chat_behind_nginx(tmp_path, cluster) as port:
             for text in ("one", "two"):
                 await say(text)
             async with (
-                client.stream("GET", "/count?key=lobby") as counts,
-                client.stream("GET", "/lines?key=lobby", headers={"Last-Event-ID": "1"}) as lines,
+                started(command=curl("count?key=lobby")) as counts,
+                started(command=curl("lines?key=lobby", "-H", "Last-Event-ID: 1")) as lines,
             ):
-                assert "no-transform" in counts.headers["cache-control"]
-                counts, lines = counts.aiter_lines(), lines.aiter_lines()
-                assert [await next_data(counts), await next_data(lines)] == [2, {"id": 2, "text": "two"}]
+                await counts.wait_said("data: 2")
                 await say("three")
-                assert [await next_data(counts), await next_data(lines)] == [3, {"id": 3, "text": "three"}]
-                await counts.aclose()
-                await lines.aclose()
-            trusting.set_alpn_protocols(["http/1.1"])  # httpx has set h2
+                await counts.wait_said("data: 3")
+                await lines.wait_said("three")
+            assert "no-transform" in counts.said
+            assert re.findall(r'"text":"(\w+)"', lines.said) == ["two", "three"]
+            trusting = ssl.create_default_context(cafile=tmp_path / "authority.pem")
             async with open_websocket("127.0.0.1", port, "/chat/echo", use_ssl=trusting) as socket:
                 await socket.send_message('{"item": "hi"}')
                 assert json.loads(await socket.get_message()) == {"item": "hi"}
