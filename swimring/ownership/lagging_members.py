@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from swimring.swim import LAST_INCARNATION, Status, may_hold_states
+from swimring.swim import LAST_INCARNATION, REMINDER_DATA_LEVEL, Status, may_hold_states
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterable
 
     from swimring.swim import Member
 
@@ -72,3 +72,29 @@ class LaggingMembers:
         if member.name in self.members:
             return True
         return self.since is not None and now - self._context.peers.seconds_gone(member.name) >= self.since - 1
+
+
+def follow_releases(context: Context, services: Iterable[str]) -> None:
+    """Look at the releases of the members again, for `find_earlier_release`."""
+    for service in services:
+        if service not in context.earlier_releases:
+            context.earlier_releases[service] = LaggingMembers(context, service, _carries_reminder_data)
+        context.earlier_releases[service].follow()
+
+
+def find_earlier_release(context: Context, service: str, *, level: int) -> str | None:
+    """Return a sentence about a member of ``service`` below the state ``level``, which would drop what needs it."""
+    lagging = context.earlier_releases.get(service)
+    if lagging is None or lagging.members:  # the eviction of a dead member changes no ring
+        follow_releases(context, [service])
+    # This node announces no level if its metadata is full, and the others then treat it as an earlier release.
+    members = {**context.earlier_releases[service].members, context.me: context.rings.member(context.me)}
+    for name, member in members.items():
+        if member is not None and member.metadata.serving_state.level < level:
+            hint = "" if member.status.active else f", and is dead: if it will not return, `swimring evict {name}`"
+            return f"{name} runs an earlier release{hint}"
+    return None
+
+
+def _carries_reminder_data(member: Member) -> bool:
+    return member.metadata.serving_state.level >= REMINDER_DATA_LEVEL

@@ -164,17 +164,24 @@ def test_a_state_that_an_old_node_began_blank_replaces_no_row(after, openings, c
     assert "began it blank" in caplog.text
 
 
-def test_after_the_way_back_a_second_roll_takes_the_states_in_memory_and_not_the_stale_rows():
+async def state_command(node, cmd, key, **fields):
+    message = {"ns": "swimring", "cmd": cmd, "service": "kv", "of": key.encode(), **fields}
+    return await node.node.peer(node.name).request(message)
+
+
+@pytest.mark.parametrize("stops_all", [False, True], ids=["one at a time", "all at once"])
+def test_the_way_back_loses_nothing_and_a_second_roll_ignores_the_stale_rows(stops_all):
     async def main():
         async with roll(3) as (cluster, *nodes):
-            exported = {key: await new.get(nodes[0].node, key) for key in KEYS}
-            for node in nodes:
+            exported = {key: (await state_command(nodes[0], "read_state", key))[0] for key in KEYS}
+            for node in nodes if stops_all else ():
                 await node.drain()
             for node in nodes:
                 await restart_with(node, old)
             await cluster.settled()
-            for key, value in exported.items():
-                await old.put(nodes[0].node, key, value + 1)
+            for key, state in exported.items():
+                await state_command(nodes[0], "write_state", key, state=state, reminders=[], replace=False)
+            assert set(await add(nodes[0], 1)) == {1001}
             await trio.sleep(10)
             for node in nodes:
                 await restart_with(node, new)

@@ -99,6 +99,21 @@ def test_both_sides_of_a_partition_serve_and_lose_nothing(seed):
     simulate(scenario, seed=seed)
 
 
+def test_a_plain_write_fails_if_the_other_side_of_a_partition_has_taken_its_key():
+    async def scenario(cluster, counters):
+        one, other = cluster.nodes
+        with cluster.partition(one, other):
+            await trio.sleep(30)
+            await one.node.call(counters.add_with_checkpoint, "k")
+            await other.node.call(counters.add_with_checkpoint, "k")
+            with pytest.raises(OwnershipLost) as lost:
+                await one.node.call(counters.add_with_checkpoint, "k")
+            assert lost.value.maybe_executed
+            assert await other.node.call(counters.add, "k") == 3
+
+    simulate(scenario, nodes=2)
+
+
 def test_a_handler_that_ends_right_after_a_pause_is_saved_before_its_answer():
     async def add_slowly(request: Request) -> None:
         await trio.sleep(2)

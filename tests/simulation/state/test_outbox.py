@@ -108,7 +108,8 @@ def test_a_key_has_a_thousand_reminders_within_the_size_of_its_state() -> None:
     run_simulation(scenario, seed=1)
 
 
-def test_ids_data_and_a_ninth_reminder_wait_for_the_last_member_of_an_earlier_release(monkeypatch) -> None:
+@pytest.mark.parametrize("end", ["drain", "crash"])
+def test_ids_data_and_a_ninth_reminder_wait_for_the_last_member_of_an_earlier_release(end, monkeypatch) -> None:
     async def scenario() -> None:
         seats = Seats()
         async with open_sim_cluster() as cluster:
@@ -122,8 +123,12 @@ def test_ids_data_and_a_ninth_reminder_wait_for_the_last_member_of_an_earlier_re
             for call in calls:
                 with pytest.raises(CallError, match=f"ConfigError.*{old.name} runs an earlier release"):
                     await call()
-            await old.drain()
+            await old.drain() if end == "drain" else old.crash()
             await cluster.settled()
+            if end == "crash":  # it may restart with the same release, and drop them
+                with pytest.raises(CallError, match=f"swimring evict {old.name}"):
+                    await calls[1]()
+                await new.node.evict(old.name)
             for call in calls:
                 await call()
 
