@@ -30,6 +30,7 @@ BODY_WITHIN: Final = 30.0
 """Seconds that a program waits for the next part of a body."""
 DISCARD_FOR: Final = 2.0
 """Seconds for which the rest of a refused request is read."""
+_KEPT_PARTS: Final = 16
 
 
 def _empty_response(status: int) -> tuple[Message, Message]:
@@ -204,7 +205,7 @@ class _Exchange:
         if not self._has_begun:
             for message in FAILURE:
                 await self.send(message)
-        self._discard_body()
+        self._set_body_aside()
 
     async def receive(self) -> Message:
         if self._is_too_slow:
@@ -234,22 +235,29 @@ class _Exchange:
             await self._send(message)
             self._has_begun = True
             return
-        self._discard_body()
+        self._set_body_aside()
         # In the middle of this call hypercorn reports a disconnect, at which a streaming response cancels its tasks.
         # The connection would then neither take a further request nor close. With HTTP/2 the call can wait for long.
         with trio.CancelScope(shield=self._scope["http_version"] != "2"):
             await self._send(message)
 
-    def _discard_body(self) -> None:
-        """Empty the queue of a body that the program has not read.
+    def _set_body_aside(self) -> None:
+        """Empty the queue of a body that the program has not read. A background task can still read a small one.
 
         At the end of a response hypercorn puts a last message into that queue, and would wait for ever if it is full.
         """
+        if not self._is_body_open or self._receivers:
+            return
+        keeping, kept = trio.open_memory_channel[Any](_KEPT_PARTS)
+        receive, self._is_body_open = self._receive, False
 
-        async def discard() -> None:
-            while (await self._receive())["type"] != "http.disconnect":
-                pass
+        async def empty() -> None:
+            with keeping:
+                while (message := await receive())["type"] != "http.disconnect":
+                    try:
+                        keeping.send_nowait(message)
+                    except (trio.WouldBlock, trio.ClosedResourceError):
+                        keeping.close()  # a body with a gap must not look whole
 
-        if self._is_body_open and not self._receivers:
-            self._is_body_open = False
-            self._nursery.start_soon(discard)
+        self._receive = lambda: anext(kept, {"type": "http.disconnect"})
+        self._nursery.start_soon(empty)

@@ -4,6 +4,8 @@ import re
 import sys
 from contextvars import ContextVar
 
+import h2.connection
+import h2.events
 import pytest
 import trio
 import wsproto
@@ -50,6 +52,14 @@ async def later(tasks: BackgroundTasks) -> None:
         happened.append("mail")
 
     tasks.add_task(send_mail)
+
+
+@web.post("/later")
+async def read_later(request: Request, tasks: BackgroundTasks) -> None:
+    async def read():
+        happened.append(await request.body())
+
+    tasks.add_task(read)
 
 
 @web.get("/wait")
@@ -177,6 +187,29 @@ async def test_a_background_task_delays_neither_the_next_request_nor_the_close(a
         assert (statuses(received), happened) == ([200] * 3, [])
         await trio.sleep(101)
         assert (happened, server.is_empty) == (["mail"] * 3, True)
+
+
+@both_ways
+async def test_a_background_task_can_read_the_body(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        await server.exchange(post("/later", 4) + b"body")
+        await trio.sleep(1)
+        assert (happened, server.is_empty) == ([b"body"], True)
+
+
+@both_ways
+async def test_http2_without_tls_is_served(autojump_clock, has_parser):
+    protocol = h2.connection.H2Connection()
+    protocol.initiate_connection()
+    protocol.send_headers(
+        1, [(":method", "POST"), (":path", "/size"), (":scheme", "http"), (":authority", "localhost")]
+    )
+    protocol.send_data(1, b"body", end_stream=True)
+    async with open_server(web, has_parser=has_parser) as server:
+        events = protocol.receive_data(await server.exchange(protocol.data_to_send()))
+        await trio.sleep(1)
+        assert server.is_empty
+    assert b"".join(event.data for event in events if isinstance(event, h2.events.DataReceived)) == b"4"
 
 
 @both_ways
