@@ -9,9 +9,10 @@ import re
 import sys
 import threading
 import types
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
+import anyio
 import asyncpg
 import pytest
 import trio
@@ -158,3 +159,86 @@ async def test_a_background_task_that_fails_is_logged(loop, caplog):
     await loop.run(start)
     gc.collect()
     assert [one.exc_info[0] for one in caplog.records if getattr(one, "event", "") == "asyncio.failed"] == [KeyError]
+
+
+async def with_time_limit():
+    async with asyncio.timeout(0.01):
+        yield "first"
+        await asyncio.sleep(600)
+
+
+async def with_scope_of_anyio():
+    with anyio.fail_after(600):
+        yield "first"
+
+
+async def with_context_variable():
+    token = user.set("ada")
+    yield user.get()
+    yield user.get()
+    user.reset(token)
+
+
+async def collect(items, found):
+    async for item in items:
+        found.append(item)
+    return found
+
+
+async def test_one_task_runs_a_whole_generator(loop):
+    assert await collect(loop.iterate(with_scope_of_anyio), []) == ["first"]
+    assert await collect(loop.iterate(with_context_variable), []) == ["ada", "ada"]
+    with pytest.raises(TimeoutError), trio.fail_after(60):
+        await collect(loop.iterate(with_time_limit), found := [])
+    assert found == ["first"]
+
+
+async def test_a_time_limit_that_passes_between_two_items_is_the_error_of_the_next(loop):
+    items = loop.iterate(with_time_limit)
+    assert await anext(items) == "first"
+    await loop.run(asyncio.sleep, 0.02)
+    with pytest.raises(TimeoutError), trio.fail_after(60):
+        await anext(items)
+    assert await collect(items, []) == []
+
+
+@pytest.mark.parametrize("how", ["break", "error", "cancelled in the body", "cancelled in the generator", "aclose"])
+async def test_a_generator_that_is_left_is_closed_in_its_task_and_has_not_run_ahead(loop, how):  # noqa: PLR0915
+    tasks, taken, closed = set(), [], threading.Event()
+
+    async def rows():
+        try:
+            tasks.add(asyncio.current_task())
+            taken.append(1)
+            yield 1
+            taken.append(2)
+            await asyncio.sleep(600)
+        finally:
+            await asyncio.sleep(0)
+            tasks.add(asyncio.current_task())
+            closed.set()
+
+    async def read():
+        with trio.CancelScope() as scope, suppress(KeyError):
+            async for _ in loop.iterate(rows):
+                if how == "break":
+                    break
+                if how == "error":
+                    raise KeyError
+                scope.deadline = trio.current_time() + 0.05
+                if how == "cancelled in the body":
+                    await trio.sleep_forever()
+
+    gc.disable()
+    try:
+        if how == "aclose":
+            async with aclosing(loop.iterate(rows)) as items:
+                await anext(items)
+            assert closed.is_set()
+        else:
+            await read()
+        assert await trio.to_thread.run_sync(closed.wait, 60)
+    finally:
+        gc.enable()
+    assert len(tasks) == 1
+    assert taken == [1] or how == "cancelled in the generator"
