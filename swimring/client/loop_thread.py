@@ -1,0 +1,110 @@
+"""The thread in which the blocking client runs asyncio, also in interpreters that are not plain.
+
+| where | what differs | so |
+|---|---|---|
+| gevent, eventlet | the thread is a greenlet, and shares the running loop with all | `_hide_loop_from_greenlets` |
+| after the main thread, in `atexit` | asyncio's executor takes no more work | `_look_up` does without it |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import sys
+import threading
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+import anyio
+import anyio.from_thread
+import anyio.to_thread
+
+from swimring.errors import ConfigError, NodeClosed
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator
+
+
+def check_interpreter() -> None:
+    """Check that other threads can be told from that of the event loop.
+
+    Raises:
+        ConfigError: threads were replaced by greenlets after anyio had been imported.
+    """
+    # anyio would take each greenlet for the thread of the event loop, and refuse its calls.
+    if getattr(anyio.from_thread, "get_ident", threading.get_ident) is not threading.get_ident:
+        remedy = "call gevent.monkey.patch_all() in the first lines of the program, or run gunicorn without --preload"
+        raise ConfigError("threads", "patched after swimring.client was imported", remedy)
+
+
+def start_loop_thread(main: Callable[[], Awaitable[None]]) -> None:
+    """Run ``main`` on asyncio, in a new thread.
+
+    Raises:
+        NodeClosed: the program ends, and Python starts no thread any more.
+    """
+    starter = threading.get_native_id()
+
+    async def run() -> None:
+        asyncio.get_running_loop().getaddrinfo = _look_up  # type: ignore[method-assign]
+        await main()
+
+    def serve() -> None:
+        with _hide_loop_from_greenlets() if threading.get_native_id() == starter else nullcontext():
+            anyio.run(run)
+
+    try:
+        # A daemon, because Python waits for other threads before it runs `atexit`.
+        threading.Thread(target=serve, name="swimring", daemon=True).start()
+    except RuntimeError as error:
+        remedy = "a client that is used while the program ends has to make a call, or enter its `with`, before that"
+        raise NodeClosed(f"the client cannot connect, because Python starts no thread ({error}): {remedy}") from error
+
+
+async def _look_up(host: Any, port: Any, **options: Any) -> Any:
+    look_up = partial(socket.getaddrinfo, host, port, **options)
+    try:
+        return await anyio.to_thread.run_sync(look_up, abandon_on_cancel=True)
+    except RuntimeError:  # from 3.12 on, Python starts no thread while the program ends
+        return look_up()
+
+
+@contextmanager
+def _hide_loop_from_greenlets() -> Iterator[None]:
+    """Let an event loop that the block starts count as running only while the current greenlet runs.
+
+    asyncio stores the running loop for each real thread. Other greenlets would find it there: Django would refuse each
+    query as one from async code, and a second client could start no loop.
+    """
+    greenlet = sys.modules["greenlet"]
+    mine = greenlet.getcurrent()
+    absent: Any = None, (None, None)  # the running loop and the hooks of async generators, of the side that waits
+    is_open = True
+
+    def swap() -> None:
+        nonlocal absent
+        loop, hooks = absent
+        absent = asyncio._get_running_loop(), sys.get_asyncgen_hooks()  # noqa: SLF001 - exported for event loops
+        asyncio._set_running_loop(loop)  # noqa: SLF001 - the same
+        sys.set_asyncgen_hooks(*hooks)
+
+    def on_switch(event: str, greenlets: tuple[object, object]) -> None:
+        # From one client's greenlet to another's, the first has to leave before the second enters, whichever of their
+        # functions is called first.
+        if is_open and greenlets[0] is mine:
+            swap()
+        if earlier is not None:
+            earlier(event, greenlets)
+        if is_open and greenlets[1] is mine:
+            swap()
+
+    earlier = greenlet.settrace(on_switch)
+    swap()
+    try:
+        yield
+    finally:
+        swap()
+        is_open = False
+        if greenlet.gettrace() is on_switch:  # else a later function calls this one, and it has to stay
+            greenlet.settrace(earlier)
