@@ -28,7 +28,11 @@ class DetachedTasks:
             async with self._event_loop.nursery() as self._nursery:
                 for function in self._functions.values():  # detached before this task began
                     self._nursery.start_soon(function)
-                await main()
+                try:
+                    await main()
+                finally:
+                    # The nursery takes no task from here on, and other tasks run before its block has ended.
+                    self._has_ended = True
         finally:
             self._has_ended = True
 

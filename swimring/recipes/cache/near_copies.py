@@ -43,6 +43,7 @@ class NearCopies(Generic[T]):
         self._copies: OrderedDict[bytes, tuple[float, T]] = OrderedDict()
         self._invalidations = 0
         self._listening: Any = None
+        self._is_closed = False
         self._invalid: set[bytes] | None = None
 
     @property
@@ -53,10 +54,11 @@ class NearCopies(Generic[T]):
 
     async def get(self, key: str) -> tuple[T | None, Fetch]:
         """Return a copy that is new enough, or None; and what `put` needs if the value is fetched after this."""
-        if self._listening is None:
+        if self._listening is None and not self._is_closed:
             self._listening = self._node.event_loop.event()
             self._nursery.start_soon(self._listen)
-        await self._listening.wait()
+        if self._listening is not None:
+            await self._listening.wait()
         until, value = self._copies.get(_hash(key), (0.0, None))
         fetch = Fetch(self._node.event_loop.now(), self._invalidations)
         if fetch.began >= until:
@@ -68,7 +70,7 @@ class NearCopies(Generic[T]):
         """Keep a copy, unless a key became invalid since `get`: the value may have been fetched before."""
         # The time counts from the question, because the answer may have been on its way for long.
         now, hashed, until = self._node.event_loop.now(), _hash(key), known.began + self._keep
-        if known.invalidations != self._invalidations or until <= now:
+        if known.invalidations != self._invalidations or until <= now or self._is_closed:
             return
         self._copies[hashed] = until, copy.deepcopy(value)
         self._copies.move_to_end(hashed)
@@ -81,6 +83,8 @@ class NearCopies(Generic[T]):
 
     def end(self, key: str) -> None:
         """End the copies of ``key`` on all nodes."""
+        if self._is_closed:
+            return
         if self._invalid is None:
             self._invalid = set()
             self._nursery.start_soon(self._broadcast)
@@ -94,13 +98,23 @@ class NearCopies(Generic[T]):
             await self._node.broadcast(self._name, sorted(ended) if len(ended) <= AT_ONCE else None)
 
     async def _listen(self) -> None:
-        async with self._node.broadcasts() as broadcasts:
+        try:
+            async with self._node.broadcasts() as broadcasts:
+                self._listening.set()
+                async for one in broadcasts:
+                    if isinstance(one, Missed):
+                        self._forget(None)
+                    elif one.name == self._name:
+                        self._forget(one.payload)
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Drop the copies and start no more tasks, because the node ends. Callers go on, and get the node's error."""
+        self._is_closed = True
+        self._forget(None)
+        if self._listening is not None:
             self._listening.set()
-            async for one in broadcasts:
-                if isinstance(one, Missed):
-                    self._forget(None)
-                elif one.name == self._name:
-                    self._forget(one.payload)
 
     def _forget(self, hashes: list[bytes] | None) -> None:
         self._invalidations += 1
