@@ -115,12 +115,24 @@ def _services(member: Mapping[str, Any]) -> str:
     return ", ".join([*member["services"], *(f"{name} (withdrawn)" for name in withdrawn)])
 
 
+async def _count_replicas(client: ClientOptions, mesh: Mesh, owner: Member, service: str, key: str) -> int | None:
+    """Return how many replicas ``key`` has; None if its owner is silent, or runs a release that does not say."""
+    asked = {"ns": NAMESPACE, "cmd": "statistics", "about": ["replicas"], "of": {"service": service, "key": key}}
+    with suppress(CallError, ConfigError, NotJoined), anyio.move_on_after(min(_PATIENCE, client.within / 2)):
+        async with open_client(client, owner, cluster=mesh.cluster) as direct:
+            count: int | None = (await direct.request(asked, idempotent=True)).get("replicas")
+            return count
+    return None
+
+
 def lookup(
     key: Annotated[str, Parameter(help="The key.")],
     /,
     *,
     service: ServiceOption = None,
-    replicas: Annotated[int, Parameter(help="Number of replicas to show.")] = 1,
+    replicas: Annotated[
+        int | None, Parameter(help="Number of replicas to show; default: those that the key has.")
+    ] = None,
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,
 ) -> None:
@@ -128,11 +140,18 @@ def lookup(
 
     async def show(mesh: Mesh) -> None:
         owner = mesh.lookup(key, service)
-        others = mesh.replicas(key, replicas, service)
+        count = replicas
+        if count is None:
+            count = await _count_replicas(client, mesh, owner, service or mesh.services[0], key)
+        elif count < 0:
+            raise ConfigError("replicas", count, "ask for zero or more")
+        ring, members = mesh.ring(service), {member.name: member for member in mesh.members}
+        others = ring.keepers_at(ring.position(key), (count or 0) + 1)[1:]
         if as_json:
-            print_json({"key": key, "owner": describe(owner), "replicas": [describe(other) for other in others]})
+            found = {"key": key, "owner": describe(owner), "replicas": [describe(members[name]) for name in others]}
+            print_json({**found, "replicas_known": count is not None})
         else:
-            names = f" (replicas: {', '.join(other.name for other in others)})" if others else ""
-            print_text(f"{owner.name} at {owner.address}{names}")
+            names = "unknown, the owner does not report them" if count is None else ", ".join(others)
+            print_text(f"{owner.name} at {owner.address}{f' (replicas: {names})' if names else ''}")
 
     run_with_client(show, client, service=service)
