@@ -10,7 +10,9 @@ from __future__ import annotations
 import enum
 import os
 import ssl
+import sys
 import tempfile
+import threading
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -81,6 +83,7 @@ class DerivedCertificates:
         self._listening: dict[bytes, _ListeningContext] = {}
         self._reception = _context(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
         self._reception.sni_callback = self._pick_key
+        self._reception.sslobject_class = _AcceptedTls
         self._trusted = keyring.keys
         self._dialling = _dialling_context(self._trusted)
 
@@ -128,6 +131,30 @@ class DerivedCertificates:
             self._listening[key] = _listening_context(key)
         tls.context = self._listening[key]
         return None
+
+
+class _AcceptedTls(ssl.SSLObject):
+    """Refuses a server name that is not ASCII without a traceback.
+
+    Python cannot pass such a name to ``sni_callback``. It fails the handshake, which the listener logs and counts, but
+    it also prints the error through `sys.unraisablehook`, without a limit.
+    """
+
+    _hook_lock: Final = threading.Lock()  # nodes in several threads must not restore each other's hook
+
+    def do_handshake(self) -> None:
+        thread = threading.get_ident()
+
+        def report_others(unraisable: sys.UnraisableHookArgs) -> None:
+            if unraisable.exc_type is not UnicodeDecodeError or threading.get_ident() != thread:
+                earlier(unraisable)
+
+        with self._hook_lock:
+            earlier, sys.unraisablehook = sys.unraisablehook, report_others
+            try:
+                super().do_handshake()
+            finally:
+                sys.unraisablehook = earlier
 
 
 def _picked_key(tls: ssl.SSLObject) -> bytes:
