@@ -6,9 +6,7 @@
 #   curl http://localhost:8000/prices/ACME
 x-node: &node
   image: ticker
-  build:
-    context: ../..
-    dockerfile: examples/deploy/Dockerfile
+  pull_policy: never # n1 builds it
   environment: &environment
     SWIMRING_SECRET: ${SWIMRING_SECRET:?export SWIMRING_SECRET=$$(openssl rand -hex 32)}
     SWIMRING_ENCRYPT: require # from a release without it: roll with auto first, then a second time with require
@@ -29,6 +27,8 @@ x-node: &node
 services:
   n1:
     <<: *node
+    build: { context: ../.., dockerfile: examples/deploy/Dockerfile } # only here: builds of one tag would collide
+    pull_policy: build
     environment: { <<: *environment, SWIMRING_NAME: n1, SWIMRING_ADVERTISE: n1, SWIMRING_ADMIN: "0.0.0.0:8079" }
     ports: ["127.0.0.1:8079:8079"] # the dashboard of the whole cluster, for this machine only
   n2:
@@ -50,6 +50,7 @@ services:
 
   gateway:
     image: ticker
+    pull_policy: never
     entrypoint: ["uvicorn", "examples.fastapi_gateway:gateway", "--host", "0.0.0.0", "--port", "8000"]
     environment:
       TICKER_NODES: n1:7979 n2:7979 n3:7979

@@ -85,6 +85,7 @@ class Wiring:
             serving_state=self.serving_state,
             publish_ring=self.publish_ring,
             within=settings.hand_over_within,
+            service=node.service,
         )
         self.operations: Final = Operations(
             gossiper,

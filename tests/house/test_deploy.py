@@ -75,6 +75,13 @@ def test_a_node_of_the_compose_file_has_valid_settings(name: str) -> None:
     assert f"{name}:7979" in COMPOSE["services"]["gateway"]["environment"]["TICKER_NODES"].split()
 
 
+def test_the_compose_file_builds_its_image_once_and_never_pulls_it() -> None:
+    ours = [service for service in COMPOSE["services"].values() if service["image"] == "ticker"]
+    assert [(service["pull_policy"], "build" in service) for service in ours] == [("build", True)] + 3 * [
+        ("never", False)
+    ]
+
+
 def test_a_pod_has_valid_settings(secret: Path) -> None:
     environ = {one["name"]: one.get("value", "10.0.0.1") for one in CONTAINER["env"]}
     mount, volume = CONTAINER["volumeMounts"][0], POD["volumes"][0]
