@@ -39,7 +39,10 @@ RECIPES = {
 def messages(schema: dict[str, Any]) -> dict[str, Any]:
     """Return what two nodes have to agree on: the commands by name, and the types that they use."""
     kept = ("pattern", "parameters", "result", "items", "receives", "idempotent", "once")
-    handlers = {one["handler"]: {name: one[name] for name in kept if name in one} for one in schema["handlers"]}
+    handlers: dict[str, Any] = {}
+    for one in schema["handlers"]:
+        further = f" {sorted(one['pattern'])}" if one["handler"] in handlers else ""  # a second pattern of one command
+        handlers[one["handler"] + further] = {name: one[name] for name in kept if name in one}
     return {"handlers": handlers, "$defs": schema.get("$defs", {})}
 
 

@@ -121,7 +121,7 @@ class Feed(Generic[L]):
         return self.known is not None and self.known.issuperset(log.filters & self.filters.keys())
 
     def update(self) -> None:
-        """Begin with the logs whose filters the partition knows, and open another stream if it needs other filters."""
+        """Begin with the logs whose filters the partition knows, and change those of the stream if it needs others."""
         if self.known is None:
             return  # the stream will do so when it is ready
         for log in list(self.waiting):
@@ -130,7 +130,11 @@ class Feed(Generic[L]):
                 self.logs[log] = None
                 log.confirm(self.partition)
         if self.known != self.wanted():
-            self.session.cancel()
+            self.change_filters()
+
+    def change_filters(self) -> None:
+        """Get a stream with the `wanted` filters: by default, open another one."""
+        self.session.cancel()
 
 
 class FeedHub(Generic[L]):
