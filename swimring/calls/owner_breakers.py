@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
-from swimring.errors import CallError, CircuitOpen
+from swimring.errors import CallError, CircuitOpen, ConnectionLost, Unreachable
 from swimring.instrument import Instrument
-from swimring.policies import LATE, CircuitBreaker
+from swimring.policies import LATE, SIMILAR, CircuitBreaker
 
 if TYPE_CHECKING:
     import random
@@ -26,6 +27,13 @@ _BREAKER_LASTS: Final = 120.0
 """Seconds without an attempt after which a breaker is dropped."""
 
 
+class _OwnerBreaker(CircuitBreaker):
+    used = 0.0
+    """When an attempt has last ended without an answer."""
+    holds_up_to = 0.0
+    """The longest time until the deadline of a call that it keeps out."""
+
+
 class OwnerBreakers:
     """A breaker exists from the first attempt without an answer until the next answer."""
 
@@ -33,7 +41,7 @@ class OwnerBreakers:
         """Start without breakers."""
         self._rng = rng
         self._instruments = instruments
-        self._breakers: dict[tuple[str, NodeId], tuple[CircuitBreaker, float]] = {}  # with the time of its last use
+        self._breakers: dict[tuple[str, NodeId], _OwnerBreaker] = {}
 
     def __len__(self) -> int:
         return len(self._breakers)
@@ -45,7 +53,9 @@ class OwnerBreakers:
         """Return the breaker that the attempt passes, if there is one; raises `CircuitOpen` if it may not."""
         if call.key is None or (call.ns, node) not in self._breakers:
             return None
-        breaker, _ = self._breakers[call.ns, node]
+        breaker = self._breakers[call.ns, node]
+        if call.remaining > breaker.holds_up_to:
+            return None
         if wait := breaker.wait(now=now):
             self._instruments.notify(Instrument.node_avoided, call.ns, node.name, "breaker")
             reason = f"{node.name} has not answered the last calls of {call.ns!r}"
@@ -69,14 +79,18 @@ class OwnerBreakers:
         """Count an attempt without an answer. One that its caller has cancelled early shows nothing about ``node``."""
         is_silence = isinstance(error, CallError) or waited >= min(_LONG_WAIT, LATE * call.remaining)
         if (call.ns, node) in self._breakers:
-            breaker, _ = self._breakers[call.ns, node]
+            breaker = self._breakers[call.ns, node]
         elif is_silence and len(self._breakers) < MAX_BREAKERS:
-            breaker = CircuitBreaker(window=_SILENT_ATTEMPTS, failures=_SILENT_ATTEMPTS, rng=self._rng)
+            breaker = _OwnerBreaker(window=_SILENT_ATTEMPTS, failures=_SILENT_ATTEMPTS, rng=self._rng)
         else:
             return
-        self._breakers[call.ns, node] = breaker, now
+        self._breakers[call.ns, node], breaker.used = breaker, now
+        if is_silence:
+            # That an owner misses deadlines of 30 ms says nothing about calls that have a second.
+            is_hasty = call.remaining < _LONG_WAIT and not isinstance(error, ConnectionLost | Unreachable)
+            breaker.holds_up_to = max(breaker.holds_up_to, SIMILAR * call.remaining if is_hasty else math.inf)
         breaker.end(is_probe=is_probe, failed=is_silence or None, key=call.key, now=now)
 
     def sweep(self, *, now: float) -> None:
         """Drop the breakers that no attempt has used for two minutes."""
-        self._breakers = {name: one for name, one in self._breakers.items() if now < one[1] + _BREAKER_LASTS}
+        self._breakers = {name: one for name, one in self._breakers.items() if now < one.used + _BREAKER_LASTS}

@@ -23,6 +23,8 @@ HOT: Final = 8
 
 _SHORTEST_DEPARTURE: Final = 0.1
 _DEPARTURES: Final = 3
+_OUTLASTS: Final = 1.25
+"""The multiple of the longest wait of callers that leave which a late cancellation does not explain."""
 _LAST_CALLS: Final = (1 << 32) - 1
 _QUANTUM: Final = 0.001
 _LEAST_CHARGE: Final = 0.00005
@@ -37,19 +39,33 @@ class Departures:
 
     Three of the last 32 calls must have been given up, each after at least 0.1 s. A line that is offered 1.1 times its
     capacity loses a tenth of its calls this way, and answers the others too late.
+
+    A few hasty callers among patient ones look the same at first. So callers have to go on leaving for half of their
+    wait, and three calls that outlast the longest of these waits refute it.
     """
 
-    __slots__ = ("_recent", "_time", "_until", "_waited")
+    __slots__ = ("_first", "_last", "_longest", "_outlasted", "_recent", "_time", "_until", "_waited")
 
     def __init__(self) -> None:
         """Start without calls."""
         self._recent = 0  # a bit for each of the last calls, set if it was given up
+        self._outlasted = 0  # the same, set if it stayed for longer than `_longest`
+        self._first = self._last = -math.inf  # when the current series of departures began, and its last sign
+        self._longest = math.inf  # the longest wait in that series
         self._time = self._waited = 0.0
         self._until = -math.inf
 
-    def stayed(self) -> None:
-        """Count a call whose caller has waited."""
+    def stayed(self, waited: float) -> bool:
+        """Count a call whose caller has waited so long; return whether that is longer than those who leave."""
+        outlasts = waited > _OUTLASTS * self._longest
         self._recent = (self._recent << 1) & _LAST_CALLS
+        if outlasts or self._outlasted:
+            self._outlasted = (self._outlasted << 1 | outlasts) & _LAST_CALLS
+            if self._outlasted.bit_count() >= _DEPARTURES:
+                self._recent = self._outlasted = 0
+                self._last = self._until = -math.inf
+                self._longest = math.inf
+        return outlasts
 
     def gave_up(self, *, waited: float, time: float, now: float) -> bool:
         """Count a call that was cancelled; return whether enough callers leave.
@@ -58,8 +74,12 @@ class Departures:
         """
         if waited < _SHORTEST_DEPARTURE:
             return False
+        # While a patience holds, no caller leaves. A lasting overload does not need a second confirmation after that.
+        if now > max(self._last, self._until) + PROOF_LASTS:
+            self._first, self._longest = now, 0.0
+        self._last, self._longest = now, max(self._longest, waited)
         self._recent = (self._recent << 1 | 1) & _LAST_CALLS
-        if self._recent.bit_count() < _DEPARTURES:
+        if self._recent.bit_count() < _DEPARTURES or now < self._first + PATIENCE * waited:
             return False
         if self.patience(time, now=now) == math.inf:
             self._time, self._waited, self._until = time, waited, now + PROOF_LASTS
@@ -89,7 +109,7 @@ class OverloadProof:
 
     def refuses(self, *, waited: float, time: float, now: float) -> bool:
         """Take in the wait of the call that has reached the front, and return whether that call is refused."""
-        self._departures.stayed()
+        outlasts = self._departures.stayed(waited)
         if waited >= LATE * time:
             if now >= self._until:
                 self._time, self._until = time, now + PROOF_LASTS
@@ -97,7 +117,7 @@ class OverloadProof:
                 self._time = time
         if now < self._until and time <= SIMILAR * self._time and waited > PATIENCE * time:
             return True
-        return waited > PATIENCE * self._departures.patience(time, now=now)
+        return not outlasts and waited > PATIENCE * self._departures.patience(time, now=now)
 
     def retry_after(self, *, time: float, spread: float, now: float) -> float:
         """Return the pause of a refused call. ``spread``, from 0 to 1, keeps the calls from coming back in waves.

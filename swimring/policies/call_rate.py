@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from swimring.identity import Key
 
 MAX_SUBJECTS: Final = 65_536
-"""Callers or keys that are ahead of their schedule in one limit. Calls of further ones are refused."""
+"""Callers or keys that are ahead of their schedule in one limit. A further one replaces the least ahead."""
 
 _ROUNDING: Final = 1e-6
 """The part of an interval that sums of intervals may be off by."""
@@ -58,6 +58,8 @@ class RateLimit:
         self.rate: Final = rate
         self._interval = 1 / rate.calls if rate.calls else math.inf
         self._ahead = ((rate.burst or max(1, int(rate.calls))) - 1 + _ROUNDING) * self._interval
+        self.forgotten = 0
+        """Subjects that got their full burst back early, because the table was full."""
         self._due: dict[bytes, float] = {}
         self._ending: list[tuple[float, bytes]] = []  # a heap with each subject once, at its time or an earlier one
 
@@ -71,24 +73,27 @@ class RateLimit:
         if not self.rate.calls:
             return math.inf
         due = self._due.get(subject)
-        if due is not None:
-            return max(0.0, due - self._ahead - now)
-        self._drop_ended(now)
-        return 0.0 if len(self._due) < MAX_SUBJECTS else self._ending[0][0] - now
+        return 0.0 if due is None else max(0.0, due - self._ahead - now)
 
     def count(self, subject: bytes, *, now: float) -> None:
         """Count a call that `wait` has allowed."""
         due = self._due.get(subject)
         if due is None:
+            self._free_space(now)
             heapq.heappush(self._ending, (now + self._interval, subject))
         self._due[subject] = (now if due is None else max(due, now)) + self._interval
 
-    def _drop_ended(self, now: float) -> None:
-        """Drop the subjects that have their full burst again."""
+    def _free_space(self, now: float) -> None:
+        """Drop the subjects that have their full burst again. If the table stays full, drop the one nearest to that.
+
+        To refuse the new subject instead would let anyone with 65,536 keys lock all others out.
+        """
         ending = self._ending
-        while ending and ending[0][0] <= now:
-            subject = ending[0][1]
-            if self._due[subject] > now:
-                heapq.heapreplace(ending, (self._due[subject], subject))
+        while ending and (ending[0][0] <= now or len(ending) >= MAX_SUBJECTS):
+            listed, subject = ending[0]
+            due = self._due[subject]
+            if due > max(listed, now):
+                heapq.heapreplace(ending, (due, subject))
             else:
+                self.forgotten += due > now
                 del self._due[heapq.heappop(ending)[1]]

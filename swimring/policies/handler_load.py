@@ -2,6 +2,10 @@
 
 A queue shows as answers that were quick, then all took more than half of their time, and then a call that missed its
 deadline. A long poll, a barrier, a hanging database and a handler that is always slow do not show this pattern.
+
+A handler that has only become slow can show it. A bound would then feed on itself: with fewer calls in flight and the
+same durations, the measured rate falls, and with it the bound. But in a queue, calls that found few others ahead were
+quick. So the bound holds only while fewer calls bring quicker answers.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from .admission import LATE, PATIENCE, PROOF_LASTS, SIMILAR, Departures
 
 _RUN: Final = 16
 """Answers that the means cover, and that have to be slow in a row."""
+_RUN_OF_LEVEL: Final = 8
 _LEAST_BOUND: Final = 16
 """A lower bound cures nothing: the handler is slow for another reason than a queue."""
 
@@ -21,7 +26,7 @@ _LEAST_BOUND: Final = 16
 class HandlerLoad:
     """The calls of one handler that have begun to wait in it."""
 
-    __slots__ = ("_ahead", "_departures", "_last", "_quickest", "_time", "_took", "in_flight", "until")
+    __slots__ = ("_ahead", "_by_ahead", "_departures", "_last", "_quickest", "_time", "_took", "in_flight", "until")
 
     def __init__(self) -> None:
         """Start without calls."""
@@ -31,6 +36,7 @@ class HandlerLoad:
         """When the proof of overload ends."""
         # Means of the calls in flight when a call began, and of its duration. The quotient is the rate of the handler.
         self._ahead = self._took = 0.0
+        self._by_ahead: dict[int, float] = {}  # the mean duration by the calls in flight: 1, 2 to 3, 4 to 7, and so on
         self._last: deque[float] = deque(maxlen=_RUN)
         self._quickest = math.inf  # since the last proof
         self._time = 0.0  # the longest of a late call in this proof
@@ -43,7 +49,9 @@ class HandlerLoad:
         self._last.append(took)
         if took < self._quickest:
             self._quickest = took
-        self._departures.stayed()
+        mean = self._by_ahead.get(level := ahead.bit_length(), took)
+        self._by_ahead[level] = mean + (took - mean) / _RUN_OF_LEVEL
+        self._departures.stayed(took)
 
     def unanswered(self, *, ahead: int, took: float, time: float, cancelled: bool, now: float) -> bool:
         """Take in a call that has ended without an answer; return whether it proves overload."""
@@ -57,6 +65,8 @@ class HandlerLoad:
             self._took += (took - self._took) / _RUN
         if self._quickest >= time / 4 or len(self._last) < _RUN or min(self._last) <= PATIENCE * time:
             return False
+        if not self._fewer_are_quicker(time):
+            return False
         self._quickest, self.until = math.inf, now + PROOF_LASTS
         return True
 
@@ -69,8 +79,8 @@ class HandlerLoad:
         if patience == math.inf and time > SIMILAR * self._time:
             return False  # the rate was measured with few calls in flight, and a batch may get a far higher one
         time = min(time, patience)
-        bound = self._ahead / self._took * time * PATIENCE if self._took else math.inf
-        if self.in_flight < max(bound, _LEAST_BOUND):
+        bound = self._bound(time)
+        if self.in_flight < max(bound, _LEAST_BOUND) or not self._fewer_are_quicker(time):
             return False
         if self.in_flight <= _LEAST_BOUND and bound < _LEAST_BOUND:
             self.until = now
@@ -78,3 +88,16 @@ class HandlerLoad:
         self.until = now + PROOF_LASTS
         self._departures.prolong(now=now)
         return True
+
+    def _bound(self, time: float) -> float:
+        """Return the calls in flight with which a queue of this rate answers within half of ``time``."""
+        return self._ahead / self._took * time * PATIENCE if self._took else math.inf
+
+    def _fewer_are_quicker(self, time: float) -> bool:
+        """Return whether the last calls that began well below the bound were answered within half of ``time``."""
+        bound = self._bound(time)
+        if bound == math.inf:
+            return True
+        # The highest level that lies wholly below three quarters of the bound, so that chance does not decide.
+        level = int(0.75 * max(bound, _LEAST_BOUND)).bit_length() - 1
+        return self._by_ahead.get(level, 0.0) <= PATIENCE * time

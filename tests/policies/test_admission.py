@@ -47,7 +47,7 @@ def test_refusals_and_late_calls_do_not_prolong_a_proof():
 def test_callers_that_leave_prove_overload_for_calls_like_theirs():
     proof = OverloadProof()
     for _ in range(2):
-        proof.cancelled(waited=1, time=math.inf, now=0)
+        proof.cancelled(waited=1, time=math.inf, now=-0.5)
     assert not proof.refuses(waited=0.9, time=math.inf, now=0)
     proof.cancelled(waited=1, time=math.inf, now=0)
     assert proof.refuses(waited=0.6, time=math.inf, now=1)
@@ -55,6 +55,23 @@ def test_callers_that_leave_prove_overload_for_calls_like_theirs():
     assert not proof.refuses(waited=10, time=60, now=1)
     assert proof.retry_after(time=math.inf, spread=0, now=1) == 0.5
     assert not proof.refuses(waited=0.6, time=math.inf, now=10)
+
+
+def test_callers_that_leave_at_one_moment_prove_nothing():
+    proof = OverloadProof()
+    for _ in range(10):
+        proof.cancelled(waited=0.15, time=30, now=0)
+    assert not proof.refuses(waited=0.15, time=30, now=0)
+
+
+def test_three_calls_that_outlast_those_who_leave_end_their_patience():
+    proof = OverloadProof()
+    for now in range(3):
+        proof.cancelled(waited=1, time=30, now=now)
+    for _ in range(3):
+        assert proof.refuses(waited=0.6, time=30, now=2)
+        assert not proof.refuses(waited=1.3, time=30, now=2)
+    assert not proof.refuses(waited=0.6, time=30, now=2)
 
 
 def test_rare_and_early_cancellations_prove_nothing():
@@ -123,8 +140,25 @@ def test_a_missed_deadline_without_a_growing_queue_proves_nothing(durations):
     assert not handler_with(durations).unanswered(ahead=300, took=1, time=1, cancelled=False, now=0)
 
 
+def test_answers_that_are_slow_with_few_calls_in_flight_prove_no_queue():
+    load = handler_with([0.01])
+    for ahead in range(1, 100):
+        load.answered(ahead=ahead, took=0.8)
+    assert not load.unanswered(ahead=100, took=1, time=1, cancelled=False, now=0)
+
+
+def test_a_bound_ends_when_fewer_calls_bring_no_quicker_answers():
+    load = handler_with([number / 100 for number in range(1, 100)])
+    assert load.unanswered(ahead=300, took=1, time=1, cancelled=False, now=0)
+    for ahead in [*range(50, 0, -1)] * 2:
+        load.answered(ahead=ahead, took=0.9)
+    load.in_flight = 60
+    assert not load.refuses(time=1, now=5)
+    assert load.until == 10
+
+
 def test_a_bound_that_is_too_low_to_cure_anything_ends_the_proof():
-    load = handler_with([0.01] + [0.9] * 50, rate=10)
+    load = handler_with([0.01, 0.4] + [0.9] * 50, rate=10)
     assert load.unanswered(ahead=9, took=1, time=1, cancelled=False, now=0)
     load.in_flight = 16
     assert not load.refuses(time=1, now=1)

@@ -49,13 +49,23 @@ def test_subjects_are_keys_by_their_bytes_or_peers_or_the_whole_service():
     assert [subjects(per) for per in ("key", "peer", "service")] == [3, 2, 1]
 
 
-def test_a_full_table_refuses_new_subjects_until_one_has_its_full_burst_again(monkeypatch):
+def test_a_full_table_forgets_the_subject_that_is_nearest_to_its_full_burst(monkeypatch):
     monkeypatch.setattr(call_rate, "MAX_SUBJECTS", 2)
     limit = RateLimit(Rate(1, per="key", burst=5))
     assert all(allows(limit, 0, key) for key in (b"a", b"a", b"a", b"b", b"b"))
-    assert not allows(limit, 1.5, b"c")
-    assert allows(limit, 2, b"c")
+    assert allows(limit, 1.5, b"c")
+    assert (limit.forgotten, set(limit._due)) == (1, {b"a", b"c"})
     assert sum(allows(limit, 2, b"a") for _ in range(9)) == 4
+    assert allows(limit, 2.5, b"d")
+    assert limit.forgotten == 1
+
+
+def test_no_new_key_is_refused_for_the_rates_of_others_and_a_key_above_its_rate_stays_refused():
+    limit = RateLimit(Rate(5 / 3600, per="key", burst=5))
+    assert sum(allows(limit, 0, b"guessed") for _ in range(9)) == 5
+    assert all(allows(limit, 1, b"%d" % number) for number in range(call_rate.MAX_SUBJECTS + 100))
+    assert len(limit._due) == call_rate.MAX_SUBJECTS
+    assert not allows(limit, 2, b"guessed")
 
 
 def test_a_rate_of_zero_blocks():

@@ -11,7 +11,7 @@ import trio
 
 from swimring import CircuitOpen, HandlerFailed, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.overload import Seen, offer, outcome_of, together
+from tests.support.overload import Seen, Work, offer, outcome_of, together
 
 pytestmark = pytest.mark.costly
 
@@ -235,3 +235,21 @@ def test_declared_errors_and_one_bad_key_leave_the_breaker_of_a_handler_closed(f
             assert "CircuitOpen" not in [await outcome_of(caller, {"key": key}, within=0.3) for key in keys * 10]
 
     run_simulation(scenario, seed=0)
+
+
+@pytest.mark.parametrize("has_answered", [False, True])
+@pytest.mark.parametrize("whose", ["handler", "caller"])
+def test_deadlines_that_a_healthy_handler_cannot_meet_open_no_breaker_for_patient_calls(seed, whose, has_answered):
+    async def scenario():
+        work = Work(handler={"breaker": whose == "handler"})
+        async with open_sim_cluster() as cluster:
+            await cluster.start(1, work.service)
+            (caller,) = await cluster.start(1, weight=0, fail_fast=whose == "caller")
+            await cluster.settled()
+            call = partial(outcome_of, caller.node)
+            assert not has_answered or await call({"key": "k", "wait": 0.05}) == "ok"
+            for number in range(30):
+                assert await call({"key": f"k{number}", "wait": 0.05}, within=0.03) != "ok"
+            assert await call({"key": "k", "wait": 0.05}, within=0.2) == "ok"
+
+    run_simulation(scenario, seed=seed)
