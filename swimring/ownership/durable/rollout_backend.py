@@ -86,13 +86,13 @@ class RolloutBackend(DurableBackend):
                 lease.is_for_reads = None  # the copy in memory may be later than the row
             try:
                 copy = await self._take(row, self._next_fence() if in_memory is None else in_memory.fence)
-                break
             except FenceTooLow as refusal:
                 if in_memory is not None:  # the next claim in memory has to be above the fence of the row
                     self._context.store.promise(lease.state_key, Fence(refusal.floor + 1, ""))
-        if in_memory is not None:
-            copy = await self._reconcile(row, copy, in_memory.copy)
-        return to_claimed(lease, copy)
+            else:
+                if in_memory is not None:
+                    copy = await self._reconcile(row, copy, in_memory.copy)
+                return to_claimed(lease, copy)
 
     async def _read(self, row: OpenRow, found: Row) -> StateCopy:
         copy = await super()._read(row, found)
