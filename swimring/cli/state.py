@@ -14,6 +14,7 @@ from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace as with_fields
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
+from weakref import WeakSet
 
 import anyio
 from cyclopts import Parameter
@@ -62,6 +63,7 @@ InHex = Annotated[bool, Parameter(name="--hex", negative="", help="The key is in
 _AT_ONCE: Final = 64
 """Keys that an export or import asks for at the same time."""
 _SHOWN_ERRORS: Final = 20
+_warned: Final[WeakSet[Mesh]] = WeakSet()
 _IN_MEMORY: Final = 16 * 1024 * 1024
 
 
@@ -371,7 +373,12 @@ def _keys(mesh: Mesh, service: str, prefix: str, *, within: float) -> AsyncItera
 
     async def request(message: dict[str, Any], *, idempotent: bool) -> Any:
         with bounded(within):
-            return await mesh.request(message, idempotent=idempotent)
+            try:
+                page = await mesh.request({**message, "may_lag": True}, idempotent=idempotent)
+            except InvalidRequest:  # a node of release 0.3 lacks that field
+                page = await mesh.request(message, idempotent=idempotent)
+        _warn_once(mesh, page[3:4])
+        return page
 
     return list_pages(request, service, prefix=prefix)
 
@@ -387,10 +394,20 @@ async def ask(mesh: Mesh, within: float, message: dict[str, Any]) -> Any:
     """Send a command of the namespace ``swimring`` to any node, and return its answer."""
     try:
         with bounded(within):
-            return await mesh.request({"ns": NAMESPACE, **message}, idempotent=True)
+            answer = await mesh.request({"ns": NAMESPACE, **message}, idempotent=True)
     except NoSuchHandler as error:
         text = f"{error.owner} runs an earlier release, which lacks this command: update it first"
         raise NoSuchHandler(text, owner=error.owner) from error
+    if message["cmd"] == "read_key" and answer is not None:
+        _warn_once(mesh, answer[4:5])
+    return answer
+
+
+def _warn_once(mesh: Mesh, warnings: Sequence[str | None]) -> None:
+    """Report the first warning of a command that its answers come from a storage that cannot be written."""
+    if any(warnings) and mesh not in _warned:
+        _warned.add(mesh)
+        report(f"swimring: warning: {warnings[0]}")
 
 
 @contextmanager

@@ -7,7 +7,7 @@ owner of the key.
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
@@ -19,6 +19,8 @@ from swimring.errors import (
     InvalidRequest,
     LocalProtocolError,
     NotOwner,
+    OwnershipLost,
+    StateUnavailable,
     Unreachable,
 )
 from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
@@ -248,11 +250,23 @@ class StateCommands:
                 pause = min(2 * pause, MAX_PAUSE)
 
     async def _read(self, state_key: StateKey) -> list[Any] | None:
-        copy, mark = await self._find(state_key)
+        copy, mark, warning = await self._find_or_read_row(state_key)
         if copy is None or copy.is_deleted:
             return None
         reminders = [one.to_wire(now=self._boot_time_of_1970()) for one in copy.reminders]
-        return [copy.state, reminders, mark.to_wire(), copy.answers if mark.receipts else b""]
+        return [copy.state, reminders, mark.to_wire(), copy.answers if mark.receipts else b"", warning]
+
+    async def _find_or_read_row(self, state_key: StateKey) -> tuple[StateCopy | None, Mark, str | None]:
+        """Do `_find`; or read the row if the key cannot be opened, and add the warning of `OperatorReads`."""
+        owned, durable = self._declaration_of(state_key), self._durable()
+        # While `durable` is turned on, the row may be older than a copy in memory.
+        if not (owned and durable and owned.options.durable) or durable.rollout.claims_memory(owned, state_key):
+            return *await self._find(state_key), None
+        durable.backend.check_usable(state_key)
+        if not durable.for_operators.is_failing:
+            with suppress(StateUnavailable, OwnershipLost):
+                return *await self._find(state_key), None
+        return await durable.for_operators.read_row(owned, state_key)
 
     async def _find(self, state_key: StateKey) -> tuple[StateCopy | None, Mark]:
         """Return the newest copy of a key and its mark, without disturbing the calls that run in it."""

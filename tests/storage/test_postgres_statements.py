@@ -8,10 +8,9 @@ import trio
 
 from swimring import CallError, StorageError
 from swimring.identity import Fence
-from swimring.ownership.durable import storage_client
 from swimring.storage import Ended, RowsLocked, Save, Take, open_storage, postgres_primary
 from tests.support.durable_counters import DurableCounters
-from tests.support.fail_over import open_nodes
+from tests.support.fail_over import open_nodes, refusal_of
 from tests.support.postgres_server import find_pooler
 
 SAVES = [
@@ -95,8 +94,8 @@ async def test_only_the_calls_of_a_locked_row_fail_and_their_error_names_the_loc
     async def write_locked_key():
         with pytest.raises(CallError, match="an open transaction has locked the row"):
             await node.call(counters.add_with_checkpoint, "locked")
-        with pytest.raises(CallError, match="an open transaction has locked the row"):  # the key is closed by then
-            await node.within(storage_client.RESULT_WITHIN / 2).call(counters.read, "locked")
+        closed = await refusal_of(node, lambda caller: caller.call(counters.read, "locked"))
+        assert "an open transaction has locked the row" in closed
         failed.set()
 
     async def write_other_key(key):
@@ -172,6 +171,8 @@ async def use_each_batch(storage, fence):
 
 
 async def test_a_save_is_planned_once_for_batches_of_any_size(postgres, database):
+    if postgres.execute("SELECT current_setting('server_version_num')::int < 140000") == [(True,)]:
+        pytest.skip("the server does not count its plans")
     async with open_storage(postgres.url(database), cluster="c") as storage:
         for size in range(1, 11):
             await storage.save(SAVES[:size])

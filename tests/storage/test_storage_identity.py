@@ -5,11 +5,11 @@ import subprocess
 import pytest
 import trio
 
-from swimring import CallError, ConfigError, Service, open_node
+from swimring import ConfigError, Service, open_node
 from swimring.admin.options.default_storage import with_default_storage
 from swimring.node import storage_proof
 from swimring.recipes import KeyValue, Topics
-from tests.support.fail_over import open_nodes
+from tests.support.fail_over import open_nodes, refusal_of
 from tests.support.hanging import HANGS
 from tests.support.postgres_server import find_programs
 
@@ -83,8 +83,7 @@ async def test_a_node_on_a_copy_that_meets_the_others_later_refuses_its_keys(ori
             while "storage.copied" not in events(caplog):  # noqa: ASYNC110 - a log has no event
                 await trio.sleep(0.02)
             key = next(key for key in KEYS if second.owns(key))
-            with pytest.raises(CallError, match="a copy of the other"):
-                await store.get(second.within(2), key)
+            assert "a copy of the other" in await refusal_of(second, lambda caller: store.get(caller, key))
 
 
 async def test_nodes_on_one_database_start_without_a_warning_and_leave_no_row(postgres, original, restore_dump, caplog):

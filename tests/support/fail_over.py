@@ -1,12 +1,12 @@
 """A real primary of PostgreSQL with a synchronous standby, the three ways to switch over, and a load that spans one."""
 
 import itertools
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import pytest
 import trio
 
-from swimring import open_node
+from swimring import CallError, open_node
 from tests.support.hanging import HANGS
 from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
 
@@ -64,6 +64,15 @@ async def open_nodes(count, *services, **settings):
         yield nodes
         for node in nodes:
             node.hurry()
+
+
+async def refusal_of(node, call):
+    """Return the text of the `CallError` with which ``await call(caller)`` ends after a second of repetitions."""
+    while True:
+        with suppress(trio.TooSlowError):  # the deadline has come during an attempt, and not between two
+            with pytest.raises(CallError) as caught:
+                await call(node.within(1))
+            return str(caught.value)
 
 
 async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rounds=15):

@@ -49,6 +49,7 @@ class PostgresServer:
         (self.folder / "data/pg_hba.conf").write_text(
             "local all,replication postgres trust\nlocal all all scram-sha-256\n"
         )
+        self.append_settings("password_encryption = scram-sha-256")  # PostgreSQL 13 has another default
         self._set_socket()
 
     def _set_socket(self):

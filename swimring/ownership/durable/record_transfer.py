@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from swimring.state import RecordId, StateKey
     from swimring.storage import RecordStorage
 
+    from .operator_reads import OperatorReads
     from .storage_client import StorageClient
 
 T = TypeVar("T")
@@ -53,14 +54,19 @@ class RecordTransfer:
     Each method raises `StateUnavailable` if the storage does not answer, and `InvalidRequest` if it has no records.
     """
 
-    def __init__(self, context: Context, client: StorageClient, rng: random.Random) -> None:
-        self._context, self._client, self._rng = context, client, rng
+    def __init__(self, context: Context, client: StorageClient, reads: OperatorReads, rng: random.Random) -> None:
+        self._context, self._client, self._reads, self._rng = context, client, reads, rng
 
     @property
     def _storage(self) -> RecordStorage:
         if self._client.without_records is not None:
             raise InvalidRequest(f"{self._context.me} cannot store records: {self._client.without_records}")
         return self._client.record_storage
+
+    async def _read(self, statement: Callable[[RecordStorage], Awaitable[T]]) -> T:
+        _ = self._storage  # raises if it has no records
+        found, _warning = await self._reads.run(statement)  # the read of the key's state reports that
+        return found
 
     async def _run(self, statement: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -74,7 +80,7 @@ class RecordTransfer:
         """Return whether the storage has a record or a receipt of ``service``."""
         if self._client.without_records is not None:
             return False
-        return bool((await self._run(partial(self._storage.read_lives, service, None))).items)
+        return bool((await self._read(lambda storage: storage.read_lives(service, None))).items)
 
     async def read_records(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
         """Return the next ``[name, id, value]`` of ``mark``, and the place behind which more may follow.
@@ -82,7 +88,7 @@ class RecordTransfer:
         The result is None in the place of the last portion if the key has changed by more than appends since ``mark``.
         """
         span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
-        items, edge = await self._run(partial(self._storage.read_records, state_key[0], mark.life, span))
+        items, edge = await self._read(lambda storage: storage.read_records(state_key[0], mark.life, span))
         if edge is None and not await self._is_unchanged(state_key, mark):
             return None
         records = [(*read_place(item.place), item.value) for item in items]
@@ -91,20 +97,20 @@ class RecordTransfer:
     async def _is_unchanged(self, state_key: StateKey, mark: Mark) -> bool:
         # The row decides, and not the owner: a save can be committed, and so be seen, before the owner learns of that.
         service, key = state_key
-        page = await self._run(partial(self._storage.scan, service, Existing(), prefix=key, limit=1, contents=True))
+        page = await self._read(lambda storage: storage.scan(service, Existing(), prefix=key, limit=1, contents=True))
         now = read_stored(page.rows[0].content).mark if page.rows and page.rows[0].key == state_key else Mark()
         return (now.life, now.rewrites) == (mark.life, mark.rewrites)
 
     async def read_last(self, service: str, mark: Mark, name: str) -> list[Any]:
         """Return the last few ``[name, id, value]`` of one name."""
         span = span_of(name, limit=_SHOWN, reverse=True)
-        items, _ = await self._run(partial(self._storage.read_records, service, mark.life, span))
+        items, _ = await self._read(lambda storage: storage.read_records(service, mark.life, span))
         return [[*read_place(item.place), item.value] for item in reversed(items)]
 
     async def read_receipts(self, service: str, mark: Mark, after: bytes) -> list[Any]:
         """Return the next ``[call, answer, end]`` of ``mark``, and the place behind which more may follow."""
         span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
-        items, edge = await self._run(partial(self._storage.read_records, service, mark.receipts, span))
+        items, edge = await self._read(lambda storage: storage.read_records(service, mark.receipts, span))
         now = self._context.wall_ms() / 1000
         # A later receipt may be that of a call whose effect the exported state lacks.
         receipts = [

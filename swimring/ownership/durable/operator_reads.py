@@ -1,0 +1,70 @@
+"""The reads of ``swimring state``, which also work while the storage cannot be written.
+
+A full disk or a read-only database is when an export is needed most. But opening a key writes its fence, and every read
+for a call proves that its server can be written. These reads do neither while statements fail. The price is that they
+may come from a standby or an old primary, so each one reports that with a warning.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import trio
+
+from swimring.errors import StateUnavailable, StorageError
+from swimring.state import Mark
+from swimring.storage import Existing, SqlStorage
+
+from .row_content import read_content
+from .storage_client import RESULT_WITHIN
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.ownership.context import Context
+    from swimring.service import OwnedKeys
+    from swimring.state import StateCopy, StateKey
+
+    from .storage_client import StorageClient
+
+T = TypeVar("T")
+
+
+class OperatorReads:
+    """Reads rows without a lease. Each method raises `StateUnavailable` if no server answers."""
+
+    def __init__(self, context: Context, client: StorageClient) -> None:
+        self._context = context
+        self._client = client
+
+    @property
+    def is_failing(self) -> bool:
+        """Whether the statements of calls fail at the moment."""
+        return bool(self._client.failures)
+
+    async def run(self, statement: Callable[[Any], Awaitable[T]]) -> tuple[T, str | None]:
+        """Return what ``statement`` reads from the storage that it gets, and a warning if that may be out of date."""
+        client, storage = self._client, self._client.storage
+        if not self.is_failing:
+            with suppress(StorageError):
+                return await client.read("transfer", partial(statement, storage)), None
+        cause = next(iter(client.failures.values()), f"storage {storage.name} has failed")
+        # Not through the client, which would take the success for the end of the failure.
+        try:
+            with trio.move_on_after(RESULT_WITHIN):
+                found = await statement(storage.read_only() if isinstance(storage, SqlStorage) else storage)
+                return found, f"{cause}. The rows are read as they are, and may be out of date"
+        except StorageError as error:
+            cause = error
+        raise StateUnavailable(str(cause), owner=self._context.me, retry_after=1.0)
+
+    async def read_row(self, owned: OwnedKeys[Any], state_key: StateKey) -> tuple[StateCopy | None, Mark, str | None]:
+        """Return the copy and the mark in the row of a key that exists, and the warning of `run`."""
+        (service, key), existing = state_key, Existing(expire_after=owned.limits.ignore_after)
+        page, warning = await self.run(lambda one: one.scan(service, existing, prefix=key, limit=1, contents=True))
+        if not page.rows or page.rows[0].key != state_key:
+            return None, Mark(), warning
+        copy, mark = read_content(page.rows[0], now=self._context.boot_time())
+        return copy, mark or Mark(), warning
