@@ -20,7 +20,7 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from swimring.calls import NOTHING_KEPT
+from swimring.calls import NOTHING_COMMITTED
 from swimring.codec import encode
 from swimring.tracing import use_trace
 
@@ -82,7 +82,7 @@ class _SharedStream:
         self.waiting: dict[Page, ItemVersion] = {}
         self.joined: dict[Page, None] = {}
         self.event = b""
-        self.version: ItemVersion = NOTHING_KEPT
+        self.version: ItemVersion = NOTHING_COMMITTED
         self.has_ended = False
         self.ending: Exception | bool | None = None
         self._caller, self._follow, self._to_event = caller, follow, to_event
@@ -103,7 +103,7 @@ class _SharedStream:
         if self._items is None or not self._items.is_snapshot or (reached := self._items.version) is None:
             return False
         # That a key has no state can be newer than any version: it may have expired.
-        return reached == seen or NOTHING_KEPT < seen < reached
+        return reached == seen or NOTHING_COMMITTED < seen < reached
 
     def _admit(self, page: Page) -> None:
         self.waiting.pop(page, None)
@@ -127,7 +127,7 @@ class _SharedStream:
                 page.wakeup.wake()
 
     def _publish(self, event: bytes, items: FollowedStream[Any]) -> None:
-        self.event, self.version, self._items = event, items.version or NOTHING_KEPT, items
+        self.event, self.version, self._items = event, items.version or NOTHING_COMMITTED, items
         for page in self.joined:
             page.wakeup.wake()
         for page in [page for page, seen in self.waiting.items() if self._has_reached(seen)]:
@@ -161,7 +161,7 @@ class Page:
         if self.has_joined:  # the shared call brings this state, too
             return
         if self._shared_until is not None and version is not None:
-            if NOTHING_KEPT < version < self._shared_until:
+            if NOTHING_COMMITTED < version < self._shared_until:
                 return
             self._shared_until = None
             if event == self._event:

@@ -29,7 +29,7 @@ T = TypeVar("T")
 ItemVersion: TypeAlias = tuple[int, str, int]
 """The fence of a write, by number and owner, and the number of the write under that fence."""
 
-NOTHING_KEPT: Final[ItemVersion] = (0, "", 0)
+NOTHING_COMMITTED: Final[ItemVersion] = (0, "", 0)
 """The version of the item that says that a key has no state, and has no record of a deletion either."""
 
 _read: Final[ContextVar[ItemVersion | None]] = ContextVar("swimring_version_read", default=None)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 import trio
 
-from swimring.calls import NOTHING_KEPT, note_version
+from swimring.calls import NOTHING_COMMITTED, note_version
 from swimring.state import NO_STATE
 
 if TYPE_CHECKING:
@@ -98,7 +98,7 @@ class ChangeFeed(Generic[S]):
     @property
     def version(self) -> ItemVersion:
         """The version of the newest committed state."""
-        return NOTHING_KEPT if self._newest is None else _version_of(self._newest)
+        return NOTHING_COMMITTED if self._newest is None else _version_of(self._newest)
 
     def read_pinned(self, copy: StateCopy) -> S | None:
         """Return the state of an earlier copy."""

@@ -54,9 +54,9 @@ def keys(held: ReplicaStore) -> str:
 def test_new_keys_may_use_fifteen_sixteenths_and_existing_ones_all_of_the_memory() -> None:
     held = store(16)
     for number in range(15):
-        assert held.has_room(("cache", b"new"))
+        assert held.has_capacity(("cache", b"new"))
         held.put(copy(f"{number}"))
-    assert not held.has_room(("cache", b"new"))
+    assert not held.has_capacity(("cache", b"new"))
     assert held.put(copy("0", cost=2 * COST, sequence=2)) is PutResult.HELD
     assert held.put(copy("1", cost=COST + 1, sequence=2)) is PutResult.FULL
 
@@ -131,8 +131,8 @@ def test_the_bound_of_one_service_concerns_no_other(*, evict: bool) -> None:
     for used_at, key in enumerate("abc"):
         held.put(copy(key, used_at=used_at))
         held.put(copy(key.upper(), service="other"))
-    assert held.has_room(("other", b"d"))
-    assert held.has_room(("cache", b"d")) is evict
+    assert held.has_capacity(("other", b"d"))
+    assert held.has_capacity(("cache", b"d")) is evict
     assert keys(held) == ("ABCbc" if evict else "ABCabc")
     node, cache = held.memory_uses
     assert (node.size, node.evictable, cache.size) == ((6 - evict) * COST, 2 * COST * evict, (3 - evict) * COST)

@@ -184,19 +184,19 @@ class _Benchmark:
     async def run(self, observers: Sequence[str]) -> dict[str, LoadResult]:
         """Return the result for each set of observers."""
         rounds = _ROUNDS if len(observers) > 1 else 1
-        plan, turns = replace(self.plan, seconds=self.plan.seconds / rounds), rounds * len(observers)
+        plan, laps = replace(self.plan, seconds=self.plan.seconds / rounds), rounds * len(observers)
         results: dict[str, list[LoadResult]] = {name: [] for name in observers}
         async with AsyncExitStack() as stack:
             stack.enter_context(unwrap_single_error())
             tasks = await stack.enter_async_context(anyio.create_task_group())
             tasks.start_soon(self._handle_signals)
             clusters = {name: await stack.enter_async_context(self._open(name)) for name in observers}
-            with _ProgressBar(turns) as bar:
-                for turn in range(turns):
+            with _ProgressBar(laps) as bar:
+                for lap in range(laps):
                     if self.interrupted:
                         break
-                    name = observers[turn % len(observers)]
-                    results[name].append(await self._measure(plan, *clusters[name], bar, turn))
+                    name = observers[lap % len(observers)]
+                    results[name].append(await self._measure(plan, *clusters[name], bar, lap))
             tasks.cancel_scope.cancel()
         return {name: _merge(parts) for name, parts in results.items() if parts}
 
@@ -210,16 +210,16 @@ class _Benchmark:
                 self._load.stop()
 
     async def _measure(
-        self, plan: Plan, mesh: Mesh, spawned: BenchCluster | None, bar: _ProgressBar, turn: int
+        self, plan: Plan, mesh: Mesh, spawned: BenchCluster | None, bar: _ProgressBar, lap: int
     ) -> LoadResult:
         self._load = load = Load(
             plan,
             mesh,
-            rng=random.Random(turn),  # noqa: S311 - chooses the keys, the same in each run
+            rng=random.Random(lap),  # noqa: S311 - chooses the keys, the same in each run
             nodes_cpu=spawned.cpu if spawned is not None else lambda: None,
         )
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(bar.follow, load, turn)
+            tasks.start_soon(bar.follow, load, lap)
             result = await load.run()
             tasks.cancel_scope.cancel()
         return result
@@ -267,12 +267,12 @@ def _merge(parts: Sequence[LoadResult]) -> LoadResult:
 class _ProgressBar:
     """Progress of all measurements, on stderr if that is a terminal."""
 
-    def __init__(self, turns: int) -> None:
+    def __init__(self, laps: int) -> None:
         console = Console(stderr=True)
         columns = (BarColumn(), TextColumn("{task.percentage:3.0f} %"), TextColumn("{task.description}"))
         self._progress = Progress(*columns, console=console, disable=not console.is_terminal, transient=True)
         self._task = self._progress.add_task("starting", total=1.0)
-        self._turns = turns
+        self._laps = laps
 
     def __enter__(self) -> _ProgressBar:
         self._progress.start()
@@ -281,7 +281,7 @@ class _ProgressBar:
     def __exit__(self, *_: object) -> None:
         self._progress.stop()
 
-    async def follow(self, load: Load, turn: int) -> None:
+    async def follow(self, load: Load, lap: int) -> None:
         """Update the bar while `load` runs."""
         before = 0
         while True:
@@ -289,7 +289,7 @@ class _ProgressBar:
             made, before = stats.calls - before, stats.calls
             latency = "" if p99 is None else f", p99 {format_duration(p99)}"
             text = f"{max(made, 0) / _REFRESH_EVERY:,.0f} calls/s{latency}, {stats.failed} failed"
-            self._progress.update(self._task, completed=(turn + load.progress) / self._turns, description=text)
+            self._progress.update(self._task, completed=(lap + load.progress) / self._laps, description=text)
             await anyio.sleep(_REFRESH_EVERY)
 
 

@@ -18,7 +18,7 @@ def check_capacity(context: Context, state_key: StateKey, *, replicas: int) -> N
         StateMemoryFull: this node has no capacity for it, or too few replicas have.
     """
     me = context.me
-    if not context.store.has_room(state_key):
+    if not context.store.has_capacity(state_key):
         raise StateMemoryFull(f"{me} has no memory for new keys", key=state_key[1], owner=me)
     candidates = context.replica_candidates(state_key, replicas)
     scarce = [name for name in candidates if _is_scarce(context, name)]
