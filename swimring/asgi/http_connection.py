@@ -96,13 +96,14 @@ class HttpConnection:
         if self._unread:
             await trio.lowlevel.checkpoint()
             return True
-        with trio.move_on_after(self.site.config.keep_alive_timeout) as idle:
-            self.site.idle.add(idle)
-            try:
-                await self._read()
-            finally:
-                self.site.idle.discard(idle)
-        return bool(self._unread)
+        idle, socket = self.site.idle, self._stream.socket
+        idle[socket] = trio.current_time() + self.site.config.keep_alive_timeout
+        try:
+            return await self._read()
+        except trio.ClosedResourceError:  # see `Site.close_idle_connections`
+            return False
+        finally:
+            idle.pop(socket, None)
 
     async def _read_request(self) -> _Exchange | None:
         """Take an ordinary request from the unread bytes. Take nothing if hypercorn has to read the request."""

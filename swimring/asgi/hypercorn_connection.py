@@ -63,7 +63,7 @@ class Site:
     Attributes:
         program: the ASGI program. It raises no errors.
         state: what its lifespan has published; each request gets a copy.
-        idle: the scopes in which connections wait for their next request, apart from those of hypercorn.
+        idle: until when each connection waits for its next request, the earliest first. hypercorn has its own timers.
     """
 
     def __init__(self, program: Program, config: ServerConfig, state: dict[str, Any]) -> None:
@@ -71,7 +71,7 @@ class Site:
         self.program: Final = program
         self.config: Final = config
         self.state: Final = state
-        self.idle: Final = set[trio.CancelScope]()
+        self.idle: Final = dict[trio.socket.SocketType, float]()
         self.worker: Final = WorkerContext(max_requests=None)
         self.is_stopping = False
         self._date_line, self._date_until = b"", -math.inf
@@ -79,9 +79,22 @@ class Site:
     async def stop(self) -> None:
         """Close the connections without a request, and each other one after its response."""
         self.is_stopping = True
-        for scope in self.idle:
-            scope.cancel()
+        for socket in self.idle:
+            trio.lowlevel.notify_closing(socket)
         await self.worker.terminated.set()
+
+    async def close_idle_connections(self) -> None:
+        """Interrupt each wait for a request at its deadline, until `stop`. A scope for each costs 4 % of a call."""
+        while not self.is_stopping:
+            now = trio.current_time()
+            # Without any, a connection that begins to wait meanwhile has a later deadline than this one.
+            socket, deadline = next(iter(self.idle.items()), (None, now + self.config.keep_alive_timeout))
+            if socket is not None and deadline <= now:
+                del self.idle[socket]
+                trio.lowlevel.notify_closing(socket)
+                continue
+            with trio.move_on_at(deadline):
+                await self.worker.terminated.wait()
 
     def date_line(self) -> bytes:
         """Return the header ``Date``. Making it for each response would take as long as the rest of the head."""

@@ -16,11 +16,13 @@ class Server:
         self.site = Site(guarded(program), server_config(), state)
         self._nursery, self._has_parser = nursery, has_parser
         self._sockets = []
+        nursery.start_soon(self.site.close_idle_connections)
+        self._own_tasks = nursery.child_tasks
 
     @property
     def is_empty(self):
-        """Whether the server has no task and no open socket."""
-        return not self._nursery.child_tasks and all(one.fileno() < 0 for one in self._sockets)
+        """Whether the server has no task and no socket of a connection."""
+        return self._nursery.child_tasks <= self._own_tasks and all(one.fileno() < 0 for one in self._sockets)
 
     def connect(self):
         """Return the client's end of a new connection."""
