@@ -144,7 +144,7 @@ def wait_all(pages, count, among=None):
         assert time.monotonic() < until, f"{len(left)} pages lack {event}"
         for page, _ in pages.select(1):
             page.data.extend(received := page.fileobj.recv(65536))
-            assert received, f"the server has closed a stream: {page.data}"
+            assert received, f"the server has closed {page.fileobj} after {page.data}"
             if event in page.data:
                 page.data.clear()
                 left.discard(page.fd)
@@ -155,13 +155,14 @@ def measure_events(stack, systems, rounds):
     pages, memory, found = {}, {}, defaultdict(list)
     for name, system in systems.items():
         pages[name], before, count = selectors.DefaultSelector(), system.memory(), system.add("live")
-        for _ in range(PAGES // 50):
-            some = [stack.enter_context(socket.create_connection(("127.0.0.1", system.port))) for _ in range(50)]
+        for _ in range(PAGES // 10):
+            some = [stack.enter_context(socket.create_connection(("127.0.0.1", system.port))) for _ in range(10)]
             for page in some:
                 page.sendall(request)
                 pages[name].register(page, selectors.EVENT_READ, bytearray())
             wait_all(pages[name], count, among=[page.fileno() for page in some])
         memory[name] = (system.memory() - before) / PAGES
+        print(f"{name} has its pages", file=sys.stderr)
     for _ in range(3 * rounds):
         for name, system in systems.items():
             before, began = system.processor_time(), time.perf_counter()

@@ -7,7 +7,7 @@ import socket
 import sys
 from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -48,7 +48,7 @@ class _Server:
             return None
 
     async def serve_datagrams(self, bound: trio.socket.SocketType) -> None:
-        async def answer(query: bytes, sender: tuple[object, ...], received: list[tuple[int, int, bytes]]) -> None:
+        async def answer(query: bytes, sender: Any, received: list[tuple[int, int, bytes]]) -> None:
             if (response := await self._respond(query, is_datagram=True)) is not None:
                 with suppress(OSError):
                     await bound.sendmsg([response], [*map(_as_source, received)], 0, sender)
@@ -56,6 +56,7 @@ class _Server:
 
         async with trio.open_nursery() as nursery:
             while True:
+                sender: Any
                 query, received, _, sender = await bound.recvmsg(_MAX_QUERY, socket.CMSG_SPACE(32))
                 if self._queries < MOST_AT_ONCE and self._allows(sender[0]):
                     self._queries += 1
