@@ -1,0 +1,136 @@
+"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS``."""
+
+# ruff: noqa: T201, TID251 - a program that measures time, prints, and imports only the system that it measures
+import asyncio
+import json
+import os
+import sys
+import time
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+WARM_UP = 1.0
+
+
+class Runs:
+    """Hands out run ids until the time is over, and checks each result."""
+
+    def __init__(self, seconds):
+        self._began, self._computed = time.perf_counter(), time.process_time()
+        self._until = self._began + seconds
+        self._results = []
+
+    def __iter__(self):
+        while time.perf_counter() < self._until:
+            yield uuid.uuid4().hex
+
+    def add(self, result):
+        assert result == 3, result
+        self._results.append(result)
+
+    def report(self):
+        seconds, computed = time.perf_counter() - self._began, time.process_time() - self._computed
+        return json.dumps({"runs": len(self._results), "seconds": seconds, "computed": computed})
+
+
+def phases(seconds):
+    """Yield the runs of the warm-up and then those of the measurement, and report the end of each."""
+    yield Runs(WARM_UP)
+    print("warm", flush=True)
+    yield (runs := Runs(seconds))
+    print(runs.report(), flush=True)
+
+
+def swimring(url, callers, seconds):
+    import trio
+
+    from swimring import open_node
+    from swimring.recipes import Step, WorkflowRun, Workflows
+
+    flows = Workflows("flows")
+
+    async def add(_step: Step, number: int) -> int:
+        return number + 1
+
+    @flows.workflow("count")
+    async def count(run: WorkflowRun) -> int:
+        return await run.step(add, await run.step(add, await run.step(add, 0)))
+
+    async def call(node, runs):
+        for run_id in runs:
+            await count.start(node, run_id)
+            runs.add(await count.result(node, run_id))
+
+    async def main():
+        async with open_node(flows, storage=url, listen="127.0.0.1:0", join=["127.0.0.1:1"], expect=1) as node:
+            for runs in phases(seconds):
+                async with trio.open_nursery() as nursery:
+                    for _ in range(callers):
+                        nursery.start_soon(call, node, runs)
+            node.hurry()
+
+    trio.run(main)
+
+
+def _configure_dbos(url, callers):
+    from dbos import DBOS
+
+    pool = max(20, callers + 5)
+    DBOS(config={"name": "bench", "system_database_url": url, "sys_db_pool_size": pool, "log_level": "ERROR"})
+    return DBOS
+
+
+def dbos_threads(url, callers, seconds):
+    from dbos import SetWorkflowID
+
+    dbos = _configure_dbos(url, callers)
+
+    @dbos.step()
+    def add(number):
+        return number + 1
+
+    @dbos.workflow()
+    def count():
+        return add(add(add(0)))
+
+    def call(runs):
+        for run_id in runs:
+            with SetWorkflowID(run_id):
+                runs.add(count())  # a direct call is its quickest way: it does not poll for the result
+
+    dbos.launch()
+    with ThreadPoolExecutor(callers) as threads:
+        for runs in phases(seconds):
+            list(threads.map(call, [runs] * callers))
+
+
+def dbos_asyncio(url, callers, seconds):
+    from dbos import SetWorkflowID
+
+    dbos = _configure_dbos(url, callers)
+
+    @dbos.step()
+    async def add(number):
+        return number + 1
+
+    @dbos.workflow()
+    async def count():
+        return await add(await add(await add(0)))
+
+    async def call(runs):
+        for run_id in runs:
+            with SetWorkflowID(run_id):
+                runs.add(await count())
+
+    async def main():
+        for runs in phases(seconds):
+            await asyncio.gather(*(call(runs) for _ in range(callers)))
+
+    dbos.launch()
+    asyncio.run(main())
+
+
+if __name__ == "__main__":
+    system = {one.__name__: one for one in (swimring, dbos_threads, dbos_asyncio)}[sys.argv[1]]
+    system(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))
+    os._exit(0)  # the threads of DBOS would keep the process
