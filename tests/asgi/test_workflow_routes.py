@@ -76,7 +76,9 @@ async def test_only_the_user_in_the_arguments_reaches_a_run(cluster, starter):
             foreign = await web.post(f"/orders/{command}?key=o1", fields, user="eve")
             missing = await web.post(f"/orders/{command}?key=o2", fields, user="eve")
             assert (foreign.json["title"], foreign.body) == ("NoSuchRun", missing.body.replace(b"o2", b"o1"))
-        assert b"NoSuchRun" in (await web.fetch("GET", "/orders/watch?key=o1", user="eve")).body
+        async with web.connect("GET", "/orders/watch?key=o1", user="ada") as of_ada:  # pages may share a stream
+            assert (await of_ada.event()).data["status"] == "running"
+            assert b"NoSuchRun" in (await web.fetch("GET", "/orders/watch?key=o1", user="eve")).body
         assert (await web.post("/orders/purchase?key=o1", {"seat": "A7"}, user="eve")).json["title"] == "RunExists"
         forged = {"swimring_given": {"customer": {"name": "ada"}}}
         assert (await web.post("/orders/status?key=o1", forged, user="eve")).status == 422

@@ -23,7 +23,10 @@ from swimring.recipes import (
     Schedule,
     Sets,
     SortedSets,
+    Step,
     Topics,
+    WorkflowRun,
+    Workflows,
 )
 
 if TYPE_CHECKING:
@@ -139,3 +142,26 @@ async def jobs_have_a_status(mesh: Mesh) -> None:
     await jobs.start(mesh, "nightly")
     assert_type(await jobs.status(mesh, "nightly"), JobStatus | None)
     assert_type(await jobs.statuses(mesh), dict[str, JobStatus])
+
+
+orders = Workflows("orders")
+approved = orders.signal("approved", str)
+
+
+async def charge(step: Step, cents: int) -> Profile:
+    return Profile(f"{step.id} {cents}")
+
+
+@orders.workflow("purchase")
+async def purchase(run: WorkflowRun, cents: int) -> bytes:
+    assert_type(await run.step(charge, cents), Profile)
+    assert_type(await run.wait(approved, within=600), str)
+    await run.step(charge, "much")  # type: ignore[arg-type]
+    return b""
+
+
+async def workflows_have_the_types_of_their_functions(mesh: Mesh) -> None:
+    await purchase.start(mesh, "o1", 5)
+    await purchase.start(mesh, "o1", "five")  # type: ignore[arg-type]
+    await approved.send(mesh, "o1", 5)  # type: ignore[arg-type]
+    assert_type(await purchase.result(mesh, "o1"), bytes)

@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from swimring.errors import CallError, ConfigError
-from swimring.recipes import Workflows
-from swimring.recipes.workflows import MOST_COUNTED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -46,6 +44,8 @@ class WorkflowReport:
         return self._rows
 
     async def _row(self, service: str) -> dict[str, Any]:
+        from swimring.recipes.workflows import MOST_COUNTED, Workflows  # noqa: PLC0415 - most nodes need no recipe
+
         workflows, stuck = Workflows(service), []
         try:
             with trio.fail_after(PATIENCE):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import traceback
+from contextlib import suppress
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Final
 
@@ -58,7 +59,9 @@ def leaves_of(error: BaseException) -> Iterator[BaseException]:
 
 def describe_error(error: BaseException, *, module: str = "") -> str:
     """Return a short text for ``error``, with the line at which it left the package of ``module``."""
-    text = f"{type(error).__name__}: {error}".removesuffix(": ")[:_MAX_TEXT]
+    text = type(error).__name__
+    with suppress(Exception):  # `__str__` is code of the application
+        text = f"{text}: {error}".removesuffix(": ")[:_MAX_TEXT]
     text = text.encode(errors="backslashreplace").decode()  # it may name a file whose name is not UTF-8
     return with_line(text, find_line(traceback.walk_tb(error.__traceback__), module))
 

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -27,7 +28,7 @@ from .errors import RunCancelled, Stuck, describe_error, leaves_of
 from .invocation import Invocation
 from .operations import Draw, Effect, Step, Timer, Try, encode_error, encode_result
 from .replay import Replay
-from .run_state import MAX_ENTRIES, MAX_LOST, NO_ARGUMENTS, Entry, Outcome, Pending, TryResult
+from .run_state import MAX_ENTRIES, MAX_LOST, Entry, Outcome, Pending, TryResult
 from .signatures import signature_of
 from .workflow_run import WorkflowRun
 
@@ -121,12 +122,13 @@ class Execution:
         raise failure
 
     async def _run_until_stuck(self, *, only_replay: bool) -> float | None:
-        if not only_replay:
-            self._take_over_tries()
+        if only_replay:
+            with suppress(Stuck):  # the next execution finds it again, and first collects the steps in flight
+                await self._replay(self._invocation, self._read_journal)
+            return 0.0
+        self._take_over_tries()
         try:
             await self._replay(self._invocation, self._read_journal)
-            if only_replay:
-                return 0.0
             self._admit([one for one in self._invocation.waiting.values() if one.id not in self._state.pending])
             return await self._advance()
         except Stuck as stuck:
@@ -294,23 +296,11 @@ class Execution:
     def _next_of_pending(self) -> tuple[str, Outcome] | None:
         """Return the first decision of an operator, or the outcome of the first sleep or wait that has ended."""
         state, now = self._state, self._now()
-        over: list[tuple[float, str]] = []
         for operation_id, pending in state.pending.items():
             pending.clamp(now=now)
-            if pending.has_effect:
-                if pending.decision is not None:
-                    return operation_id, self._accept_decision(operation_id)
-            elif state.is_cancelling:
-                state.is_cancelling = False
-                return operation_id, Outcome(NO_ARGUMENTS, RunCancelled.__name__)
-            elif (value := state.take_signal(pending.name, before=pending.due)) is not None:
-                return operation_id, Outcome(value)
-            elif pending.due is not None and pending.due <= now:
-                over.append((pending.due, operation_id))
-        if not over:
-            return None
-        _, first = min(over)  # after an outage several are over, and a race has to keep its winner
-        return first, Outcome() if state.pending[first].kind == "sleep" else Outcome(NO_ARGUMENTS, "TimeoutError")
+            if pending.decision is not None:
+                return operation_id, self._accept_decision(operation_id)
+        return state.end_timer(now=now)
 
     def _accept_decision(self, operation_id: str) -> Outcome:
         pending, operation = self._state.pending[operation_id], self._invocation.waiting[operation_id]
@@ -454,7 +444,7 @@ class Execution:
         if self.is_woken:
             return 0.0
         times = [one.due for name, one in pending.items() if one.due is not None and name not in self._trying]
-        return max(0.0, min(times, default=math.inf) - self._now())
+        return max(0.001, min(times, default=math.inf) - self._now())  # the wall clock counts milliseconds
 
     async def _finish_tries(self) -> None:
         """Store the outcomes of the tries in flight, although the run is stuck. Otherwise `retry` would repeat them."""

@@ -12,7 +12,7 @@ from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from swimring import Endpoint, HandlerFailed, Serializer, SwimringError, to_key
+from swimring import Endpoint, HandlerFailed, InvalidRequest, Serializer, SwimringError, to_key
 from swimring.recipes._shared.user_errors import catch_error
 
 from .errors import Stuck, describe_error, rebuild_error
@@ -182,7 +182,10 @@ class Effect(Operation, ABC):
         """Return the arguments if an upgrade of a class could change their digest: see `has_arguments`."""
         if not self._signature.has_classes:
             return None
-        raw = self._signature.dump(self._arguments)
+        try:
+            raw = self._signature.dump(self._arguments)
+        except SwimringError:  # a digest takes an object of a subclass, as a call does
+            return None
         return raw if sum(map(len, raw.values())) <= MAX_VALUE else None
 
     def has_arguments(self, raw: Mapping[str, bytes]) -> bool:
@@ -274,6 +277,11 @@ class HandlerCall(Effect):
             self.refusal = f"run.call needs once=True or idempotent=True, which {endpoint} lacks"
         elif endpoint.signature.returns_streams:
             self.refusal = f"{endpoint} answers with streams, which a journal cannot hold: call it in a step"
+        else:
+            try:
+                endpoint.message(args, kwargs)
+            except InvalidRequest as error:  # every try would be refused alike
+                self.refusal = str(error)
 
     async def run(self, attempt: Try) -> TryResult:
         """Call the handler: see `Effect.run`."""

@@ -12,6 +12,7 @@ Times are seconds since 1970, by the wall clock of the node that wrote them.
 from __future__ import annotations
 
 import hashlib
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, Literal, TypeAlias
 
@@ -263,12 +264,29 @@ class RunState:
         text = f"{self.token} {operation} {self.pending[operation].generation}"
         return hashlib.blake2b(text.encode(), digest_size=16).hexdigest()
 
-    def take_signal(self, name: str, *, before: float | None) -> bytes | None:
-        """Remove and return the oldest value of the signal ``name``, unless it has arrived too late."""
-        for index, signal in enumerate(self.signals):
-            if signal.name == name and (before is None or signal.arrived <= before):
-                return self.signals.pop(index).value
-        return None
+    def end_timer(self, *, now: float) -> tuple[str, Outcome] | None:
+        """Return the sleep or wait that is over first, with its outcome, and use up its signal or the cancellation.
+
+        After an outage several may be over. They end in the order of their times, so that a race keeps its winner.
+        """
+        over: list[tuple[float, int, str, WaitingSignal | None]] = []
+        for operation, pending in self.pending.items():
+            if pending.has_effect:
+                continue
+            if self.is_cancelling:
+                self.is_cancelling = False
+                return operation, Outcome(NO_ARGUMENTS, "RunCancelled")
+            due = math.inf if pending.due is None else pending.due
+            signal = next((one for one in self.signals if one.name == pending.name and one.arrived <= due), None)
+            if signal is not None or due <= now:
+                over.append((due if signal is None else signal.arrived, pending.number, operation, signal))
+        if not over:
+            return None
+        _, _, first, signal = min(over)
+        if signal is not None:
+            self.signals.remove(signal)
+            return first, Outcome(signal.value)
+        return first, Outcome() if self.pending[first].kind == "sleep" else Outcome(NO_ARGUMENTS, "TimeoutError")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

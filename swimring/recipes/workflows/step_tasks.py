@@ -88,9 +88,12 @@ class StepTasks:
             with self._node.delay_leaving():
                 self.running += 1
                 try:
-                    task.result = await step.run(replace(attempt, is_sole=task.is_sole))
+                    result = await step.run(replace(attempt, is_sole=task.is_sole))
                 finally:
                     self.running -= 1
+                # What a step raises while this node cancels it is no outcome: it must not start a compensation.
+                await trio.lowlevel.checkpoint_if_cancelled()
+                task.result = result
                 task.ended.set()
                 if self._has_owner(attempt):
                     with trio.move_on_after(_STAY_FOR):

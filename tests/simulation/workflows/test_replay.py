@@ -1,5 +1,6 @@
 """A replay takes the course of the first time, and code that would take another one is stuck before any effect."""
 
+import cProfile
 import itertools
 import random
 import re
@@ -12,6 +13,7 @@ from functools import partial
 
 import pytest
 import trio
+from pydantic import PositiveInt
 
 import swimring
 from swimring import Request, Service
@@ -129,6 +131,32 @@ async def test_the_winner_of_a_race_stays_the_winner(cluster):
     await approved.send(one.node, "b", "late")
     assert (await flows.status(one.node, "a")).pending == ["sleep"]
     assert [await race.result(one.node, run_id) for run_id in "ab"] == [["early"], ["slept"]]
+
+
+async def test_a_signal_that_comes_after_a_sleep_was_over_loses_the_race_also_after_an_outage(cluster):
+    flows = Workflows("flows")
+    approved = flows.signal("approved", str)
+
+    @flows.workflow("race")
+    async def race(run: WorkflowRun) -> list[str]:
+        results = []
+
+        async def compete(wait):
+            results.append(await wait() or "slept")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(compete, partial(run.wait, approved))
+            nursery.start_soon(compete, partial(run.sleep, 10))
+        return results
+
+    [one] = await cluster.start(1, flows)
+    await race.start(one.node, "a")
+    await trio.sleep(1)
+    await one.drain()
+    await trio.sleep(20)
+    await one.restart()
+    await approved.send(one.node, "a", "late")
+    assert await race.result(one.node, "a") == ["slept", "late"]
 
 
 async def test_a_nursery_skips_no_refund(cluster):
@@ -390,6 +418,10 @@ plain = Service("plain")
 async def poke(request: Request) -> None: ...
 
 
+@plain.on("pay", idempotent=True)
+async def pay(request: Request, cents: PositiveInt) -> None: ...
+
+
 async def work(step: Step, size: int = 0) -> bytes:
     return bytes(size)
 
@@ -434,6 +466,7 @@ MISUSES = {
     "wrong argument": (lambda run: twice(lambda _: run.step(work, "big")), "with these arguments: size"),
     "lambda": (lambda run: twice(lambda _: run.step(lambda step: work(step, 1))), "an `async def` function"),
     "plain handler": (lambda run: twice(lambda _: run.call(poke, "k")), "needs once=True or idempotent=True"),
+    "broken constraint": (lambda run: twice(lambda _: run.call(pay, "k", -1)), "cents"),
     "handler as step": (lambda run: twice(lambda _: run.step(poke)), "use run.call"),
     "no duration": (lambda run: twice(lambda _: run.sleep("1h")), "takes seconds or a timedelta"),
     "no zone": (lambda run: twice(lambda _: run.sleep_until(datetime(2031, 1, 1))), "with a time zone"),
@@ -484,6 +517,36 @@ async def test_a_stuck_run_stores_the_step_that_was_in_flight(cluster):
     is_mended = True
     await flows.retry(one.node, "a")
     await job.result(one.node, "a")
+    assert ran == [1]
+
+
+async def test_a_roll_to_code_that_does_not_match_keeps_the_outcome_of_the_step_on_the_old_node(cluster):
+    ran = []
+
+    def program(*, is_changed):
+        flows = Workflows("flows")
+
+        async def slow(step: Step) -> None:
+            ran.append(step.attempt)
+            await trio.sleep(20)
+
+        @flows.workflow("job")
+        async def job(run: WorkflowRun) -> None:
+            await run.step(work if is_changed else slow)
+
+        return flows, job
+
+    (flows, job), (changed, _) = program(is_changed=False), program(is_changed=True)
+    [old] = await start(cluster, 1, flows)
+    await job.start(old.node, "a")
+    await trio.sleep(1)
+    [new] = await start(cluster, 1, changed)
+    await old.drain()
+    assert "does not match" in await wait_stuck(flows, new.node, "a")
+    await new.drain()
+    await old.restart()
+    await flows.retry(old.node, "a")
+    await job.result(old.node, "a")
     assert ran == [1]
 
 
@@ -540,3 +603,27 @@ async def test_many_large_steps_at_once_fit_into_the_row_and_the_writes(cluster)
         await book.result(one.node, "a")
     assert (running["most"], running["done"]) == (execution.MAX_EFFECTS, 210)
     assert [one.number for one in await flows.steps(one.node, "a")] == list(range(1, 212))
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("_as_in_production")
+@pytest.mark.parametrize("at_once", [False, True], ids=["in a row", "at once"])
+async def test_a_long_run_and_its_replay_cost_in_proportion(cluster, at_once):
+    flows, calls = Workflows("flows"), Counter()
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun, steps: int) -> None:
+        async with trio.open_nursery() as nursery:
+            for number in range(steps):
+                nursery.start_soon(run.step, count, number) if at_once else await run.step(count, number)
+        await run.sleep(3)
+
+    async def count(step: Step, number: int) -> None: ...
+
+    [one] = await cluster.start(1, flows)
+    for steps in 80, 400:
+        with cProfile.Profile() as profile, trio.fail_after(60):
+            await job.start(one.node, steps, steps)
+            await job.result(one.node, steps)
+        calls[steps] = sum(function.callcount for function in profile.getstats()) / steps
+    assert calls[400] < 1.5 * calls[80]

@@ -248,6 +248,55 @@ async def test_a_step_that_wakes_from_a_long_pause_repeats_no_call_of_the_next_t
     assert (await bank.node.call(add, "shop", 0), len(began)) == (1, 2)
 
 
+async def test_an_error_without_a_text_and_an_argument_of_a_subclass_end_neither_node_nor_run(cluster):
+    flows = Workflows("flows")
+
+    class Mute(Exception):
+        def __str__(self):
+            raise AttributeError
+
+    @dataclass
+    class Signed(Receipt):
+        by: str
+
+    async def file(step: Step, receipt: Receipt) -> int:
+        if step.attempt == 1:
+            raise Mute
+        return step.attempt
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> int:
+        return await run.step(file, Signed(Decimal(1), "ada"))
+
+    [one] = await cluster.start(1, flows)
+    await job.start(one.node, "a")
+    with trio.fail_after(5):
+        assert await job.result(one.node, "a") == 2
+
+
+async def test_a_step_that_a_leaving_node_cuts_off_runs_again_and_compensates_nothing(cluster):
+    flows = Workflows("flows", errors=[Declined])
+
+    async def charge(step: Step) -> int:
+        try:
+            await trio.sleep(1_000 if step.attempt == 1 else 0)
+        except trio.Cancelled:
+            raise Declined from None
+        return step.attempt
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> int:
+        return await run.step(charge)
+
+    [leaving] = await start(cluster, 1, flows, hand_over_within=5)
+    await job.start(leaving.node, "a")
+    await trio.sleep(1)
+    [staying] = await start(cluster, 1, flows)
+    await leaving.drain()
+    with trio.fail_after(5):
+        assert await job.result(staying.node, "a") == 2
+
+
 async def test_a_step_begins_only_when_the_outcomes_before_it_are_stored(cluster):
     flows, ran = Workflows("flows"), Counter()
 
