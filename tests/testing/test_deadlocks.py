@@ -65,6 +65,7 @@ def test_a_test_with_running_nodes_fails_at_its_time_limit():
     assert any("n1, n2" in line for line in error.waits)
 
 
+@pytest.mark.slow
 def test_the_default_limit_counts_busy_seconds_only():
     async def poll():
         while True:  # noqa: ASYNC110 - it is the hang

@@ -251,6 +251,14 @@ def test_a_plan_follows_from_the_seed_and_keeps_its_bounds():
         FaultStep(0, "meteor", (), 1)
 
 
+def test_a_seed_has_the_plan_that_it_had_in_earlier_releases():
+    assert plan_faults(["n1", "n2", "n3"], 20, kinds=FAULT_KINDS, at_most=1, seed=(7, 1)) == [
+        FaultStep(at=1.075, fault="partition", nodes=("n3",), seconds=12.828),
+        FaultStep(at=15.762, fault="clock", nodes=("n1",), seconds=1.237, amount=5),
+        FaultStep(at=18.888, fault="storage", nodes=("n3",), seconds=1.066),
+    ]
+
+
 def count_under(plan, *, durable):
     app = Service("counter")
     counters = app.own_keys(int, replicas=2, durable=durable)

@@ -20,7 +20,15 @@ from tests.support.pytest_process import ROOT, run_pytest
 from .reports import Report
 
 SEEDS, MOST_STEPS = 200, 3
-PROGRAMS = ("lost_update", "two_lease_holders", "lost_write", "mistaken_reply", "stale_read", "lost_wake_up")
+PROGRAMS = (
+    "lost_update",
+    "two_lease_holders",
+    "lost_write",
+    "mistaken_reply",
+    "stale_read",
+    "lost_wake_up",
+    "wrong_clock",
+)
 
 
 def try_bug(name: str, folder: Path, *, first_seed: int, mended_seeds: int) -> list[str]:

@@ -304,7 +304,7 @@ class SimNode:
         life.process = self
         try:
             await run_process(self.name, lambda: self._run_node(task_status))
-        except* Exception:
+        except* Exception:  # released tests expect the errors of a node in a group, also those of its start
             raise
         finally:
             if life.alive:  # a life that was killed unwinds after the test, and must not touch a later one

@@ -253,7 +253,7 @@ class _Socket(trio.socket.SocketType):
         for view in views:
             part, left = left[: len(view)], left[len(view) :]
             view[: len(part)] = part
-        return len(content), *rest  # type: ignore[return-value]
+        return len(content), *rest
 
     async def recv(self, size: int, flags: int = 0, /) -> bytes:
         self._check(flags)

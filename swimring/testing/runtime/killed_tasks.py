@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
     from contextvars import Context
 
-_held: Final = trio.lowlevel.RunVar["_HeldTasks"]("swimring_held_tasks")
+_held: Final = trio.lowlevel.RunVar["_HeldTasks | None"]("swimring_held_tasks")
 _at_kill: Final[dict[contextlib.ExitStack, trio.lowlevel.Task]] = {}
 """What the open blocks of `also_on_kill` call, each with its task."""
 
@@ -166,7 +166,8 @@ class _HeldContext:
         self.killed_at = trio.current_time()
         self.is_root = False
         """Whether the parent of the task was not killed with it."""
-        self._task, self._held = task, held
+        self._task: Any = task
+        self._held = held
         self._context: Context = task.context
         self._step: tuple[Callable[[Any], Any], Any] | None = None
 
@@ -177,9 +178,9 @@ class _HeldContext:
         if not self._held.is_unwinding:
             self._step = send, value
             return scheduler.WaitTaskRescheduled(lambda _raise_cancel: trio.lowlevel.Abort.FAILED)
-        step, self._step = self._step or (send, value), None
+        (send, value), self._step = self._step or (send, value), None
         try:
-            return self._context.run(*step)
+            return self._context.run(send, value)
         except BaseException as end:
             self._held.forget(self._task)
             if self.is_root and not isinstance(end, KeyboardInterrupt):
@@ -187,7 +188,7 @@ class _HeldContext:
             raise
         finally:
             if self._task.context is not self:  # `trio.from_thread.run` exchanges the context of a task
-                self._context, self._task.context = self._task.context, self  # type: ignore[assignment]
+                self._context, self._task.context = self._task.context, self
 
     def release(self) -> None:
         if self._step is not None:

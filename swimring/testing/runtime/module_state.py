@@ -42,7 +42,7 @@ _found: Final[WeakKeyDictionary[types.ModuleType, list[random.Random]]] = WeakKe
 @contextlib.contextmanager
 def repeatable_modules(seed: int) -> Iterator[None]:
     """Seed the generators that modules store, and isolate imports, within the block."""
-    importer: Any = importlib._bootstrap  # type: ignore[attr-defined]
+    importer: Any = importlib._bootstrap
     load, thread = importer._load_unlocked, threading.get_ident()
     states: dict[random.Random, Any] = {}
 

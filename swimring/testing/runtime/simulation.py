@@ -48,6 +48,8 @@ _ITERATIONS_PER_SYSTEM_CALL: Final = 64
 
 _running: list[int] = []
 """The seed of the running simulation, if there is one. There cannot be two: the replaced names are global."""
+_watchdogs: list[Watchdog] = []
+"""Its watchdog."""
 
 
 def run_simulation(
@@ -70,7 +72,8 @@ def run_simulation(
     if _running:
         raise ConfigError("seed", seed, "one simulation at a time in a process: Trio's scheduler is global")
     _running.append(seed)
-    clock = VirtualClock(watchdog := Watchdog())
+    _watchdogs.append(watchdog := Watchdog())
+    clock = VirtualClock(watchdog.stops)
     try:
         with (
             counted_run(), repeatable_modules(seed), _seeded_scheduler(seed), _seeded_random(seed),
@@ -85,6 +88,7 @@ def run_simulation(
         raise
     finally:
         _running.clear()
+        _watchdogs.clear()
 
 
 def current_seed() -> int:
@@ -104,9 +108,8 @@ def limiting_time(time_limit: Duration | None) -> contextlib.AbstractContextMana
     Raises:
         ConfigError: the limit is not above 0, or no simulation is running.
     """
-    clock = trio.lowlevel.current_clock()
-    if isinstance(clock, VirtualClock) and clock.watchdog is not None:
-        return clock.watchdog.limited(time_limit, now=clock.current_time())
+    if _watchdogs:
+        return _watchdogs[0].limited(time_limit, now=trio.current_time())
     if time_limit is not None:
         raise ConfigError("time_limit", time_limit, "only inside of run_simulation")
     return contextlib.nullcontext()

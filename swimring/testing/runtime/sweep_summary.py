@@ -89,7 +89,7 @@ def sometimes(situation: str, condition: object = True) -> None:  # noqa: FBT002
         _run[0].situations[situation] |= bool(condition)
 
 
-def _checked(situation: str) -> str:
+def _checked(situation: object) -> str:
     if not (isinstance(situation, str) and situation):
         raise ConfigError(
             "situation", situation, 'a few words first, as in sometimes("a vote was repeated", tries > 1)'

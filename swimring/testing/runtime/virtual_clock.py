@@ -22,8 +22,6 @@ from .trio_internals import scheduler
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from .watchdog import Watchdog
-
 _LONG_SLEEP: Final = 999_999_999.0
 
 
@@ -61,9 +59,9 @@ class _Sleeper:
 class VirtualClock(trio.abc.Clock):
     """A clock that starts at zero and moves from deadline to deadline."""
 
-    def __init__(self, watchdog: Watchdog | None = None) -> None:
-        """Create a clock that asks ``watchdog`` before it jumps, or waits for ever."""
-        self.watchdog = watchdog
+    def __init__(self, stops: Callable[..., bool] | None = None) -> None:
+        """Create a clock that asks ``stops`` before it jumps, or waits for ever; see `Watchdog.stops`."""
+        self._stops = stops
         self.own_tasks: set[trio.lowlevel.Task | None] = set()
         """Tasks that only watch the test, so that their timers cannot end a deadlock."""
         self._now = 0.0
@@ -120,7 +118,7 @@ class VirtualClock(trio.abc.Clock):
                 return 0.0
             if runner.waiting_for_idle:
                 return _LONG_SLEEP
-            if self.watchdog is not None and self._is_stopped(self.watchdog, due, deadline):
+            if self._stops is not None and self._is_stopped(self._stops, due, deadline):
                 return 0.0
             if due == math.inf:
                 return _LONG_SLEEP
@@ -128,18 +126,16 @@ class VirtualClock(trio.abc.Clock):
         self._wake()
         return 0.0
 
-    def _is_stopped(self, watchdog: Watchdog, due: float, deadline: float) -> bool:
-        """Return whether ``watchdog`` ends the run instead of a jump to ``due``. Trio's next timer is ``deadline``."""
+    def _is_stopped(self, stops: Callable[..., bool], due: float, deadline: float) -> bool:
+        """Return whether the run ends instead of a jump to ``due``. Trio's next timer is ``deadline``."""
         sleepers = self._sleepers
-        if (
+        is_stuck = (
             deadline == math.inf
             and all(sleeper.task is None or sleeper.task in self.own_tasks for _, _, sleeper in sleepers)
             and all(alarm.is_own or alarm.due == math.inf for alarm in self._alarms)
-            and watchdog.stops_wait()
-        ):
-            return True
+        )
         is_own = bool(sleepers) and sleepers[0][0] == due and sleepers[0][2].task in self.own_tasks
-        return due != math.inf and watchdog.stops_jump(due, is_own=is_own)
+        return stops(due, is_own=is_own, is_stuck=is_stuck)
 
     def _next(self) -> float:
         """Return the time of the next alarm or sleeper."""

@@ -8,6 +8,7 @@ of the event loop are counted.
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 from collections import Counter, defaultdict
 from pathlib import Path
@@ -96,8 +97,18 @@ class Watchdog:
         finally:
             self.limit = before if self.failure is None else self.limit
 
-    def stops_jump(self, due: float, *, is_own: bool) -> bool:
-        """Return whether the run ends instead of a jump to ``due``; ``is_own`` if that timer is the simulation's."""
+    def stops(self, due: float, *, is_own: bool, is_stuck: bool) -> bool:
+        """Return whether the run ends instead of a jump of the clock.
+
+        Args:
+            due: the time of the next timer; infinite if there is none.
+            is_own: whether that timer only watches the test.
+            is_stuck: whether all timers do.
+        """
+        if is_stuck and not self._may_be_woken():
+            return self._end("every task waits, and no timer or packet is left that could wake one")
+        if due == math.inf:
+            return False
         if self.limit is not None:
             return due > self.limit and self._end("the test has not ended within its time_limit")
         if not is_own and (second := int(due)) != self._second:
@@ -106,12 +117,10 @@ class Watchdog:
             f"the test has not ended within {BUSY_SECONDS} busy seconds; time_limit= sets another limit"
         )
 
-    def stops_wait(self) -> bool:
-        """Return whether the run ends instead of waiting, because no task can run and none has a timer."""
+    def _may_be_woken(self) -> bool:
+        """Return whether the real world may wake a task."""
         new = (thread for thread in threading.enumerate() if thread not in self._threads)
-        if any(map(is_allowed_in, living_tasks())) or not all(isinstance(one, SimulatedThread) for one in new):
-            return False  # the real world may wake a task
-        return self._end("every task waits, and no timer or packet is left that could wake one")
+        return any(map(is_allowed_in, living_tasks())) or not all(isinstance(one, SimulatedThread) for one in new)
 
     def count_iterations(self, iterations: int) -> None:
         """Add ``iterations`` of the scheduler, and end the run if too many have passed at one virtual moment."""
