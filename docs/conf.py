@@ -1,21 +1,31 @@
 """How the documentation is built: Sphinx over Markdown pages, with the API reference from the docstrings."""
 
+import sys
+from pathlib import Path
+
 from sphinx.ext.napoleon import Config, GoogleDocstring
 
+from swimring import __version__
+
+sys.path.insert(0, str(Path(__file__).parent))
+
 project = "swimring"
+release = __version__
 author = "The swimring authors"
 copyright = "2026, the swimring authors"
-extensions = ["myst_parser", "sphinx.ext.autodoc"]
+extensions = ["myst_parser", "sphinx.ext.autodoc", "public_names"]
 myst_enable_extensions = ["colon_fence", "deflist"]
 myst_heading_anchors = 3
 exclude_patterns = ["_build"]
 html_theme = "furo"
-html_title = "swimring"
+html_title = f"swimring {release}"
 autodoc_member_order = "bysource"
 autodoc_typehints_format = "short"
 python_maximum_signature_line_length = 100
 # Signatures name types of other libraries and of internal modules, which have no page to link to.
 nitpick_ignore_regex = [("py:.*", ".*")]
+# Two public classes are named Span, and two Trace. A signature that names one of them links to the first.
+suppress_warnings = ["ref.python"]
 
 GOOGLE = Config(napoleon_use_ivar=True, napoleon_use_rtype=False, napoleon_attr_annotations=False)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tomllib
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -13,3 +14,11 @@ PAGES = sorted(page for page in DOCS.rglob("*.md") if page.relative_to(DOCS).par
 def test_the_pages_for_users_name_no_test_of_swimring() -> None:
     assert DOCS / "index.md" in PAGES
     assert [page.name for page in PAGES if re.search(r"`(test_\w+`|(pytest )?tests/)", page.read_text())] == []
+
+
+def test_the_table_of_extras_has_each_extra_with_its_packages() -> None:
+    extras = tomllib.loads((DOCS.parent / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    rows = dict(re.findall(r"(?m)^\| `(\w+)` \| .* \| (.*) \|$", (DOCS / "reference" / "extras.md").read_text()))
+    assert rows.keys() == extras.keys()
+    for name in extras.keys() - {"examples", "test"}:
+        assert set(rows[name].split(", ")) == {re.match(r"[\w-]+", one)[0] for one in extras[name]} - {"swimring"}

@@ -1,4 +1,4 @@
-"""The public names, and the programs in README."""
+"""The public names, and the programs in README and the guide."""
 
 from __future__ import annotations
 
@@ -34,30 +34,40 @@ def test_a_name_that_is_not_public_is_an_attribute_error() -> None:
         swimring.nothing_of_the_kind  # noqa: B018
 
 
-def programs_in_readme() -> dict[str, str]:
+def programs_in(page: str) -> dict[str, str]:
     """Return the code of each block that names its file, by that name."""
-    blocks = re.findall(r"```python\n# ([\w/]+\.py)\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n# ([\w/]+\.py)\n(.*?)```", (ROOT / page).read_text(), re.DOTALL)
     return dict(blocks)
 
 
-@pytest.mark.parametrize("program", ["examples/hello.py", "examples/counter.py", "examples/test_counter.py"])
-def test_the_programs_in_readme_are_the_examples(program: str) -> None:
+@pytest.mark.parametrize(
+    ("page", "program"),
+    [
+        ("README.md", "examples/likes.py"),
+        ("README.md", "examples/test_likes.py"),
+        ("docs/guide/services.md", "examples/hello.py"),
+        ("docs/guide/durable.md", "examples/counter.py"),
+        ("docs/guide/testing.md", "examples/test_counter.py"),
+    ],
+)
+def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, program: str) -> None:
     _docstring, _blank, code = (ROOT / program).read_text().partition("\n\n")
-    assert programs_in_readme()[program] == code
+    assert programs_in(page)[program] == code
 
 
 def test_the_first_program_in_readme_has_fifteen_lines() -> None:
-    program = programs_in_readme()["examples/hello.py"]
+    program = programs_in("README.md")["examples/likes.py"]
     assert len([line for line in program.splitlines() if line]) <= 15
 
 
 def test_the_test_in_readme_passes_where_readme_runs_it() -> None:
-    status, output = run_pytest(ROOT, "-W", "error", "examples/test_counter.py")
+    status, output = run_pytest(ROOT, "-W", "error", "examples/test_likes.py", "examples/test_counter.py")
     assert status == 0, output
 
 
-async def test_the_call_in_readme_is_answered() -> None:
-    block = re.search(r"```python\n(async with swimring\.open_node.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+async def test_the_call_in_the_guide_is_answered() -> None:
+    page = (ROOT / "docs" / "guide" / "calls.md").read_text()
+    block = re.search(r"```python\n(async with swimring\.open_node.*?)```", page, re.DOTALL)
     assert block is not None
     # Join no other node that runs on this machine.
     alone = functools.partial(swimring.open_node, name="alone", listen="127.0.0.1:0", join=["127.0.0.1:1"])

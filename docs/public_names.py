@@ -1,0 +1,87 @@
+"""The names that the table "What is public" promises, and the Sphinx directive that shows those of a module."""
+
+import ast
+import importlib
+import inspect
+import re
+from pathlib import Path
+
+TABLE = Path(__file__).parent / "reference" / "api" / "index.md"
+SHOWN_FIRST = ("swimring.errors", "swimring.node", "swimring.certificates", "swimring")
+"""A name that several modules export is shown under the first of these."""
+INHERITED = {"Node": "", "Mesh": "", "BlockingMesh": "", "Sets": "Service", "SortedSets": "Service"}
+"""Classes whose inherited members are shown, up to that base."""
+
+
+def names_by_module():
+    """Return the public names of each module. A module that cannot be imported fails the build."""
+    found = {}
+    rows = re.findall(r"(?m)^\| (`.*?) \| (.*?) \|$", TABLE.read_text().partition("## What is public")[2])
+    for modules, names in rows:
+        for module in re.findall(r"`(.*?)`", modules):
+            found[module] = exported(module) if names == "all" else re.findall(r"`(.*?)`", names)
+    return found
+
+
+def exported(name):
+    """Return `__all__` of a module, or else what it defines without an underscore."""
+    module = importlib.import_module(name)
+    if hasattr(module, "__all__"):
+        return list(module.__all__)
+    body = ast.parse(inspect.getsource(module)).body
+    defined = (getattr(one, "name", None) or getattr(getattr(one, "target", None), "id", "_") for one in body)
+    return [one for one in defined if not one.startswith("_")]
+
+
+def entries_of(module):
+    """Yield the lines of reStructuredText for the names of ``module`` that no other page shows."""
+    public = names_by_module()
+    order = [*SHOWN_FIRST, *(one for one in public if one not in SHOWN_FIRST)]
+    earlier = {
+        (name, id(getattr(importlib.import_module(other), name)))
+        for other in order[: order.index(module)]
+        for name in public[other]
+    }
+    yield from (f".. py:module:: {module}", "")
+    for name in public[module]:
+        value = getattr(importlib.import_module(module), name)
+        if (name, id(value)) in earlier:
+            continue
+        if inspect.isclass(value):
+            yield f".. auto{'exception' if issubclass(value, BaseException) else 'class'}:: {module}.{name}"
+            yield "   :members:"
+            if name in INHERITED:
+                yield f"   :inherited-members: {INHERITED[name]}"
+        elif inspect.isroutine(value):
+            yield f".. autofunction:: {module}.{name}"
+        else:
+            yield from data_entry(module, name)
+        yield ""
+
+
+def data_entry(module, name):
+    """Yield the entry of a constant or a type alias, with the docstring that follows it where it is defined."""
+    folder = Path(importlib.import_module("swimring").__file__).parent
+    pattern = re.compile(rf'(?ms)^{name}\b[^\n]*=(?:[^\n]*\n(?:[ )\]}}][^\n]*\n)*)"""(.*?)"""')
+    own = Path(importlib.import_module(module).__file__)
+    files = [own, *sorted(own.parent.rglob("*.py")), *sorted(folder.rglob("*.py"))]
+    text = next((found[1] for file in files if (found := pattern.search(file.read_text()))), "")
+    yield from (f".. py:data:: {name}", "", *(f"   {line}" for line in text.splitlines()))
+
+
+def setup(app):
+    """Add the directive ``public-names``."""
+    from docutils import nodes
+    from docutils.statemachine import StringList
+    from sphinx.util.docutils import SphinxDirective
+
+    class PublicNames(SphinxDirective):
+        required_arguments = 1
+
+        def run(self):
+            parent = nodes.container()
+            self.state.nested_parse(StringList(list(entries_of(self.arguments[0]))), 0, parent)
+            return parent.children
+
+    app.add_directive("public-names", PublicNames)
+    return {"parallel_read_safe": True}

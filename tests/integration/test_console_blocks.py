@@ -1,0 +1,150 @@
+"""README, the tutorial and the guide, followed from top to bottom as a reader does.
+
+Each command of a console block runs, and has to print the lines below it. ``...`` stands for any text. Ports, process
+numbers and durations may differ. `swimring dev` goes on in the first terminal: the lines below it, and a block without
+commands, are what that terminal shows among others, and ``^C`` ends it. A Python block whose first line names a file is
+saved, and a diff is applied to ``app.py``.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.support.hanging import HANGS
+from tests.support.processes import environment, started
+
+ROOT = Path(__file__).parents[2]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "tutorial").glob("*.md")), *sorted(ROOT.glob("docs/guide/*.md"))]
+INSTALLS = ("python3 -m venv ", ". .venv/bin/activate", ". ../.venv/bin/activate")
+"""Commands that make or enter the environment in which this test runs already. CI runs README's `nox` lines."""
+
+
+def pattern_of(shown: str) -> str:
+    """Return the regular expression for lines that a page shows."""
+    pattern = re.escape(shown).replace("\\\n", "\n").replace("\\.\\.\\.\n", "(?:.*\n)*").replace("\\.\\.\\.", ".*")
+    pattern = re.sub(r"(?<=127\\\.0\\\.0\\\.1:)\d+|(?<=process\\ )\d+", r"\\d+", pattern)
+    return re.sub(r"(?<=\\ in\\ )\d+\\\.\d+s", r"[\\d.]+s.*", pattern)
+
+
+class Reader:
+    def __init__(self, folder: Path, stack: AsyncExitStack) -> None:
+        self.folder, self._stack = folder, stack
+        self._environment = {**environment(), "COLUMNS": "200"}
+        self._environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        self._first_terminal = None
+        self._processes = {}
+        """By the number of a process on the page, the real one."""
+        self.compared = 0
+
+    def save(self, code: str) -> None:
+        title, _, body = code.partition("\n")
+        match title.split():
+            case ["#", name] if name.endswith(".py"):
+                (self.folder / name).write_text(body)
+            case ["#", "from", name]:
+                assert body in (self.folder / name).read_text()
+            case ["#", "at", "the", "end", "of", name]:
+                (self.folder / name).write_text(f"{(self.folder / name).read_text()}\n\n{body}")
+
+    def apply(self, diff: str) -> None:
+        old, new = ("".join(line[1:] for line in diff.splitlines(keepends=True) if line[0] == sign) for sign in "-+")
+        text = (self.folder / "app.py").read_text()
+        assert text.count(old) == 1
+        (self.folder / "app.py").write_text(text.replace(old, new))
+
+    async def follow(self, block: str) -> None:
+        before, *commands = re.split(r"(?m)^\$ ", block)
+        if before == "^C\n":
+            self._first_terminal.signal(signal.SIGINT)
+            await self._first_terminal.wait_ended()
+        else:
+            await self._read_first_terminal(before)
+        for command, _, shown in (one.partition("\n") for one in commands):
+            match shlex.split(command):
+                case _ if command.startswith(INSTALLS):
+                    assert not shown
+                case ["cd", name]:
+                    self.folder /= name
+                case ["kill", "-9", number]:
+                    os.kill(self._processes[number], signal.SIGKILL)
+                case ["swimring", "dev", *arguments]:
+                    dev = started("dev", *arguments, cwd=self.folder, environ=self._environment)
+                    self._first_terminal = await self._stack.enter_async_context(dev)
+                    self._stack.push_async_callback(self._stop, self._first_terminal)
+                    await self._read_first_terminal(shown)
+                case _:
+                    await self._run(command, shown)
+
+    async def _stop(self, terminal) -> None:
+        if terminal.process.returncode is None:  # the next page needs the ports
+            terminal.signal(signal.SIGINT)
+            await terminal.wait_ended()
+
+    async def _read_first_terminal(self, shown: str) -> None:
+        for line in shown.splitlines():
+            while not (found := re.findall(pattern_of(line), self._first_terminal.said)):
+                await self._first_terminal.wait_more()
+            if number := re.search(r"process (\d+)", line):
+                self._processes[number[1]] = int(re.search(r"process (\d+)", found[-1])[1])
+            self.compared += 1
+
+    async def _run(self, command: str, shown: str) -> None:
+        # On a terminal, curl draws no meter of its progress.
+        script = f'curl() {{ command curl --silent --show-error "$@"; echo; }}; {command}'
+        errors = subprocess.DEVNULL if command.startswith("python ") else subprocess.STDOUT  # a node logs there
+        done = await trio.run_process(
+            ["bash", "-c", script],
+            cwd=self.folder,
+            env=self._environment,
+            capture_stdout=True,
+            stderr=errors,
+            check=False,
+        )
+        printed = re.sub(r"(?m) +$", "", done.stdout.decode())
+        assert re.fullmatch(pattern_of(shown), printed), f"$ {command}\n{printed}\nThe page shows:\n{shown}"
+        assert bool(done.returncode) == bool(re.search(r"(?m)^swimring: |^\d+ failed", shown)), command
+        self.compared += 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+async def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
+    shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=shutil.ignore_patterns(".*", "__pycache__"))
+    with trio.fail_after(2 * HANGS):
+        async with AsyncExitStack() as stack:
+            reader = Reader(tmp_path, stack)
+            for kind, block in re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", page.read_text()):
+                match kind:
+                    case "python":
+                        reader.save(block)
+                    case "diff":
+                        reader.apply(block)
+                    case "console":
+                        await reader.follow(block)
+    assert reader.compared
+
+
+@pytest.mark.parametrize(
+    ("shown", "printed", "is_same"),
+    [
+        ("2\n", "4\n", False),
+        ("2\n", "2\n2\n", False),
+        ("...\n1 passed in 0.61s\n", ".  [100%]\n1 passed in 12.00s\n", True),
+        ("...\n1 passed in 0.61s\n", "F\n1 failed in 0.61s\n", False),
+        ("n3 at 127.0.0.1:7981\n", "n3 at 127.0.0.1:7979\n", True),
+        ("n3 at 127.0.0.1:7981\n", "n2 at 127.0.0.1:7981\n", False),
+    ],
+)
+def test_only_ports_processes_and_durations_may_differ(shown, printed, is_same):
+    assert bool(re.fullmatch(pattern_of(shown), printed)) == is_same
