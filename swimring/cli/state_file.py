@@ -140,8 +140,9 @@ def read_line(text: str) -> Line:
                 entry = Entry(key=key_bytes(_from_json(key)), state=encode(_from_json(state)), reminders=reminders)
                 return _with_summaries(entry, rest.get("records"), rest.get("receipts"))
             case {"key": key, **rest} if rest and rest.keys() <= {"records", "receipts"}:
-                records = [_read_record(one) for one in rest.get("records", ())]
-                receipts = [_read_receipt(one) for one in rest.get("receipts", ())]
+                lists = cast("dict[str, Any]", rest)
+                records = [_read_record(one) for one in lists.get("records", ())]
+                receipts = [_read_receipt(one) for one in lists.get("receipts", ())]
                 return RecordsLine(key=key_bytes(_from_json(key)), records=records, receipts=receipts)
     except json.JSONDecodeError as error:
         raise DamagedLine(f"no JSON at column {error.colno}: {error.msg}") from error

@@ -12,7 +12,7 @@ from .sql_records import IS_CURRENT, OURS, SqlRecords
 
 if TYPE_CHECKING:
     import sqlite3
-    from collections.abc import Callable, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Mapping, Sequence
 
     from swimring.state import StateKey
 
@@ -78,8 +78,12 @@ class SqliteRecords(SqlRecords):
 
     async def write_heads(self, service: str, lives: Mapping[bytes, bytes], ends_in: float, /) -> None:
         """See `RecordStorage.write_heads`."""
-        heads = [((service, key), [RecordEdit(life, HEAD, b"", ends_in)]) for life, key in lives.items()]
-        await self._commit(lambda: [self._put_records(*head) for head in heads])
+
+        def write() -> None:
+            for life, key in lives.items():
+                self._put_records((service, key), [RecordEdit(life, HEAD, b"", ends_in)])
+
+        await self._commit(write)
 
     async def stage_records(self, key: StateKey, life: bytes, edits: Sequence[RecordEdit], ends_in: float, /) -> bool:
         """See `RecordStorage.stage_records`."""
@@ -117,7 +121,12 @@ class SqliteRecords(SqlRecords):
 
     async def write_entries(self, writes: Sequence[Reindex], /) -> None:
         """See `RecordStorage.write_entries`."""
-        await self._commit(lambda: [self._put_entries(*write) for write in writes])
+
+        def write() -> None:
+            for one in writes:
+                self._put_entries(*one)
+
+        await self._commit(write)
 
     async def _delete(self, table: str, selection: str, values: Values) -> int:
         statement = f"DELETE FROM {table} WHERE rowid IN (SELECT rowid FROM {table} e WHERE {selection})"
@@ -125,13 +134,12 @@ class SqliteRecords(SqlRecords):
 
     # --------------------------------------------------------------------------------------- in the writing thread
 
-    def _put_records(self, key: StateKey, edits: Iterable[RecordEdit]) -> None:
-        for life, place, value, ends_in in edits:
-            record = self._cluster, key[0], life, place
-            if value is None:
-                self._writer.execute(f"DELETE FROM swimring_records WHERE {_RECORD}", record)
-            else:
-                self._writer.execute(_PUT_RECORD, (*record, key[1], ends_in, value))
+    def _put_records(self, key: StateKey, edits: Sequence[RecordEdit]) -> None:
+        ours = self._cluster, key[0]
+        puts = [(*ours, life, place, key[1], ends, value) for life, place, value, ends in edits if value is not None]
+        self._writer.executemany(_PUT_RECORD, puts)
+        if deletes := [(*ours, edit.life, edit.place) for edit in edits if edit.value is None]:
+            self._writer.executemany(f"DELETE FROM swimring_records WHERE {_RECORD}", deletes)
 
     def _put_entries(self, key: StateKey, sequence: int, entries: Mapping[str, bytes | None]) -> None:
         self._writer.executemany(_PUT_ENTRY, [(*entry, self._cluster, *key, sequence) for entry in entries.items()])

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from swimring import CallError, HandlerFailed, Reminder, Request, Service
+from swimring import CallError, HandlerFailed, NodeClosed, Reminder, Request, Service
 
 LASTING = ("k0", "k1")
 KEYS = (*LASTING, "deleted")
@@ -150,7 +150,7 @@ class AuditedRecords:
     async def _burst(self, node, key, number, rng):
         async def one(number):
             await trio.sleep(rng.uniform(0, 0.03))
-            with suppress(CallError):
+            with suppress(CallError, NodeClosed):
                 await (self.append(node, key, number, self.appends[1]) if number % 2 else node.call(self.peek, key, 0))
 
         async with trio.open_nursery() as nursery:

@@ -128,7 +128,14 @@ PLANTED = {
     "appends are visible before their commit": (OpenRecords, "acknowledged", property(lambda one: one.log.written)),
     "appends are visible before their acknowledgement": (key_records, "combine", show_all_stored),
 }
-FOUND_BY = {}
+FOUND_BY = {
+    "a refused save writes records": 7,
+    "no undo after an error": 1,
+    "no undo after a refused state": 1,
+    "edits go with an earlier state": 1,
+    "a deletion keeps the life": 1,
+    "appends are visible before their acknowledgement": 4,
+}
 """Seeds that are known to find them."""
 
 

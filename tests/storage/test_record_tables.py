@@ -1,0 +1,183 @@
+"""The tables of records and indexes in real databases: rights, races, the view, a pooler and fail-over."""
+
+import json
+import random
+import sqlite3
+from contextlib import closing
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from decimal import Decimal
+from pathlib import Path
+
+import psycopg
+import pytest
+import trio
+
+from swimring import CallError, ConfigError, Request, Service
+from swimring.identity import Fence
+from swimring.storage import Existing, RecordEdit, Reindex, Save, Span, open_storage
+from swimring.storage.postgres import SCHEMA
+from swimring.storage.postgres_records import RECORDS_SCHEMA
+from tests.support.audited_records import AuditedRecords
+from tests.support.durable_chats import Chats
+from tests.support.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
+from tests.support.postgres_server import PASSWORD
+
+pytestmark = pytest.mark.slow
+
+LIFE, ALL = b"1" * 16, Span(first=b"", end=b"\xff", limit=100)
+SAVE = Save(key=("chats", b"k"), fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)
+
+
+@pytest.fixture
+def database(postgres):
+    return postgres.new_database()
+
+
+async def test_a_user_without_rights_gets_the_statements_to_run_and_needs_none_for_other_programs(postgres, database):
+    for statement in (
+        f"CREATE USER {database} PASSWORD '{PASSWORD}'",
+        SCHEMA,
+        f"GRANT SELECT ON swimring_storage TO {database}",
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON swimring_states TO {database}",
+        "REVOKE CREATE ON SCHEMA public FROM PUBLIC",
+    ):
+        postgres.execute(statement, database=database)
+    url, chats = postgres.url(database, f"{database}:{PASSWORD}"), Chats()
+
+    async def refusal():
+        with pytest.raises(ConfigError) as caught:
+            async with open_nodes(1, chats.service, storage=url):
+                pass
+        return str(caught.value)
+
+    async with open_nodes(1, (plain := Chats(records=False, find_by=())).service, storage=url) as (node,):
+        await node.call(plain.name, "k", "ada")
+    create, _, grant = (await refusal()).partition("with:\n")[2].rpartition("\n")
+    postgres.execute(create, database=database)
+    assert grant in await refusal()
+    postgres.execute(grant, database=database)
+    async with open_nodes(1, chats.service, storage=url) as (node,):
+        assert await node.call(chats.say, "k", "a") == 1
+        assert [*(await node.find(chats.keys, {"user": "ada"})).states] == ["k"]
+
+
+def test_the_manual_has_the_tables():
+    assert RECORDS_SCHEMA in (Path(__file__).parents[2] / "docs/concepts/records.md").read_text()
+
+
+async def test_nodes_that_start_at_once_create_the_tables_once(postgres, database):
+    async def start():
+        async with open_storage(postgres.url(database), cluster="c") as storage:
+            await storage.prepare_records()
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(start)
+
+
+async def behind_a_transaction(postgres, database, statements, write):
+    """Return the result of ``write``, which waits for a transaction with ``statements`` that is committed meanwhile."""
+    results = []
+
+    async def run():
+        results.append(await write())
+
+    with psycopg.connect(postgres.url(database)) as other:
+        other.execute(statements)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run)
+            while not other.execute("SELECT FROM pg_locks WHERE NOT granted").fetchall():  # noqa: ASYNC110 - no event
+                await trio.sleep(0.002)
+            other.commit()
+    return results[0]
+
+
+async def test_a_save_that_would_miss_the_record_of_an_earlier_one_in_its_delete_is_refused(postgres, database):
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+        await storage.save([SAVE])
+        earlier = f"""UPDATE swimring_states SET sequence = 2;
+            INSERT INTO swimring_records VALUES ('c', 'chats', '{LIFE.decode()}', 'a', 'k', NULL, 'v')"""
+        later = replace(SAVE, sequence=3, records=[RecordEdit(LIFE, b"a", None)])
+        (is_saved,) = await behind_a_transaction(postgres, database, earlier, lambda: storage.save([later]))
+        # On a busy machine the save gives up its wait, and succeeds in a second statement.
+        assert is_saved == (not (await storage.read_records("chats", LIFE, ALL)).items)
+
+
+async def test_a_pass_does_not_replace_the_entry_of_a_save_that_is_committed_meanwhile(postgres, database, monkeypatch):
+    monkeypatch.setattr("swimring.storage.postgres_primary.LOCK_WAIT", 10.0)
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+        await storage.save([replace(SAVE, entries={"i": b"1"})])
+        later = "UPDATE swimring_states SET sequence = 2; UPDATE swimring_entries SET sequence = 2, entry = '2'"
+        write = [Reindex(SAVE.key, 1, {"i": b"1"})]
+        await behind_a_transaction(postgres, database, later, lambda: storage.write_entries(write))
+        (item,) = (await storage.read_entries("chats", "i", ALL, Existing())).items
+        assert (item.place, item.value) == (b"2", b"one")
+
+
+@dataclass
+class Order:
+    customer: str = ""
+    total: Decimal = Decimal(0)
+    placed: datetime | None = None
+    is_paid: bool = False
+
+
+@pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
+async def test_the_view_has_the_fields_of_the_current_states_as_json(kind, request, tmp_path):
+    app = Service("orders")
+    app.own_keys(Order, durable=True, find_by=[("customer", "placed"), ("is_paid", "total")])
+
+    @app.on("put")
+    async def put(request: Request, order: Order | None) -> None:
+        request.own.state = order or Order()
+        await (request.own.checkpoint() if order else request.own.delete())
+
+    where = tmp_path / "orders.sqlite"
+    if kind == "postgresql":
+        postgres, database = request.getfixturevalue("postgres"), request.getfixturevalue("database")
+        where = postgres.url(database)
+    placed = datetime(2030, 1, 1, tzinfo=UTC)
+    async with open_nodes(1, app, storage=where) as (node,):
+        await node.call(put, "zoë", Order('Zoë "\N{BANANA}"', Decimal("9.90"), placed, is_paid=True))
+        await node.call(put, b"\xff\0", Order("\0" + "x" * 100_000, Decimal("1e6000")))
+        for order in (Order("deleted"), None):
+            await node.call(put, "deleted", order)
+    query = "SELECT key, fields FROM swimring_fields WHERE service = 'orders' ORDER BY key"
+    if kind == "postgresql":
+        rows = dict(postgres.execute(query, database=database))
+    else:
+        with closing(sqlite3.connect(where)) as connection:
+            rows = {key: json.loads(fields) for key, fields in connection.execute(query)}
+    assert [*rows] == ["\\xff\ufffd", "zoë"]
+    assert datetime.fromisoformat(rows["zoë"].pop("placed")) == placed
+    assert rows["zoë"] == {"customer": 'Zoë "\N{BANANA}"', "is_paid": True, "total": 9.9}
+
+
+async def test_records_and_searches_work_behind_a_pooler(postgres, database):
+    audited = AuditedRecords()
+    with postgres.pooled(database) as url:
+        async with open_nodes(2, audited.service, storage=url) as nodes:
+            for number in range(40):
+                await audited.call(nodes[number % 2], number, random.Random(number))
+            await audited.check_end(nodes[0])
+    assert audited.findings == []
+
+
+@pytest.mark.parametrize("way", WAYS)
+async def test_no_record_is_lost_and_no_search_is_stale_through_a_switch_over(replicated, way):  # noqa: F811
+    audited = AuditedRecords()
+
+    async def work(node, number):
+        try:
+            await audited.call(node, number, random.Random(number))
+        except CallError:
+            return False
+
+    async with open_nodes(3, audited.service, storage=replicated.url) as nodes:
+        await audited.search(nodes[0])
+        await switch_over_under_load(replicated, way, nodes, work, callers=6, rounds=10)
+        await audited.check_end(nodes[1])
+    assert (audited.findings, audited.searches > 4) == ([], True)

@@ -1,0 +1,11 @@
+"""examples/assistant: its chaos test passes, here under one seed."""
+
+import pytest
+
+from tests.support.pytest_process import ROOT, run_pytest
+
+
+@pytest.mark.slow
+def test_the_assistant_loses_no_token():
+    _, output = run_pytest(ROOT, "examples/assistant", "--swimring-seeds", "1")
+    assert "1 passed" in output
