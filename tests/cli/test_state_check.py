@@ -18,7 +18,7 @@ from typing import Annotated
 from annotated_types import Ge
 
 from swimring import Reminder, Service, upgrade
-from swimring.recipes import Cache, KeyValue, Presence, Sets, SortedSets, Topics
+from swimring.recipes import Cache, KeyValue, Presence, Sets, SortedSets, Topics, Workflows
 
 @upgrade(2, lambda old: {"cents": old["euros"] * 100}, down=lambda new: {"euros": new["cents"] // 100})
 @dataclass
@@ -38,7 +38,8 @@ class Page:
         assert self.text != "boomboom"
 
 bank = Service("bank")
-wallets, cards = bank.own_keys(Wallet, keys=re.compile("^w")), bank.own_keys(list[Card], keys=re.compile("^c"))
+wallets = bank.own_keys(Wallet, keys=re.compile("^w"), durable=True)
+cards = bank.own_keys(list[Card], keys=re.compile("^c"))
 pages = bank.own_keys(Page, keys=re.compile("^p"))
 
 @wallets.on_reminder("pay")
@@ -48,11 +49,19 @@ async def pay(request, reminder: Reminder[Wallet]): ...
 def is_modest(wallet):
     assert wallet.cents < 10**6, "too rich"
 
+wallets.records("history", Wallet)
+
 async def load(key): ...
 
+orders = Workflows("orders")
+orders.signal("paid", Wallet)
+
+@orders.workflow("buy")
+async def buy(run, wallet: Wallet) -> Wallet: ...
+
 app = [
-    bank, KeyValue("kv", Wallet), Cache("cache", Wallet, load=load, fresh_for=1), Topics("news", Wallet, keep=1),
-    Presence("room", Wallet), Sets("tags", Card), SortedSets("scores", Card),
+    bank, orders, KeyValue("kv", Wallet), Cache("cache", Wallet, load=load, fresh_for=1),
+    Topics("news", Wallet, keep=1), Presence("room", Wallet), Sets("tags", Card), SortedSets("scores", Card),
 ]
 """
 GOOD, BAD, FINE = {"euros": 2}, {"dollars": 2}, {"cents": 150, "$upgraded": 2}
@@ -130,6 +139,12 @@ STATES = {
     "news": lambda value: topic_log(value, archived=False),
     "news archive": lambda value: topic_log(value, archived=True),
     "room": lambda value: {"entries": {"1": {"id": "1", "place": "a", "name": "b", "payload": {"$cbor": value}}}},
+    "orders argument": lambda value: {"workflow": "buy", "arguments": {"wallet": {"$cbor": value}}},
+    "orders result": lambda value: {"workflow": "buy", "status": "done", "result": {"value": {"$cbor": value}}},
+    "orders signal": lambda value: {
+        "workflow": "buy",
+        "signals": [{"name": "paid", "value": {"$cbor": value}, "arrived": 1}],
+    },
 }
 
 
@@ -139,6 +154,23 @@ def test_the_values_of_recipes_are_tried(check, name):
     refused, not_restored = problems(check, export(name.split()[0], *entries))
     assert ("key 1:" in refused, "KeyError" in refused) == (True, True)
     assert ("key 2:" in not_restored, "do not restore" in not_restored) == (True, True)
+
+
+def test_records_are_tried(check):
+    header, entry, end = export("bank", {"key": "w1", "state": GOOD, "records": {"count": 3, "last_ids": {}}})
+    records = {
+        "key": "w1",
+        "records": [["history", number, value] for number, value in enumerate([GOOD, BAD, FINE], 1)],
+    }
+    refused, not_restored = problems(check, [header | {"version": 2}, records, entry, end])
+    assert ("record 2 of history" in refused, "KeyError" in refused) == (True, True)
+    assert ("record 3 of history" in not_restored, "do not restore" in not_restored) == (True, True)
+
+
+def test_a_run_that_has_not_ended_needs_its_workflow(check):
+    states = {"workflow": "sell"}, {"workflow": "sell", "status": "done", "ended": 1}, {}
+    (problem,) = problems(check, export("orders", *({"key": "k", "state": state} for state in states)))
+    assert "line 2: orders, key k: the program has no workflow sell" in problem
 
 
 @pytest.mark.parametrize(("service", "score"), [("tags", None), ("scores", 1.0)])

@@ -5,6 +5,7 @@ and for services of one's own. All cases of a test share one cluster, since star
 """
 
 # ruff: noqa: TID251 - real nodes need the real clock
+import itertools
 import json
 import re
 import signal
@@ -195,7 +196,7 @@ class NodeProcess:
 
 @pytest.fixture(scope="module")
 def rolled(postgres, tmp_path_factory):
-    """Replace two nodes of 0.3 by those of today, and back. After each change, each key is read and written."""
+    """Replace two nodes of 0.3 by those of today, back, and one again. After each step, each key is used."""
     folder, story = tmp_path_factory.mktemp("rolled"), Outcomes("rolled")
     old, storage = extract(RELEASES[2], folder / "release", "swimring"), postgres.url(postgres.new_database())
     with open_ways(cluster="rolled") as ways, ExitStack() as stack:
@@ -222,9 +223,8 @@ def rolled(postgres, tmp_path_factory):
         wait_rings()
         try:
             story.each("on 0.3", lambda key: use(key, "blocking"))
-            for (source, name), way in zip(
-                [(ROOT, "new0"), (ROOT, "new1"), (old, "back0"), (old, "back1")], WAYS, strict=True
-            ):
+            steps = [(ROOT, "new0"), (ROOT, "new1"), (old, "back0"), (old, "back1"), (ROOT, "again")]
+            for (source, name), way in zip(steps, itertools.cycle(WAYS)):
                 start(source, name)
                 wait_rings()
                 nodes.pop(0).stop()

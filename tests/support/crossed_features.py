@@ -82,12 +82,47 @@ class Shop(Service):
             return baskets.of(request).view.items
 
 
+delivered = Shop("delivered", durable=True)
+"""Where workflows put their items."""
+
+
+@dataclass
+class Shelf:
+    title: str = ""
+
+
+class Archive(Service):
+    """A service of one's own with records, whose keys are found by an index."""
+
+    def __init__(self, name, *, durable):
+        super().__init__(name)
+        self.shelves = shelves = self.own_keys(Shelf, durable=durable, find_by=["title"])
+        records = shelves.records("items", Item)
+
+        @self.on("add", once=True)
+        async def add(request: Request, item: Item) -> None:
+            shelves.of(request).state.title = f"of {request.key}"
+            records.of(request).append(item)
+
+        @self.on("items", idempotent=True, shared=True)
+        async def items(request: Request) -> list[Item]:
+            return [record.value for record in await records.of(request).page()]
+
+    async def search(self, caller, key):
+        found = await caller.find(self.shelves, {"title": f"of {key}"})
+        return [await calling("items")(self, caller, one) for one in found.states]
+
+
+def endpoint_of(service, command):
+    (endpoint,) = (one for one in service.public_endpoints if one.cmd == command)
+    return endpoint
+
+
 def calling(command):
     """Return a function that calls a handler of a service of one's own."""
 
     async def call(service, caller, key, *arguments):
-        (endpoint,) = (one for one in service.public_endpoints if one.cmd == command)
-        return await caller.call(endpoint, key, *arguments)
+        return await caller.call(endpoint_of(service, command), key, *arguments)
 
     return call
 
@@ -110,6 +145,23 @@ def make_schedule(name, **durable):
     for key in KEYS:
         jobs.run(key, every=365 * 86_400)(collect)
     return jobs
+
+
+def make_workflows(name, *, durable):
+    flows = swimring.recipes.Workflows(name)
+    added = flows.signal("added", Item, public=True)
+
+    @flows.workflow("collect")
+    async def collect(run: swimring.recipes.WorkflowRun, basket: str) -> None:
+        while True:
+            await run.call(endpoint_of(delivered, "add"), basket, await run.wait(added))
+
+    return flows
+
+
+async def start_and_signal(flows, caller, key, item):
+    await calling("collect")(flows, caller, key, key)
+    await calling("added")(flows, caller, key, item)
 
 
 def through_source(method, command):
@@ -224,6 +276,15 @@ FEATURES = {
     "schedule": Feature(
         make_schedule, *through_source(Schedule.start, "start"), Schedule.status, posting("status"), "names", lags=True
     ),
+    "records": Feature(
+        Archive, calling("add"), posting("add", "item"), Archive.search, posting("items"), has_memory=False, is_new=True
+    ),
+    "workflows": Feature(
+        make_workflows, start_and_signal,
+        lambda web, key, item: (web.post("collect", key, basket=key), web.post("added", key, value=item)),
+        lambda _flows, caller, key: calling("items")(delivered, caller, key),
+        lambda web, key: web.of(delivered).post("items", key), lags=True, has_memory=False, is_new=True,
+    ),
 }  # fmt: skip
 
 CASES = {
@@ -236,4 +297,4 @@ CASES = {
     if applies and (IS_TODAY or not feature.is_new)
 }
 """Each feature with its service, in memory and durable."""
-services = [source, *(service for _, service in CASES.values())]
+services = [source, delivered, *(service for _, service in CASES.values())]

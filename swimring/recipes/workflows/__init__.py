@@ -254,7 +254,9 @@ class Workflows(Service):
             keep=keep,
         )
         self._workflows: dict[str, Workflow[..., Any]] = {}
+        self._signals: dict[str, Serializer[Any]] = {}
         self._keys = RunKeys(self, at_once=at_once, open_runner=self._open_runner)
+        self._keys.states.on_check(self._check_run)
         self._operator = OperatorCommands(self, self._keys)
         self._register_reports()
         self._register_gauges()
@@ -306,8 +308,23 @@ class Workflows(Service):
             state.signals.append(WaitingSignal(name, raw, request.node.host.wall_ms() / 1000))
             await keys.wake(request)
 
-        endpoint = self.on(name, once=True)(send)
+        endpoint, self._signals[name] = self.on(name, once=True)(send), serializer
         return Signal(name=name, endpoint=endpoint if public else self.internal(endpoint), serializer=serializer)
+
+    def _check_run(self, state: RunState) -> None:
+        """Try the values of a run. Only a replay could tell the types of the results in its journal."""
+        if (workflow := self._workflows.get(state.workflow)) is None:
+            if state.workflow and not state.has_ended:
+                raise SwimringError(f"the program has no workflow {state.workflow}")
+            return
+        signature = signature_of(workflow.function)
+        if state.status != "done":  # a failed run may be retried
+            signature.dump(signature.load(state.arguments))
+        elif state.result is not None:
+            signature.result.dump(signature.result.load(state.result.value))
+        for signal in state.signals:
+            if (serializer := self._signals.get(signal.name)) is not None:
+                serializer.dump(serializer.load(signal.value))
 
     def started_by(self, keys: OwnedKeys[Any]) -> None:
         """Let handlers of ``keys`` pass their state to `Workflow.start`, so that a write and a start are atomic."""
