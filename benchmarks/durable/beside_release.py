@@ -61,19 +61,18 @@ class Cluster:
             assert await self._mesh.call(durable_service.add, f"k{key}") <= self._counts[key], "a count is wrong"
 
     async def measure(self, callers, seconds):
-        """Return the increments a second, and the microseconds of the nodes and of the database for each."""
-        rng = random.Random(0)
+        """Return the increments a second, and for each the microseconds of nodes, database, client, and all three."""
+        rng, parts = random.Random(0), (self._nodes, self._database, [os.getpid()])
 
         def draw_keys():
             while time.perf_counter() < began + seconds:
                 yield rng.randrange(KEYS)
 
-        before = self._counts.total(), processor_time(self._nodes), processor_time(self._database)
-        began = time.perf_counter()
+        counted, before, began = self._counts.total(), list(map(processor_time, parts)), time.perf_counter()
         await asyncio.gather(*(self._add(draw_keys()) for _ in range(callers)))
-        count = self._counts.total() - before[0]
-        nodes, database = processor_time(self._nodes) - before[1], processor_time(self._database) - before[2]
-        return count / (time.perf_counter() - began), nodes / count * 1e6, database / count * 1e6
+        count = self._counts.total() - counted
+        used = [(processor_time(part) - start) / count * 1e6 for part, start in zip(parts, before, strict=True)]
+        return count / (time.perf_counter() - began), *used, sum(used)
 
 
 async def compare(released, given):
@@ -84,7 +83,9 @@ async def compare(released, given):
         rounds = [[await one.measure(given.callers, given.seconds) for one in clusters] for _ in range(given.rounds)]
     print(f"medians of {given.rounds} rounds; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     print("| | 0.3 | today | ratio |\n|---|---:|---:|---:|")
-    for at, name in enumerate(("increments a second", "µs in the nodes", "µs in PostgreSQL")):
+    for at, name in enumerate(
+        ("increments a second", "µs in the nodes", "µs in PostgreSQL", "µs in the client", "µs in all")
+    ):
         before, now = (median(found[side][at] for found in rounds) for side in range(2))
         print(f"| {name} | {before:,.0f} | {now:,.0f} | {median(new[at] / old[at] for old, new in rounds):.2f} |")
 

@@ -47,6 +47,8 @@ _PRELUDE: Final = """SELECT current_setting('transaction_read_only') = 'off',
 _PRELUDE_OF_PREPARED: Final = f"""{_PRELUDE},
     set_config('plan_cache_mode', 'force_generic_plan', true), set_config('enable_seqscan', 'off', true)"""
 
+_TEXT: Final = pq.Format.TEXT
+_BINARY: Final = pq.Format.BINARY
 _SUCCESS: Final = frozenset({pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK})
 
 
@@ -116,9 +118,11 @@ class Connection:
         Raises:
             StatementFailed: the server has answered with an error.
         """
-        steps: list[tuple[_Statement, Values, bool]] = [(_parse(_READ_COMMITTED), {}, True)] if writes else []
-        prelude = _parse(_PRELUDE_OF_PREPARED if prepare else _PRELUDE)
-        steps += (prelude, {"lock_timeout": f"{lock_wait * 1000:.0f}"}, True), (_parse(statement), values, prepare)
+        # Nothing is sent until all is encoded, so a value that cannot be encoded leaves no half of a pipeline behind.
+        steps = (
+            *_prelude(writes=writes, prepare=prepare, lock_wait=lock_wait),
+            _bind(statement, values, prepare=prepare),
+        )
         try:
             results = await self._run_pipeline(steps)
         except StatementFailed as error:
@@ -131,21 +135,18 @@ class Connection:
         self.is_writable = results[-2].get_value(0, 0) != b"\0"
         return _decode(results[-1])
 
-    async def _run_pipeline(self, steps: Sequence[tuple[_Statement, Values, bool]]) -> list[PGresult]:
-        for statement, _, prepare in steps:
+    async def _run_pipeline(self, steps: Sequence[_Step]) -> list[PGresult]:
+        for statement, prepare, _, _ in steps:
             if prepare and self._prepared is not None and statement.name not in self._prepared:
                 await self._prepare(statement)
                 self._prepared.add(statement.name)
-        # Nothing is sent until all is encoded, so a value that cannot be encoded leaves no half of a pipeline behind.
-        encoded = [[values[name] for name in statement.parameters] for statement, values, _ in steps]
-        arguments = [([_encode(value) for value in some], [_format_of(value) for value in some]) for some in encoded]
         self._check_open()
         self._is_unreplicated = False
-        for (statement, _, prepare), (parameters, formats) in zip(steps, arguments, strict=True):
+        for statement, prepare, parameters, formats in steps:
             if prepare and self._prepared is not None:
-                self._link.send_query_prepared(statement.name, parameters, formats, pq.Format.BINARY)
+                self._link.send_query_prepared(statement.name, parameters, formats, _BINARY)
             else:
-                self._link.send_query_params(statement.text, parameters, None, formats, pq.Format.BINARY)
+                self._link.send_query_params(statement.text, parameters, None, formats, _BINARY)
         return await self._exchange()
 
     async def _prepare(self, statement: _Statement) -> None:
@@ -241,11 +242,35 @@ def _parse(statement: str) -> _Statement:
     return _Statement(text.encode(), tuple(names), name.encode())
 
 
+class _Step(NamedTuple):
+    """A statement of a pipeline, with its encoded values."""
+
+    statement: _Statement
+    prepare: bool
+    parameters: list[bytes]
+    formats: list[pq.Format]
+
+
+def _bind(text: str, values: Values, *, prepare: bool) -> _Step:
+    statement = _parse(text)
+    given = [values[name] for name in statement.parameters]
+    return _Step(statement, prepare, list(map(_encode, given)), [_TEXT if one == [] else _BINARY for one in given])
+
+
+@lru_cache(maxsize=32)
+def _prelude(*, writes: bool, prepare: bool, lock_wait: float) -> tuple[_Step, ...]:
+    settings = {"lock_timeout": f"{lock_wait * 1000:.0f}"}
+    last = _bind(_PRELUDE_OF_PREPARED if prepare else _PRELUDE, settings, prepare=True)
+    return (_bind(_READ_COMMITTED, {}, prepare=True), last) if writes else (last,)
+
+
 # -------------------------------------------------------------------------------------- the binary format of values
 
 _INT4: Final = struct.Struct(">i")
 _INT8: Final = struct.Struct(">q")
 _FLOAT8: Final = struct.Struct(">d")
+_ARRAY: Final = struct.Struct(">5i")
+"""The head of an array: dimensions, whether it may have nulls, type of the items, length, first index."""
 _NULL: Final = _INT4.pack(-1)
 _ENCODERS: Final[dict[type, tuple[int, Callable[[Any], bytes]]]] = {
     bool: (16, struct.Struct("?").pack),
@@ -267,20 +292,16 @@ _DECODERS: Final[dict[int, Callable[[bytes], Any]]] = {
 }
 
 
-def _format_of(value: object) -> pq.Format:
-    return pq.Format.TEXT if value == [] else pq.Format.BINARY
-
-
 def _encode(value: object) -> bytes:
     if not isinstance(value, list):
         return _ENCODERS[type(value)][1](value)
     if not value:
         return b"{}"  # as text, which needs no type
     oid, encode = _ENCODERS[type(value[0])]
-    parts = [struct.pack(">5i", 1, 1, oid, len(value), 1)]  # one dimension that counts from 1, maybe with nulls
-    for item in value:
-        parts += (_NULL,) if item is None else (_INT4.pack(len(raw := encode(item))), raw)
-    return b"".join(parts)
+    # Most arrays of a batch repeat one value, such as the service or the owner.
+    items, times = (value[:1], len(value)) if value.count(value[0]) == len(value) else (value, 1)
+    parts = [_NULL if item is None else _INT4.pack(len(raw := encode(item))) + raw for item in items]
+    return _ARRAY.pack(1, 1, oid, len(value), 1) + b"".join(parts) * times
 
 
 def _decode(result: PGresult) -> Rows:
