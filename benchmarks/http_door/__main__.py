@@ -137,32 +137,38 @@ def measure_calls(systems, rounds, seconds, connections):
             show(f"{kind} calls, {at_once} connections", found, "{:7,.0f} a second,", "{:6,.0f} µs of processor time,")
 
 
-def wait_all(pages, count, among=None):
-    """Read until each page has the event with ``count``. ``among`` are the descriptors of some of them."""
-    event, left, until = b"data: %d\n" % count, set(among or pages.get_map()), time.monotonic() + PATIENCE
+def open_page(system):
+    """Return the socket of a stream whose first event has come."""
+    request = f"GET /counter/watch?key=live HTTP/1.1\r\nHost: localhost\r\nCookie: {COOKIE}\r\n\r\n".encode()
+    while True:
+        page, received = socket.create_connection(("127.0.0.1", system.port), PATIENCE), b""
+        page.sendall(request)
+        while more := page.recv(65536):
+            if b"data: " in (received := received + more):
+                return page
+        page.close()  # on a busy machine the server's idle timer can come first. A browser tries again, too.
+
+
+def wait_all(pages, count):
+    """Read until each page has the event with ``count``."""
+    event, left, until = b"data: %d\n" % count, set(pages.get_map()), time.monotonic() + PATIENCE
     while left:
         assert time.monotonic() < until, f"{len(left)} pages lack {event}"
         for page, _ in pages.select(1):
             page.data.extend(received := page.fileobj.recv(65536))
-            assert received, f"the server has closed {page.fileobj} after {page.data}"
+            assert received, f"the server has closed a stream after {page.data}"
             if event in page.data:
                 page.data.clear()
                 left.discard(page.fd)
 
 
 def measure_events(stack, systems, rounds):
-    request = f"GET /counter/watch?key=live HTTP/1.1\r\nHost: localhost\r\nCookie: {COOKIE}\r\n\r\n".encode()
     pages, memory, found = {}, {}, defaultdict(list)
     for name, system in systems.items():
-        pages[name], before, count = selectors.DefaultSelector(), system.memory(), system.add("live")
-        for _ in range(PAGES // 10):
-            some = [stack.enter_context(socket.create_connection(("127.0.0.1", system.port))) for _ in range(10)]
-            for page in some:
-                page.sendall(request)
-                pages[name].register(page, selectors.EVENT_READ, bytearray())
-            wait_all(pages[name], count, among=[page.fileno() for page in some])
+        pages[name], before = selectors.DefaultSelector(), system.memory()
+        for _ in range(PAGES):
+            pages[name].register(stack.enter_context(open_page(system)), selectors.EVENT_READ, bytearray())
         memory[name] = (system.memory() - before) / PAGES
-        print(f"{name} has its pages", file=sys.stderr)
     for _ in range(3 * rounds):
         for name, system in systems.items():
             before, began = system.processor_time(), time.perf_counter()
