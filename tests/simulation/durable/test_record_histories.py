@@ -134,6 +134,7 @@ FOUND_BY = {
     "no undo after a refused state": 1,
     "edits go with an earlier state": 1,
     "a deletion keeps the life": 1,
+    "no check after a read": 3,
     "appends are visible before their acknowledgement": 4,
 }
 """Seeds that are known to find them."""
