@@ -235,6 +235,43 @@ async def test_what_the_test_awaits_through_a_killed_node_raises(cluster, end):
         await fails(NodeClosed, lambda node: node.call(wait, "tea"))
 
 
+@pytest.mark.parametrize("after", [0.1, 0.7, 1.5])
+async def test_a_block_of_own_ends_with_its_killed_node_while_it_claims_or_saves(cluster, after):
+    await cluster.start(2, app)
+    await cluster.settled()
+    owner = cluster.owner_of("job")
+
+    async def work(node):
+        with contextlib.suppress(NodeClosed):
+            async with node.own("job", int, replicas=1) as own:
+                while True:
+                    await own.checkpoint(1)
+
+    with cluster.latency(0.2, 0.2), trio.fail_after(after + 2):
+        async with trio.open_nursery() as nursery:
+            for node in cluster.nodes:  # the other one waits for the key
+                nursery.start_soon(work, node.node)
+            await trio.sleep(after)
+            for node in sorted(cluster.nodes, key=lambda node: node is owner):
+                node.freeze()
+
+
+async def test_a_task_that_is_started_in_a_killed_process_never_runs(cluster):
+    async def program(*, task_status):
+        async with trio.open_nursery() as nursery:
+            task_status.started(nursery)
+            await trio.sleep_forever()
+
+    async def save(effects):
+        effects.append("saved")
+
+    process = await cluster.run("db", program)
+    process.crash()
+    process.started.start_soon(save, effects := [])
+    await trio.sleep(1)
+    assert effects == []
+
+
 async def test_subscriptions_of_the_test_end_with_a_killed_node(cluster):
     topics, room = Topics("topics", int), Presence("room", int)
     one, _ = await cluster.start(2, topics, room)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from swimring.ownership import Own
 from swimring.testing.runtime.call_sites import runs_code_of_user
 
 from .resource_report import connections_of
@@ -59,6 +60,14 @@ def end_waits_in(node: Node) -> None:
         connection._end()
     node.ownership.close()
     node.ownership.stop()
+    leases = node.ownership._leases
+    for lease in leases:
+        if lease.holder is None:
+            leases.release(lease)  # it is being claimed
+        elif isinstance(lease.holder, Own):
+            leases.finish(lease)  # which cancels the block of `Node.own`, and a checkpoint that waits in it
     node._wiring.tracking.close()
-    node._rebalancer.close()
+    rings = node._rebalancer
+    rings._follow(rings._members, rings.snapshot.kept)  # a new snapshot wakes the tasks that wait for a key
+    rings.close()
     node._gossiper.close()

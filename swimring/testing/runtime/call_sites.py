@@ -226,7 +226,7 @@ def _find_in(task: trio.lowlevel.Task, primitive: str) -> CallSite | None:
     for frame, line in reversed(list(task.iter_await_frames())):
         if origin_of(frame.f_code.co_filename) is Origin.USER:
             return _call_site(frame, called, line=line)
-        if origin_of(frame.f_code.co_filename) is Origin.OURS:
+        if origin_of(frame.f_code.co_filename) in {Origin.OURS, Origin.LIBRARY}:
             called = _outer_name(frame, primitive) or called
     return None
 

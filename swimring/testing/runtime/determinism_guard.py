@@ -53,7 +53,7 @@ _CLOCK: Final = "the clock of a simulation is trio.current_time(), a node's is r
 _SLEEP: Final = "await trio.sleep(...), which takes no time here"
 _DICE: Final = "draw from request.node.host.rng or .entropy(size), or from the module random, which are seeded here"
 _FILE: Final = "keep it in request.node.store, whose disk is simulated here"
-_SOCKET: Final = "use the simulated network: calls, cluster.network.at(host), or without strict the sockets of Trio"
+_SOCKET: Final = "use the simulated network: nodes of cluster.start, or without strict the sockets of Trio or anyio"
 _THREAD: Final = "virtual time would jump past it: await instead, or use trio.to_thread.run_sync, which is simulated"
 _BLOCKED: Final = "the event loop stands still while a thread runs, so wait by trio.from_thread.run or time.sleep"
 

@@ -76,6 +76,7 @@ def kill_tasks(find: Callable[[], Iterable[trio.lowlevel.Task]]) -> None:
     held = _held.get(None)
     if held is None:
         _held.set(held := _HeldTasks())
+        trio.lowlevel.add_instrument(held)
         scheduler.GLOBAL_RUN_CONTEXT.runner.spawn_impl(held.unwind_at_the_end, (), _system(), None, system_task=True)
     tasks = list(find())
     current = trio.lowlevel.current_task() if trio.lowlevel.in_trio_task() else None
@@ -116,7 +117,7 @@ class _AfterThisStep(trio.abc.Instrument):
         self._function()
 
 
-class _HeldTasks:
+class _HeldTasks(trio.abc.Instrument):
     """The killed tasks of one event loop."""
 
     def __init__(self) -> None:
@@ -136,6 +137,11 @@ class _HeldTasks:
             interrupt(task)  # a task that stayed in the queue of a lock or a channel would take from living ones
         for once in [once for once, task in reversed(_at_kill.items()) if is_killed(task)]:
             once.close()
+
+    def task_spawned(self, task: trio.lowlevel.Task) -> None:
+        """Hold a task that the test starts through a killed node: it could still reach the storage."""
+        if task.parent_nursery is not None and is_killed(task.parent_nursery.parent_task) and not self.is_unwinding:
+            self.add([task])
 
     def forget(self, task: trio.lowlevel.Task) -> None:
         del self.tasks[task]

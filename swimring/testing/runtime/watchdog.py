@@ -176,5 +176,7 @@ def _place_of(task: trio.lowlevel.Task) -> tuple[bool, str]:
         return True, task.name
     index = (of_user or telling)[-1]
     code, line = frames[index]
-    awaited = f", awaits {frames[index + 1][0].co_qualname}" if index + 1 < len(frames) else ""
+    awaited = "".join(
+        f", awaits {inner.co_qualname.rpartition('<locals>.')[2]}" for inner, _ in frames[index + 1 :][:1]
+    )
     return not of_user, f"{code.co_filename}:{line}, in {code.co_qualname}{awaited}"
