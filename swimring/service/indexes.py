@@ -12,9 +12,10 @@ import inspect
 import json
 import re
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import TYPE_CHECKING, Any, Final, Literal, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, get_args, get_origin, get_type_hints
 from uuid import UUID
 
 from swimring.codec import upgrade_versions
@@ -23,6 +24,10 @@ from swimring.state import Span
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, Sequence
+
+    from swimring.identity import Key
+
+S = TypeVar("S")
 
 MAX_INDEXES: Final = 8
 MAX_FIELDS: Final = 4
@@ -35,6 +40,16 @@ _KINDS: Final = (
     "None, a bool, a finite number, str, bytes, UUID, date, time, timedelta, a datetime with a time zone, or an enum "
     "of these"
 )
+
+
+@dataclass(frozen=True)
+class Found(Generic[S]):
+    """One page of a search."""
+
+    states: dict[Key, S]
+    """The states by key, in the order of the search."""
+    after: str | None
+    """The argument ``after`` for the next page, which may be empty; None behind the last page."""
 
 
 class Indexes:

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from swimring.codec import UnknownFields
     from swimring.state import RecordId
 
-    from .keyed_state import KeyedRequest, KeyState, OwnedKeys
-
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
@@ -99,27 +97,26 @@ class Records(Generic[T]):
     """One kind of records that each key of an `own_keys` has: made by `OwnedKeys.records`.
 
     Attributes:
-        owned: the declaration of the keys.
         name: the name under which the records are stored.
         form: converts a value to bytes and back.
     """
 
-    def __init__(self, owned: OwnedKeys[Any], name: str, kind: type[T]) -> None:
-        """Made by `OwnedKeys.records`."""
-        self.owned: Final = owned
+    def __init__(self, name: str, kind: type[T], *, service: str, own_of: Callable[[Any], Any]) -> None:
+        """Made by `OwnedKeys.records`, whose `OwnedKeys.of` is ``own_of``."""
+        self._service, self._own_of = service, own_of
         self.name: Final = name
-        self.form: Final = StateForm(kind, setting=f"records {name} of {owned.service}")
+        self.form: Final = StateForm(kind, setting=f"records {name} of {service}")
 
     def __repr__(self) -> str:
-        return f"<Records {self.name} of {self.owned.service}>"
+        return f"<Records {self.name} of {self._service}>"
 
-    def of(self, request: KeyedRequest) -> KeyRecords[T]:
+    def of(self, request: object) -> KeyRecords[T]:
         """Return these records of the key that ``request`` is for.
 
         Raises:
             ConfigError: as for `OwnedKeys.of`.
         """
-        return KeyRecords(self, self.owned.of(request), getattr(request, "message", {}).get(POSITION))
+        return KeyRecords(self, self._own_of(request), getattr(request, "message", {}).get(POSITION))
 
 
 class KeyRecords(Generic[T]):
@@ -132,10 +129,11 @@ class KeyRecords(Generic[T]):
     stored value does not fit the type.
     """
 
-    def __init__(self, declared: Records[T], own: KeyState[Any], position: object = None) -> None:
-        """Made by `Records.of`. ``position`` is that of a caller that resumes its stream."""
+    def __init__(self, declared: Records[T], own: Any, position: object = None) -> None:
+        """Made by `Records.of` with the `KeyState`, and the ``position`` of a caller that resumes its stream."""
         self._position = position
         self._name, self._form, self._own = declared.name, declared.form, own
+        self._keeper: RecordKeeper
         self._keeper, self._may_edit = own.open_records()
 
     def __repr__(self) -> str:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import base64
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from swimring.errors import ConfigError, NoSuchHandler, RemoteProtocolError
 
+from .indexes import Found
 from .key_pages import to_key
 from .keyed_state import OwnedKeys
 from .records import check_limit
@@ -15,20 +15,9 @@ from .records import check_limit
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
-    from swimring.identity import Key
     from swimring.state import Span
 
 S = TypeVar("S")
-
-
-@dataclass(frozen=True)
-class Found(Generic[S]):
-    """One page of a search."""
-
-    states: dict[Key, S]
-    """The states by key, in the order of the search."""
-    after: str | None
-    """The argument ``after`` for the next page, which may be empty; None behind the last page."""
 
 
 async def find(

@@ -18,7 +18,7 @@ IS_ANSWERED = f"return {ANSWERS}.length === arguments[0] && !document.getElement
 TITLES = "return [...document.querySelectorAll('#list a')].map((one) => one.textContent).join() === arguments[0]"
 
 
-async def test_no_token_is_lost_when_the_page_reloads_or_processes_are_killed_amid_an_answer(monkeypatch, tmp_path):
+async def test_no_token_is_lost_when_the_page_reloads_or_the_owner_is_killed_amid_an_answer(monkeypatch, tmp_path):
     monkeypatch.setenv("SWIMRING_STORAGE", str(tmp_path / "assistant.sqlite"))
     port, questions = free_port(), ["Is <b>this</b> safe?", "Und warum? \N{BANANA}"]
     command = "run", "examples.assistant.chats:app", "--workers", "3", "--name", "chat", "--admin", "off"
@@ -39,8 +39,8 @@ async def test_no_token_is_lost_when_the_page_reloads_or_processes_are_killed_am
 
             await browser.run(ASK, questions[1])
             await browser.until(IS_AMID, 2)
-            for number in range(1, 4):  # one of them writes the answer, and one has the stream of the page
-                os.kill(workers.process_of(f"chat-{number}"), signal.SIGKILL)
+            key = await browser.run("return `${localStorage.assistantUser}/${location.hash.slice(1)}`")
+            os.kill(workers.process_of(mesh.lookup(key, chats.app).name), signal.SIGKILL)
             await browser.until(IS_ANSWERED, 2)
             assert await browser.run(f"return {ANSWERS}") == ["".join(model.answer_to(one)) for one in questions]
             (tmp_path / "page.png").write_bytes(await browser.picture())

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, StateUnavailable, StorageError
 from swimring.identity import check_name
+from swimring.ownership.open_records import NUMBER_SIZE, RECEIPT_LASTS
 from swimring.state import HEAD, LIFE_SIZE, MAX_STATE_BYTES, Mark, RecordEdit, Span, place_of, read_place, span_of
 from swimring.storage import PAGE_ROWS, Existing
 
-from .open_records import NUMBER_SIZE, RECEIPT_LASTS
 from .row_content import read_stored
 
 if TYPE_CHECKING:

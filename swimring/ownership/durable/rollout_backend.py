@@ -141,7 +141,7 @@ class RolloutBackend(DurableBackend):
         lease = row.lease
         copy = replace(copy, fence=lease.fence, sequence=sequence, written=None if is_write else copy.last_write)
         if lease.records is not None:
-            lease.records.take((copy.state, copy.answers, copy.reminders))
+            lease.records.take(copy.state)
         row.set_newest(copy)
         row.was_sole = not row.in_memory
         try:

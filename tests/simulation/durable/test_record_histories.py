@@ -12,8 +12,8 @@ import trio
 from swimring import CallError, NodeClosed
 from swimring.codec import decode
 from swimring.ownership.durable.index_passes import IndexPasses
-from swimring.ownership.durable.open_records import OpenRecords
 from swimring.ownership.durable.row_content import read_stored
+from swimring.ownership.durable.row_records import RowRecords
 from swimring.ownership.kept_state import KeptState
 from swimring.ownership.once_calls import Change
 from swimring.service import records as key_records
@@ -124,8 +124,8 @@ PLANTED = {
     "edits alone are not saved": (KeptState, "_has_edits", False),
     "an acknowledgement covers unsent edits": (RecordLog, "acknowledge", lambda log, _: acknowledge(log, log.written)),
     "a lacking member is ignored": (IndexPasses, "lacking", lambda *_: None),
-    "no check after a read": (OpenRecords, "fetch", fetch_without_a_check),
-    "appends are visible before their commit": (OpenRecords, "acknowledged", property(lambda one: one.log.written)),
+    "no check after a read": (RowRecords, "fetch", fetch_without_a_check),
+    "appends are visible before their commit": (RowRecords, "acknowledged", property(lambda one: one.log.written)),
     "appends are visible before their acknowledgement": (key_records, "combine", show_all_stored),
 }
 FOUND_BY = {

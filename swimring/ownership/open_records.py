@@ -1,13 +1,6 @@
 """The records and the receipts of one open durable key, between its handlers and its row.
 
-`RecordLog` has the edits. This module pairs them with the state of each save, and reads the stored ones. A read is
-followed by a check of the fence, and not preceded by one:
-
-    old owner                      storage               new owner
-    take, for this call ---------> fence 7
-                                   fence 8   <---------- take; deletes record 5 in a save
-    read: record 5 is missing <---                       but the old owner's state still refers to it
-    check finds 8 <---------------                       so the read fails, and no handler acts on that mixture
+`RecordLog` has the edits. This module pairs them with the state of each save. `RowRecords` reads the stored ones.
 
 A *receipt* is the answer of a call that takes effect once, after the row has dropped it. Receipts are records of a life
 of their own, which outlasts the key. Each ends by its own time.
@@ -15,21 +8,17 @@ of their own, which outlasts the key. Each ends by its own time.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from swimring.errors import ConfigError, OwnershipLost, StorageError
 from swimring.service import RecordKeeper
-from swimring.state import MAX_REMINDERS, NO_STATE, Mark, Point, RecordEdit, RecordLog, Span, end_of
+from swimring.state import NO_STATE, Mark, Point, RecordEdit, RecordLog, Span, end_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from swimring.ownership.lease import Content
-
-    from .storage_client import OpenRow, StorageClient
+    from swimring.errors import OwnershipLost
 
 RECEIPT_LASTS: Final = 8 * 86_400.0
 NUMBER_SIZE: Final = 8
@@ -63,21 +52,11 @@ class OpenRecords(RecordKeeper):
         saved: that of `OpenRow.saved`.
     """
 
-    def __init__(
-        self,
-        row: OpenRow,
-        client: StorageClient,
-        mark: Mark,
-        *,
-        has_expired: bool,
-        new_life: Callable[[], bytes],
-        is_in_memory: Callable[[], bool],
-    ) -> None:
-        """Begin with the mark that the take has found. ``is_in_memory`` is whether a member keeps the key there."""
+    def __init__(self, mark: Mark, *, has_expired: bool, new_life: Callable[[], bytes]) -> None:
+        """Begin with the mark that the take has found."""
         start = Point(b"", {}, 0) if has_expired else Point(mark.life, mark.last_ids, mark.rewrites)
         super().__init__(RecordLog(start, new_life=new_life))
-        self._row, self._client = row, client
-        self._new_life, self._is_in_memory = new_life, is_in_memory
+        self._new_life = new_life
         self._expired = mark.life if has_expired else b""
         """The life that the row still names, although its key has expired. The next save ends it."""
         self._receipts, self._receipt_count = mark.receipts, mark.receipt_count
@@ -88,12 +67,11 @@ class OpenRecords(RecordKeeper):
 
     # ----------------------------------------------------------------------------------------------------------- saves
 
-    def take(self, content: Content) -> Content:
-        """Pair the content of a copy that is being made with the last write of the records, and return it."""
-        if content[0] == NO_STATE and self.log.written.life:  # a deletion that no handler has made
+    def take(self, state: bytes) -> None:
+        """Pair the state of a copy that is being made with the last write of the records."""
+        if state == NO_STATE and self.log.written.life:  # a deletion that no handler has made
             self.log.write(deletes=True)
         self.taken = Snapshot(self.log.written, self._receipts, self._receipt_count)
-        return content
 
     def edits_for(self, snapshot: Snapshot) -> list[RecordEdit]:
         """Return what a save of ``snapshot`` has to write."""
@@ -142,29 +120,6 @@ class OpenRecords(RecordKeeper):
     def acknowledged(self) -> Point:
         """See `RecordKeeper.acknowledged`."""
         return self.log.kept
-
-    def check_editable(self) -> None:
-        """Refuse edits that a copy in memory would lack, or whose mark no release could read."""
-        owned, newest = self._row.owned, self._row.newest
-        if self._is_in_memory():
-            allowed = "finish the roll that turns durable on, before the program uses records"
-            raise ConfigError(f"records of {owned.service}", "a member keeps these keys in memory", allowed)
-        if newest is not None and len(newest.reminders) >= MAX_REMINDERS:
-            allowed = f"a key with records has at most {MAX_REMINDERS - 1}"
-            raise ConfigError(f"records of {owned.service}", f"{MAX_REMINDERS} reminders", allowed)
-
-    async def fetch(self, life: bytes, span: Span | None) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """See `RecordKeeper.fetch`."""
-        if span is None:
-            await trio.lowlevel.checkpoint()
-            return [], None
-        client, (service, key) = self._client, self._row.lease.state_key
-        try:
-            found = await client.read("records", partial(client.record_storage.read_records, service, life, span))
-        except StorageError as error:  # not `StateUnavailable`, which would promise that the handler has not begun
-            raise OwnershipLost(str(error), key=key, owner=self._row.lease.fence.owner) from None
-        await client.check(self._row, since=client.sent)
-        return [(item.place, item.value or b"") for item in found.items], found.after
 
     async def wait_acknowledged(self) -> bool:
         """See `RecordKeeper.wait_acknowledged`."""

@@ -1,0 +1,67 @@
+"""The reads of the records of an open key. Each is followed by a check of the fence, and not preceded by one.
+
+old owner                      storage               new owner
+take, for this call ---------> fence 7
+fence 8   <---------- take; deletes record 5 in a save
+read: record 5 is missing <---                       but the old owner's state still refers to it
+check finds 8 <---------------                       so the read fails, and no handler acts on that mixture
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+
+from swimring.errors import ConfigError, OwnershipLost, StorageError
+from swimring.ownership.open_records import OpenRecords
+from swimring.state import MAX_REMINDERS
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from swimring.state import Mark, Span
+
+    from .storage_client import OpenRow, StorageClient
+
+
+class RowRecords(OpenRecords):
+    """The records of one `OpenRow`."""
+
+    def __init__(
+        self,
+        row: OpenRow,
+        client: StorageClient,
+        mark: Mark,
+        *,
+        has_expired: bool,
+        new_life: Callable[[], bytes],
+        is_in_memory: Callable[[], bool],
+    ) -> None:
+        """``is_in_memory`` returns whether a member keeps the key there."""
+        super().__init__(mark, has_expired=has_expired, new_life=new_life)
+        self._row, self._client, self._is_in_memory = row, client, is_in_memory
+
+    def check_editable(self) -> None:
+        """Refuse edits that a copy in memory would lack, or whose mark no release could read."""
+        owned, newest = self._row.owned, self._row.newest
+        if self._is_in_memory():
+            allowed = "finish the roll that turns durable on, before the program uses records"
+            raise ConfigError(f"records of {owned.service}", "a member keeps these keys in memory", allowed)
+        if newest is not None and len(newest.reminders) >= MAX_REMINDERS:
+            allowed = f"a key with records has at most {MAX_REMINDERS - 1}"
+            raise ConfigError(f"records of {owned.service}", f"{MAX_REMINDERS} reminders", allowed)
+
+    async def fetch(self, life: bytes, span: Span | None) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """See `RecordKeeper.fetch`."""
+        if span is None:
+            await trio.lowlevel.checkpoint()
+            return [], None
+        client, (service, key) = self._client, self._row.lease.state_key
+        try:
+            found = await client.read("records", partial(client.record_storage.read_records, service, life, span))
+        except StorageError as error:  # not `StateUnavailable`, which would promise that the handler has not begun
+            raise OwnershipLost(str(error), key=key, owner=self._row.lease.fence.owner) from None
+        await client.check(self._row, since=client.sent)
+        return [(item.place, item.value or b"") for item in found.items], found.after
