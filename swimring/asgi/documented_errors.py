@@ -43,7 +43,7 @@ _ONLY_REFUSALS: Final = frozenset({401, 415, 422})
 
 def error_responses(endpoint: BaseEndpoint[...]) -> dict[int | str, dict[str, Any]]:
     """Return the argument ``responses`` of FastAPI for the route of ``endpoint``."""
-    schemas = Schemas()
+    schemas = Schemas(web=True)
     declared = {} if endpoint.has_items else _declared_problems(endpoint, schemas)
     responses: dict[int | str, dict[str, Any]] = {}
     for status, description in (_OF_STREAMS if endpoint.has_items else _OF_CALLS).items():

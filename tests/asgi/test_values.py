@@ -24,6 +24,7 @@ from swimring import Channel, Converted, Request, Service, Stored, asgi, upgrade
 from swimring.asgi import handler_fields
 from swimring.codec import json_values
 from tests.support.asgi_program import running_program
+from tests.support.changed_wallets import to_cents, to_euros
 from tests.support.simulated_nodes import simulated
 from tests.support.stored_values import Hashed, digest
 
@@ -226,6 +227,33 @@ async def test_a_web_client_has_the_present_version_of_a_class(network):
         for name, kind in kinds.items():
             assert await echo.assert_arrives(name, '{"cents": 1200}', kind(cents=1200)) == {"cents": 1200}
             await echo.assert_refused(name, '{"euros": 12}')
+        assert b"upgraded" not in (await echo.web.fetch("GET", "/openapi.json")).body
+
+
+@pytest.mark.parametrize("down", [None, to_euros])
+@simulated
+async def test_a_declared_error_reaches_a_web_client_in_its_present_version(network, down):
+    wallet = upgrade(2, to_cents, down=down)(dataclasses.make_dataclass("Wallet", [("cents", int)]))
+    echo = Echo({})
+
+    @echo.service.error
+    @upgrade(2, to_cents, down=down)
+    @dataclass
+    class TooDear(Exception):
+        cents: int
+
+    @echo.service.error
+    class TooPoor(Exception):
+        def __init__(self, has: wallet, name: str):
+            self.has, self.name = has, name
+
+    @echo.service.on("buy")
+    async def buy(request: Request, *, is_dear: bool) -> None:
+        raise TooDear(1200) if is_dear else TooPoor(wallet(1200), "ada")
+
+    async with echo.served(network):
+        answers = [(await echo.web.post("/echo/buy", {"is_dear": is_dear})).json for is_dear in (True, False)]
+        assert [one["error"] for one in answers] == [{"cents": 1200}, {"has": {"cents": 1200}, "name": "ada"}]
         assert b"upgraded" not in (await echo.web.fetch("GET", "/openapi.json")).body
 
 
