@@ -44,13 +44,14 @@ class Departures:
     wait, and three calls that outlast the longest of these waits refute it.
     """
 
-    __slots__ = ("_first", "_last", "_longest", "_outlasted", "_recent", "_time", "_until", "_waited")
+    __slots__ = ("_first", "_last", "_longest", "_many_at", "_outlasted", "_recent", "_time", "_until", "_waited")
 
     def __init__(self) -> None:
         """Start without calls."""
         self._recent = 0  # a bit for each of the last calls, set if it was given up
         self._outlasted = 0  # the same, set if it stayed for longer than `_longest`
         self._first = self._last = -math.inf  # when the current series of departures began, and its last sign
+        self._many_at = -math.inf  # when three of the last calls had last been given up
         self._longest = math.inf  # the longest wait in that series
         self._time = self._waited = 0.0
         self._until = -math.inf
@@ -63,7 +64,7 @@ class Departures:
             self._outlasted = (self._outlasted << 1 | outlasts) & _LAST_CALLS
             if self._outlasted.bit_count() >= _DEPARTURES:
                 self._recent = self._outlasted = 0
-                self._last = self._until = -math.inf
+                self._last = self._many_at = self._until = -math.inf
                 self._longest = math.inf
         return outlasts
 
@@ -79,7 +80,10 @@ class Departures:
             self._first, self._longest = now, 0.0
         self._last, self._longest = now, max(self._longest, waited)
         self._recent = (self._recent << 1 | 1) & _LAST_CALLS
-        if self._recent.bit_count() < _DEPARTURES or now < self._first + PATIENCE * waited:
+        if self._recent.bit_count() >= _DEPARTURES:
+            self._many_at = now
+        # One more departure confirms it. Once a line is full, most callers leave during their handler, unseen here.
+        if now > self._many_at + SIMILAR * waited or now < self._first + PATIENCE * waited:
             return False
         if self.patience(time, now=now) == math.inf:
             self._time, self._waited, self._until = time, waited, now + PROOF_LASTS

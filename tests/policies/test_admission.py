@@ -64,6 +64,15 @@ def test_callers_that_leave_at_one_moment_prove_nothing():
     assert not proof.refuses(waited=0.15, time=30, now=0)
 
 
+def test_one_later_departure_confirms_many_at_one_moment():
+    proof = OverloadProof()
+    for _ in range(3):
+        proof.cancelled(waited=1, time=30, now=0)
+    assert not any(proof.refuses(waited=0.99, time=30, now=0.5) for _ in range(50))
+    proof.cancelled(waited=1, time=30, now=0.6)
+    assert proof.refuses(waited=0.6, time=30, now=0.6)
+
+
 def test_three_calls_that_outlast_those_who_leave_end_their_patience():
     proof = OverloadProof()
     for now in range(3):
