@@ -134,6 +134,20 @@ def test_an_old_node_that_returns_after_the_move_gets_the_rows(after):
     run_simulation(main, seed=1)
 
 
+def test_an_old_node_waits_for_a_row_while_the_storage_does_not_answer():
+    async def main():
+        async with roll(3) as (cluster, _, _, last):
+            with cluster.storage_away():
+                await restart_with(last, old)
+                await cluster.settled()
+                key = next(key for key in KEYS if cluster.owner_of(key) is last)
+                with pytest.raises(trio.TooSlowError), trio.fail_after(15):
+                    await old.get(last.node, key)
+            assert await old.add(last.node, key, 1) == 1001
+
+    run_simulation(main, seed=1)
+
+
 @pytest.mark.parametrize(("after", "openings"), [(5, 4), (70, 1), (70, 4)])
 def test_a_state_that_an_old_node_began_blank_replaces_no_row(after, openings, caplog):
     """With several openings, the blank state has had more writes than the row, and no longer shows how it began."""
