@@ -68,8 +68,9 @@ class StorageProof:
     @property
     def _copyable(self) -> Storage | None:
         """The storage, if a copy would have its id. That of SQLite contains the inode of its file."""
-        storage = self._storage.opened
-        return storage if isinstance(storage, SqlStorage) and storage.kind == "postgresql" else None
+        if (storage := self._storage.opened) is None or storage.kind != "postgresql":
+            return None
+        return storage if isinstance(storage, SqlStorage) else None
 
     def guard(self, storage: Storage) -> Storage:
         """Return the storage for the keys of this node: its statements wait for the proof, and fail with it."""
