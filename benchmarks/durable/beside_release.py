@@ -17,7 +17,6 @@ import time
 from collections import Counter
 from contextlib import AsyncExitStack
 from pathlib import Path
-from statistics import median
 
 from benchmarks.chaos import durable_service
 from benchmarks.chaos.durable import open_database
@@ -61,7 +60,7 @@ class Cluster:
             assert await self._mesh.call(durable_service.add, f"k{key}") <= self._counts[key], "a count is wrong"
 
     async def measure(self, callers, seconds):
-        """Return the increments a second, and for each the microseconds of nodes, database, client, and all three."""
+        """Return the number of increments, their seconds, and the processor time of nodes, database and client."""
         rng, parts = random.Random(0), (self._nodes, self._database, [os.getpid()])
 
         def draw_keys():
@@ -70,9 +69,13 @@ class Cluster:
 
         counted, before, began = self._counts.total(), list(map(processor_time, parts)), time.perf_counter()
         await asyncio.gather(*(self._add(draw_keys()) for _ in range(callers)))
-        count = self._counts.total() - counted
-        used = [(processor_time(part) - start) / count * 1e6 for part, start in zip(parts, before, strict=True)]
-        return count / (time.perf_counter() - began), *used, sum(used)
+        used = [processor_time(part) - start for part, start in zip(parts, before, strict=True)]
+        return self._counts.total() - counted, time.perf_counter() - began, *used
+
+
+def figures_of(turns):
+    count, seconds, *used = map(sum, zip(*turns, strict=True))
+    return count / seconds, *(part / count * 1e6 for part in (*used, sum(used)))
 
 
 async def compare(released, given):
@@ -81,13 +84,11 @@ async def compare(released, given):
         for cluster, source in zip(clusters, (released, ROOT), strict=True):
             await cluster.start(stack, source)
         rounds = [[await one.measure(given.callers, given.seconds) for one in clusters] for _ in range(given.rounds)]
-    print(f"medians of {given.rounds} rounds; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
+    print(f"{given.rounds} rounds; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     print("| | 0.3 | today | ratio |\n|---|---:|---:|---:|")
-    for at, name in enumerate(
-        ("increments a second", "µs in the nodes", "µs in PostgreSQL", "µs in the client", "µs in all")
-    ):
-        before, now = (median(found[side][at] for found in rounds) for side in range(2))
-        print(f"| {name} | {before:,.0f} | {now:,.0f} | {median(new[at] / old[at] for old, new in rounds):.2f} |")
+    names = "increments a second", "µs in the nodes", "µs in PostgreSQL", "µs in the client", "µs in all"
+    for name, before, now in zip(names, *map(figures_of, zip(*rounds, strict=True)), strict=True):
+        print(f"| {name} | {before:,.0f} | {now:,.0f} | {now / before:.2f} |")
 
 
 def main():
