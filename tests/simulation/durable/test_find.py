@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service, StateUnavailable, upgrade
+from swimring.observe import metrics
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.network.packet_faults import Latency
 from swimring.testing.storage.database import StorageTrouble
@@ -133,7 +134,10 @@ def test_a_state_whose_property_raises_is_saved_in_no_index_and_logged(caplog):
         for key, seats in (("a", 2), ("b", 2), ("b", 0)):
             await node.call(shop.put, key, Event(seats=seats))
         assert await keys(node, shop.events, {"share": 0.5}) == await keys(node, shop.events, order="city") == ["a"]
-        assert node.ownership_statistics().storage.unindexed_states == 1
+        families = metrics._storage(node.ownership_statistics().storage)
+        values = {sample.name: sample.value for family in families for sample in family.samples}
+        assert values["swimring_unindexed_states_total"] == values["swimring_index_passes_total"] == 1
+        assert values["swimring_incomplete_indexes"] == values["swimring_record_edits_total"] == 0
         assert sorted([key async for key in node.keys(shop.events)]) == ["a", "b"]
 
     in_cluster(scenario)

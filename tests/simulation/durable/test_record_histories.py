@@ -19,6 +19,7 @@ from swimring.ownership.once_calls import Change
 from swimring.service import records as key_records
 from swimring.state import Point, RecordLog, read_place
 from swimring.testing import Outcome, SimulatedDatabase, current_seed, dice
+from swimring.testing.storage.database import SimulatedStorage
 from tests.support.audited_records import KEYS, AuditedRecords
 from tests.support.planted_bugs import is_found
 from tests.support.quick_profile import QUICK
@@ -97,6 +98,12 @@ def save_records_anyway(database, one):
     return save(database, one)
 
 
+async def answer_late(storage, saves, save=SimulatedStorage.save):
+    results = await save(storage, saves)
+    await trio.sleep(0.2)
+    return results
+
+
 def restore_only_the_state(key):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(KeptState, "undo_edits", lambda *_: None)
@@ -135,7 +142,6 @@ FOUND_BY = {
     "edits go with an earlier state": 1,
     "a deletion keeps the life": 1,
     "no check after a read": 3,
-    "appends are visible before their acknowledgement": 4,
 }
 """Seeds that are known to find them."""
 
@@ -144,4 +150,6 @@ FOUND_BY = {
 @pytest.mark.parametrize("bug", PLANTED)
 def test_each_rule_that_is_left_out_is_found_within_200_seeds(bug, monkeypatch):
     monkeypatch.setattr(*PLANTED[bug])
+    if "their acknowledgement" in bug:  # a read and its check have to fit between a commit and its answer
+        monkeypatch.setattr(SimulatedStorage, "save", answer_late)
     assert is_found(partial(record_under_faults, kinds=[PARTITION], seconds=8), first=FOUND_BY.get(bug, 0))
