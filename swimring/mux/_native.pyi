@@ -3,7 +3,7 @@ from typing import Any, Final
 
 from swimring.identity import CallId, Key
 
-from .usual_frames import PackedMessage, ReadReply, ReadRequest
+from .fast_path import PackedMessage, ReadReply, ReadRequest
 
 VERSION: Final[int]
 

@@ -23,7 +23,7 @@ def built(folder: Path) -> tuple[str, set[str]]:
     (wheel,) = WheelBuilder(str(ROOT)).build(directory=str(folder), versions=["standard"])
     with zipfile.ZipFile(wheel) as archive:
         files = {name for name in archive.namelist() if name.startswith("swimring/mux/")}
-    assert "swimring/mux/usual_frames.py" in files
+    assert "swimring/mux/fast_path.py" in files
     assert not [name for name in files if name.endswith(("build_hook.py", ".pyx"))]
     return Path(wheel).stem.split("-", 2)[2], {name for name in files if name.endswith(".so")}
 
