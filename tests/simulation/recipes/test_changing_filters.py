@@ -14,6 +14,7 @@ from swimring.testing import current_seed, dice, open_sim_cluster, run_simulatio
 TOPICS = [f"a/b/{letter}" for letter in "wxyz"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("owners", ["change filters", "refuse to", "crash"])
 def test_a_subscriber_gets_each_message_that_is_published_after_its_block_has_begun(seed, owners):
     news, begun = Topics("news", int), dict.fromkeys(TOPICS, 0)

@@ -44,6 +44,7 @@ def test_a_block_does_not_begin_when_its_first_renewal_is_answered_after_the_lea
     assert max(most) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("profile", "lease"), [("lan", 15), ("wan", 92)])
 def test_with_the_lease_of_its_profile_a_holder_outlasts_the_machine_of_the_owner(seed, caplog, profile, lease):
     locks = Locks("locks", lease=lease)
