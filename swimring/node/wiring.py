@@ -35,12 +35,12 @@ if TYPE_CHECKING:
     from swimring.ownership import Ownership
     from swimring.placement import GradualJoin, Rebalancer
     from swimring.rpc import Loopback, NodeRouter, Pool
-    from swimring.service import Service
+    from swimring.service import NodeView, Service
     from swimring.swim import MemberEvent
 
     from .lasting_contexts import LastingContexts
-    from .node import Node
     from .open_resources import OpenResources
+    from .reports import Report
     from .running_services import RunningServices
     from .settings import Settings
 
@@ -52,7 +52,7 @@ class Wiring:
 
     def __init__(
         self,
-        node: Node,
+        node: NodeView,
         *,
         settings: Settings,
         gossiper: Gossiper,
@@ -85,7 +85,7 @@ class Wiring:
             serving_state=self.serving_state,
             publish_ring=self.publish_ring,
             within=settings.hand_over_within,
-            service=node.service,
+            service=lambda name: None if self.services is None else self.services.get(name),
         )
         self.operations: Final = Operations(
             gossiper,
@@ -103,6 +103,7 @@ class Wiring:
             ask_member=self._ask_member,
             override_limits=self._override_limits_for_all,
         )
+        self.reports: Final[dict[str, Report]] = {}
         self.has_left = False
         # Set by `start_serving`. They cannot exist earlier: joining may change the generation that they announce.
         self.router: NodeRouter | None = None
@@ -126,7 +127,14 @@ class Wiring:
     def use_services(self, services: RunningServices) -> None:
         """Enable `Node.add_service` and `Node.remove_service`."""
         self.services = services
-        self._node.add_report("schema", services.report_schema)
+        self.reports["schema"] = services.report_schema
+
+    @property
+    def ownership(self) -> Ownership:
+        """The open keys and the copies on this node; raises `NodeClosed` before it has joined."""
+        if self.drainer.ownership is None:
+            raise NodeClosed("this node has not joined its cluster yet")
+        return self.drainer.ownership
 
     def get_router(self) -> NodeRouter:
         """Return the router. After the node has left, only its running handlers get it, so that they can finish.
@@ -197,15 +205,15 @@ class Wiring:
 
     async def announce_state(self) -> None:
         """Wait until this node has state, and announce it, so that members that join take their keys in steps."""
-        await self.serving_state.announce_state(self._node.ownership)
+        await self.serving_state.announce_state(self.ownership)
 
     async def announce_overdue_transfers(self) -> None:
         """Announce when copies for other members are overdue, and when they have been sent, until cancelled."""
-        await self.serving_state.announce_overdue_transfers(self._node.ownership)
+        await self.serving_state.announce_overdue_transfers(self.ownership)
 
     async def announce_scarce_memory(self) -> None:
         """Announce when there is no memory for new keys, and when there is again, until cancelled."""
-        await self.serving_state.announce_scarce_memory(self._node.ownership)
+        await self.serving_state.announce_scarce_memory(self.ownership)
 
     async def check_health(self, service: Service) -> None:
         """Run the health checks of ``service``, and withdraw it while they fail, until cancelled."""
@@ -240,7 +248,7 @@ class Wiring:
                 await self.drainer.close()
                 drained_by = trio.current_time() + (0.0 if is_cancelled else self._settings.drain_within)
                 self.drainer.progress.finish()
-                await self._node.leave()
+                await self.leave()
                 with trio.CancelScope(deadline=drained_by) as draining:
                     for transport in transports:
                         await transport.drain()

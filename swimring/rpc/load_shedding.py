@@ -13,7 +13,7 @@ each call, because a call that waits nowhere must not pay for them.
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import trio
 
@@ -26,8 +26,7 @@ if TYPE_CHECKING:
 
     from swimring.policies import AdmissionQueue, HandlerLoad
 
-    from .inbound_calls import IncomingCall
-    from .worker_pool import Job
+    from .arrived_call import ArrivedCall
 
 DIRECT: Final = 255
 """Hops of a call that names its member, which handles it whatever the ring says."""
@@ -55,31 +54,31 @@ class WaitingLine(Protocol[_T_contra]):
         """Pass the turn on."""
 
 
-def is_refusable(call: IncomingCall) -> bool:
+def is_refusable(call: ArrivedCall) -> bool:
     """Return whether ``call`` may be refused for load, because its caller waits for an answer and can repeat it."""
-    load = call.inbound.load
+    load = call.connection.workers.load
     # A refused cast is lost, a stream cannot be sent twice, and the others keep the cluster itself working.
     if call.cast or call.streams or call.hops == DIRECT or call.ns in load.built_in:
         return False
     return call.key is not None or call.peer != load.me  # a node's own call without a key has no other node to try
 
 
-def refused(call: IncomingCall, refusal: _Refusal, limit: str) -> _Refusal:
+def refused(call: ArrivedCall, refusal: _Refusal, limit: str) -> _Refusal:
     """Report that ``limit`` refuses ``call``; return ``refusal``, which names it."""
     refusal.limit = limit
     call.connection.instruments.notify(Instrument.call_refused, call.ns, call.cmd, call.key, call.peer, limit)
     return refusal
 
 
-def enter_backlog(call: IncomingCall, backlog: AdmissionQueue[Job]) -> bool:
+def enter_backlog(call: ArrivedCall, backlog: AdmissionQueue[Any]) -> bool:
     """See `Job.enter_backlog`."""
-    if call.ns in call.inbound.load.built_in:
+    if call.ns in call.connection.workers.load.built_in:
         return False
     backlog.put(call, service=call.ns, caller=call.peer, key=call.key)
     return True
 
 
-def leave_backlog(call: IncomingCall, proof: OverloadProof, *, same_key: int, is_last: bool, now: float) -> bool:
+def leave_backlog(call: ArrivedCall, proof: OverloadProof, *, same_key: int, is_last: bool, now: float) -> bool:
     """See `Job.leave_backlog`."""
     if not call.can_wait:
         if call.cancelled and is_refusable(call) and not call.failed:
@@ -91,7 +90,7 @@ def leave_backlog(call: IncomingCall, proof: OverloadProof, *, same_key: int, is
     return not call.failed
 
 
-async def wait_in_line(call: IncomingCall, line: WaitingLine[_T], take: Callable[[], Awaitable[_T]], limit: str) -> _T:
+async def wait_in_line(call: ArrivedCall, line: WaitingLine[_T], take: Callable[[], Awaitable[_T]], limit: str) -> _T:
     """Wait for a turn of ``line`` by ``take``, and return it.
 
     Raises:
@@ -118,16 +117,16 @@ async def wait_in_line(call: IncomingCall, line: WaitingLine[_T], take: Callable
     raise _refusal(call, limit, now(), line.proof)
 
 
-def count_in_handler(call: IncomingCall) -> None:
+def count_in_handler(call: ArrivedCall) -> None:
     """Count a call that begins to wait as in flight in its handler, unless it may wait for another node instead."""
-    control = call.inbound.load
+    control = call.connection.workers.load
     if call.counted is None and (call.begun or not call.forward) and control.is_on and is_refusable(call):
         load = control.load_of(call.ns, call.cmd)
         load.in_flight += 1
         call.counted = load, load.in_flight, call.connection.now()
 
 
-def leave_handler(call: IncomingCall, load: HandlerLoad, ahead: int, began: float) -> None:
+def leave_handler(call: ArrivedCall, load: HandlerLoad, ahead: int, began: float) -> None:
     """Report the end of a call that `count_in_handler` has counted."""
     now = call.connection.now()
     load.in_flight -= 1
@@ -136,31 +135,35 @@ def leave_handler(call: IncomingCall, load: HandlerLoad, ahead: int, began: floa
     elif not call.is_lost and load.unanswered(
         ahead=ahead, took=now - began, time=call.deadline - began, cancelled=call.cancelled, now=now
     ):
-        call.inbound.load.overloaded[call.ns, call.cmd] = load
+        call.connection.workers.load.overloaded[call.ns, call.cmd] = load
 
 
-def check_handler(call: IncomingCall) -> None:
+def check_handler(call: ArrivedCall) -> None:
     """Raise `Overloaded` if too many calls wait inside of the handler of ``call`` on this node."""
     now = call.connection.now()
-    if is_refusable(call) and call.inbound.load.exceeds_bound(call.ns, call.cmd, time=call.deadline - now, now=now):
+    if is_refusable(call) and call.connection.workers.load.exceeds_bound(
+        call.ns, call.cmd, time=call.deadline - now, now=now
+    ):
         raise _refusal(call, "handler", now)
 
 
-def _queue_until(call: IncomingCall) -> float:
-    return call.arrived + call.inbound.load.queue_for.get(call.ns, math.inf)
+def _queue_until(call: ArrivedCall) -> float:
+    return call.arrived + call.connection.workers.load.queue_for.get(call.ns, math.inf)
 
 
-def _is_late(call: IncomingCall, proof: OverloadProof, *, is_last: bool, now: float) -> bool:
+def _is_late(call: ArrivedCall, proof: OverloadProof, *, is_last: bool, now: float) -> bool:
     is_late = proof.refuses(waited=now - call.arrived, time=call.deadline - call.arrived, now=now)
-    return is_late and call.inbound.load.is_on and not is_last  # a refusal of the last call would help no other one
+    return (
+        is_late and call.connection.workers.load.is_on and not is_last
+    )  # a refusal of the last call would help no other one
 
 
-def _leave_line(call: IncomingCall, proof: OverloadProof, at: float) -> None:
+def _leave_line(call: ArrivedCall, proof: OverloadProof, at: float) -> None:
     proof.cancelled(waited=at - call.arrived, time=call.deadline - call.arrived, now=call.connection.now())
 
 
-def _refusal(call: IncomingCall, limit: str, now: float, proof: OverloadProof | None = None) -> Overloaded:
-    call.inbound.load.warn(call.ns, call.cmd, call.key, call.peer, limit, now=now)
+def _refusal(call: ArrivedCall, limit: str, now: float, proof: OverloadProof | None = None) -> Overloaded:
+    call.connection.workers.load.warn(call.ns, call.cmd, call.key, call.peer, limit, now=now)
     time, spread = call.deadline - call.arrived, call.call_id * _GOLDEN % 1
     pause = (proof or OverloadProof()).retry_after(time=time, spread=spread, now=now)
     return refused(call, Overloaded("more calls wait than can be answered in time", retry_after=pause), limit)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from swimring.calls import SessionStream, Source
     from swimring.service import Reply, RunStream
 
-    from .inbound_calls import IncomingCall
+    from .arrived_call import ArrivedCall
 
 _Feeder: TypeAlias = "Source | Callable[[SessionStream], Awaitable[object]]"
 
@@ -69,7 +69,7 @@ class ReplyStreams:
         if len(self) > peer.limits.streams:
             raise LocalProtocolError(f"{len(self)} streams with an answer; the caller takes {peer.limits.streams}")
 
-    def open(self, connection: CallConnection, call_id: int, call: IncomingCall) -> None:
+    def open(self, connection: CallConnection, call_id: int, call: ArrivedCall) -> None:
         """Open the streams, before the answer is sent, and start their tasks. ``call`` reports their failure and end.
 
         Raises:
@@ -92,7 +92,7 @@ async def feed_reply(
     stream: SessionStream,
     source: _Feeder,
     run: RunStream,
-    call: IncomingCall,
+    call: ArrivedCall,
 ) -> None:
     """Feed one stream until both directions have ended."""
     scope = trio.CancelScope()

@@ -9,7 +9,7 @@ peer goes on reading, up to `MAX_BURST` bytes. Otherwise they are dropped, and t
 from __future__ import annotations
 
 import bisect
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 from swimring.calls import FairQueue
 from swimring.errors import (
@@ -24,7 +24,9 @@ from .event_loop import TRIO
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
-    from .inbound_calls import CallSource, IncomingCall
+    from .arrived_call import ArrivedCall, CallSource
+
+_Call = TypeVar("_Call", bound="ArrivedCall")
 
 MAX_WAITING: Final = 128 * 1024 * 1024
 """Bytes of answers that wait until peers read, over all connections. Each connection may have a message window more."""
@@ -32,11 +34,12 @@ MAX_BURST: Final = 4 * MAX_WAITING
 """The same while their peers read. Handlers that waited for one event all answer before any peer can read."""
 
 
-class UnreadAnswers:
+class UnreadAnswers(Generic[_Call]):
     """The answers of one connection that wait for credit, and the calls that are held back meanwhile."""
 
-    def __init__(self, connection: CallSource, jobs: Mapping[int, IncomingCall]) -> None:
-        """``jobs`` has the open calls of the connection by their ids."""
+    def __init__(self, connection: CallSource, jobs: Mapping[int, _Call], assign: Callable[[_Call], None]) -> None:
+        """``jobs`` has the open calls of the connection by their ids, and ``assign`` gives one to a worker."""
+        self._assign = assign
         self.credit: Final = FairQueue(TRIO)
         """The tasks whose answers wait for credit."""
         self.waiting_bytes = 0
@@ -49,9 +52,9 @@ class UnreadAnswers:
         self._read_at = 0.0  # when the peer last granted credit for an answer, or when the first one began to wait
         self._last_surplus = b""
         self._held_bytes = 0
-        self._released: IncomingCall | None = None  # one at a time: tasks that are started together run in any order
+        self._released: _Call | None = None  # one at a time: tasks that are started together run in any order
 
-    def may_begin(self, job: IncomingCall) -> bool:
+    def may_begin(self, job: _Call) -> bool:
         """Return whether a call may begin that has got its worker; if not, it is held again.
 
         Calls that arrive together are given to workers before the first of them has an answer that waits.
@@ -116,7 +119,7 @@ class UnreadAnswers:
             self._last_surplus = b""
         self.release()
 
-    def hold(self, job: IncomingCall) -> bool:
+    def hold(self, job: _Call) -> bool:
         """Hold a call until answers are read; return False if too many are held, which is then its answer."""
         if self._held_bytes + job.size > self._most_bytes:
             job.refuse(Overloaded("too many answers on this connection wait to be read", maybe_executed=False))
@@ -125,7 +128,7 @@ class UnreadAnswers:
         self._held_bytes += job.size
         return True
 
-    def drop(self, job: IncomingCall) -> bool:
+    def drop(self, job: _Call) -> bool:
         """Stop holding a call that was cancelled; return whether it was held."""
         at = bisect.bisect_left(self.held, job.call_id)
         if self.held[at : at + 1] != [job.call_id]:
@@ -144,7 +147,7 @@ class UnreadAnswers:
         if self.held and self._released is None and not self.too_many_wait:
             job = self._released = self._jobs[self.held.pop(0)]
             self._held_bytes -= job.size
-            self._connection.workers.assign(job)
+            self._assign(job)
 
     def can_burst(self, size: int) -> bool:
         """Whether an answer of ``size`` bytes beyond `can_keep` may wait while its peer goes on reading."""
