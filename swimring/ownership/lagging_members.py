@@ -14,22 +14,24 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from swimring.swim import LAST_INCARNATION, REMINDER_DATA_LEVEL, Status, may_hold_states
+from swimring.swim import LAST_INCARNATION, Status, may_hold_states
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable
 
     from swimring.swim import Member
 
-    from .context import Context
+    from .peer_client import PeerClient
 
 
 class LaggingMembers:
     """The members of one service that lack something which this node's program has."""
 
-    def __init__(self, context: Context, service: str, is_updated: Callable[[Member], bool]) -> None:
+    def __init__(
+        self, peers: PeerClient, wall_ms: Callable[[], int], service: str, is_updated: Callable[[Member], bool]
+    ) -> None:
         """``is_updated`` is asked only about members that offer ``service``, dead ones included."""
-        self._context = context
+        self._peers, self._wall_ms = peers, wall_ms
         self._service = service
         self._is_updated = is_updated
         self.members: dict[str, Member] = {}
@@ -44,8 +46,8 @@ class LaggingMembers:
         ``since`` is the earliest `since` that another member reports. With it, a node that has started after the death
         of a lagging member waits for that member, too.
         """
-        now = self._context.wall_ms() // 1000
-        lagging = [one for one in self._context.peers.others() if self._lags(one)]
+        now = self._wall_ms() // 1000
+        lagging = [one for one in self._peers.others() if self._lags(one)]
         is_active = any(one.status.active for one in lagging)
         began = [self.since, now if is_active else None]
         if is_active or not self._has_finished:  # a roll that has ended here does not begin again for a dead member
@@ -71,30 +73,4 @@ class LaggingMembers:
     def _died_in_roll(self, member: Member, *, now: int) -> bool:
         if member.name in self.members:
             return True
-        return self.since is not None and now - self._context.peers.seconds_gone(member.name) >= self.since - 1
-
-
-def follow_releases(context: Context, services: Iterable[str]) -> None:
-    """Look at the releases of the members again, for `find_earlier_release`."""
-    for service in services:
-        if service not in context.earlier_releases:
-            context.earlier_releases[service] = LaggingMembers(context, service, _carries_reminder_data)
-        context.earlier_releases[service].follow()
-
-
-def find_earlier_release(context: Context, service: str, *, level: int) -> str | None:
-    """Return a sentence about a member of ``service`` below the state ``level``, which would drop what needs it."""
-    lagging = context.earlier_releases.get(service)
-    if lagging is None or lagging.members:  # the eviction of a dead member changes no ring
-        follow_releases(context, [service])
-    # This node announces no level if its metadata is full, and the others then treat it as an earlier release.
-    members = {**context.earlier_releases[service].members, context.me: context.rings.member(context.me)}
-    for name, member in members.items():
-        if member is not None and member.metadata.serving_state.level < level:
-            hint = "" if member.status.active else f", and is dead: if it will not return, `swimring evict {name}`"
-            return f"{name} runs an earlier release{hint}"
-    return None
-
-
-def _carries_reminder_data(member: Member) -> bool:
-    return member.metadata.serving_state.level >= REMINDER_DATA_LEVEL
+        return self.since is not None and now - self._peers.seconds_gone(member.name) >= self.since - 1

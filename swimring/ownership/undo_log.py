@@ -17,7 +17,9 @@ pending together with their answers, and a repeated call gets its answer when a 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, TypeAlias, cast
+
+from .kept_state import Undo
 
 if TYPE_CHECKING:
     from swimring.errors import Overloaded
@@ -30,18 +32,7 @@ Snapshot: TypeAlias = "tuple[bytes, Reminders]"
 """An encoded state with its reminders."""
 
 
-class OpenChange:
-    """The change of a handler with ``once=True``, while that handler runs."""
-
-    __slots__ = ("before", "refusal")
-
-    before: bytes
-    """The state that an error of the handler restores."""
-    refusal: Overloaded | None
-    """Why the writes were undone on which the change builds."""
-
-
-class UndoLog:
+class UndoLog(Undo):
     """Consecutive writes of calls with ``once=True`` that are not committed yet."""
 
     __slots__ = ("after", "before", "calls", "first", "last")
@@ -95,7 +86,7 @@ def begin_undoable_write(
     key: KeptState, call: CallId | None, answer: bytes, before: bytes, after: Snapshot, *, is_unchanged: bool
 ) -> None:
     """Begin the write of a call that changes the state ``before`` to ``after``, and store its ``answer`` with it."""
-    log, start = key.undo_log, (before, key.reminders)
+    log, start = cast("UndoLog | None", key.undo_log), (before, key.reminders)
     # If another handler has written or changed the state since the last write of the log, undoing that write would take
     # the handler's change back as well. So a new log begins, and the earlier writes stay.
     is_consecutive = log is not None and log.last == key.last_begun and log.after == start

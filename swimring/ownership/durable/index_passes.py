@@ -99,7 +99,12 @@ class IndexPasses:
         self.fields: Final = {} if owned.indexes is None else owned.indexes.fields
         self._indexes = {name: _Index() for name in indexes_of(owned)}
         self._lagging = {
-            name: LaggingMembers(context, owned.service, partial(announces, checksum_of_index(owned.service, name)))
+            name: LaggingMembers(
+                context.peers,
+                context.wall_ms,
+                owned.service,
+                partial(announces, checksum_of_index(owned.service, name)),
+            )
             for name in self._indexes
         }
         """By index, the members that lack it. One that is declared dead may only be cut off, and go on saving."""
