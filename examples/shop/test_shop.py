@@ -61,7 +61,7 @@ async def check_books(node: Node, bank: Bank) -> None:
         while (await shop.orders.counts(node))["running"]:  # noqa: ASYNC110 - no event says that all have ended
             await trio.sleep(5)
     assert (await shop.orders.counts(node))["stuck"] == 0
-    sold = []
+    sold: list[shop.Ticket] = []
     for customer in CUSTOMERS:
         mine = (await node.find(shop.tickets, {"customer": customer}, order="bought")).states.values()
         assert await node.call(shop.balance, customer) == BUDGET - PRICE * len(mine)

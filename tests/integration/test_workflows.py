@@ -20,6 +20,7 @@ from tests.support import workflow_service
 from tests.support.fail_over import open_nodes, replicated, switch_over_under_load  # noqa: F401
 from tests.support.hanging import HANGS
 from tests.support.processes import EXAMPLES, running, started, swimring, swimring_json
+from tests.support.pytest_process import run_pytest
 from tests.support.workflow_service import add, fragile, orders, pay, read_tries, services, transfer
 from tests.support.workflow_shop import wait_stuck
 
@@ -199,3 +200,8 @@ async def test_the_example_starts_its_bank_and_sells_a_ticket(tmp_path):
                 shop.signal(signal.SIGINT)
                 with trio.CancelScope(shield=True):
                     assert await shop.wait_ended() == 0, shop.said
+
+
+def test_the_chaos_test_of_the_example_passes():
+    status, output = run_pytest(EXAMPLES.parent, "-W", "error", "examples/shop")
+    assert status == 0, output

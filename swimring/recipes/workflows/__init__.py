@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, TypeVar
 
@@ -41,7 +41,7 @@ from .signatures import signature_of
 from .workflow_run import Signal, WorkflowRun
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
     from contextlib import AbstractAsyncContextManager
 
     from swimring import Caller, Duration, Endpoint, FollowedStream, KeyLike, NodeView, OwnedKeys, Request
@@ -233,7 +233,8 @@ class Workflows(Service):
         Raises:
             ConfigError: one of these is wrong.
         """
-        errors = list(errors) if isinstance(errors, Iterable) else errors
+        with suppress(TypeError):  # `Service` explains what is wrong
+            errors = list(errors)
         super().__init__(name, errors=errors)
         for own_error in (NoSuchRun, RunExists, RunCancelled, RunFailed):
             self.error(own_error)

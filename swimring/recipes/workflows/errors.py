@@ -63,7 +63,8 @@ def describe_error(error: BaseException, *, module: str = "") -> str:
     with suppress(Exception):  # `__str__` is code of the application
         text = f"{text}: {error}".removesuffix(": ")[:_MAX_TEXT]
     text = text.encode(errors="backslashreplace").decode()  # it may name a file whose name is not UTF-8
-    return with_line(text, find_line(traceback.walk_tb(error.__traceback__), module))
+    line = find_line(traceback.walk_tb(error.__traceback__), module)
+    return f"{text} (raised at {line})" if line else text
 
 
 def find_line(frames: Iterable[tuple[FrameType, int]], module: str) -> str:
@@ -73,8 +74,3 @@ def find_line(frames: Iterable[tuple[FrameType, int]], module: str) -> str:
         if str(frame.f_globals.get("__name__")).partition(".")[0] == package:
             found = f"{PurePath(frame.f_code.co_filename).name}:{line}"
     return found
-
-
-def with_line(text: str, line: str) -> str:
-    """Return ``text``, followed by ``line`` if that is known."""
-    return f"{text} (at {line})" if line else text

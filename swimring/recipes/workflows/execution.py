@@ -200,7 +200,7 @@ class Execution:
             self._admit(await self._invocation.settle())
             if self._unsaved >= _MAX_UNSAVED:
                 await self._checkpoint()
-            if self._state.status != "running":  # it was cancelled by force
+            if self._state.has_ended:  # it was cancelled by force
                 return None
             if self._deliver_next():
                 continue
@@ -216,7 +216,9 @@ class Execution:
                 return None if pause == math.inf else pause
             if self._unsaved:
                 await self._checkpoint()
-            for begin in tries if self._state.status == "running" else ():
+            if self._state.has_ended:  # it was cancelled by force meanwhile
+                return None
+            for begin in tries:
                 begin()
             if not self._results:
                 with trio.move_on_after(pause):

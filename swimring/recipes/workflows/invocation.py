@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from .errors import Stuck, find_line, leaves_of, with_line
+from .errors import Stuck, find_line, leaves_of
 from .operations import Effect
 
 if TYPE_CHECKING:
@@ -256,7 +256,7 @@ class Invocation:
         while not (line := find_line(task.iter_await_frames(), self._module)) and task is not self._root:
             assert task.parent_nursery is not None
             task = task.parent_nursery.parent_task
-        return Stuck(with_line(text, line))
+        return Stuck(f"{text} (at {line})" if line else text)
 
     def has_compensated(self, error: BaseException) -> bool:
         """Return whether a step or call was made while ``error``, with which the function ended, was on its way out."""

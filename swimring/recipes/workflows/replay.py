@@ -72,8 +72,8 @@ class Replay:
             raise self._mismatch("it asks for that with other arguments", stored, alike[0])
         if self._invocation.end is not None:
             raise self._mismatch("it ends before that", stored)
-        operation = self._last_asked() or next(iter(waiting.values()))
-        raise self._mismatch(f"it asks for {operation.title}", stored, operation)
+        other = self._last_asked() or next(iter(waiting.values()))
+        raise self._mismatch(f"it asks for {other.title}", stored, other)
 
     def _last_asked(self) -> Operation | None:
         return next((one for one in reversed(self._newest) if one.id in self._invocation.waiting), None)

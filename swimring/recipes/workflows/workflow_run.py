@@ -74,9 +74,8 @@ class WorkflowRun:
 
     async def sleep_until(self, moment: datetime) -> None:
         """Wait until ``moment``, which has a time zone; raises as `sleep`."""
-        is_valid = isinstance(moment, datetime) and moment.utcoffset() is not None
-        timer = Timer("sleep", errors=self._rules.service, until=moment.timestamp() if is_valid else None)
-        if not is_valid:
+        timer = Timer("sleep", errors=self._rules.service, until=_to_timestamp(moment))
+        if timer.until is None:
             timer.refusal = f"run.sleep_until takes a datetime with a time zone: found {moment!r:.80}"
         await self._perform(timer)
 
@@ -136,6 +135,10 @@ def _to_seconds(duration: object) -> float | None:
         duration = duration.total_seconds()
     is_number = isinstance(duration, int | float) and duration == duration
     return max(0.0, float(duration)) if is_number else None  # type: ignore[arg-type]  # checked above
+
+
+def _to_timestamp(moment: object) -> float | None:
+    return moment.timestamp() if isinstance(moment, datetime) and moment.utcoffset() is not None else None
 
 
 def _checked(timer: Timer, duration: object) -> Timer:

@@ -216,7 +216,7 @@ async def test_a_declared_error_reaches_the_caller_and_any_other_is_run_failed_w
     assert raised.value.by == Decimal("0.10")
     with pytest.raises(PermissionError):
         await job.result(one.node, "built in")
-    with pytest.raises(RunFailed, match=r"KeyError: 'bug' \(at test_runs.py:\d+\)"):
+    with pytest.raises(RunFailed, match=r"KeyError: 'bug' \(raised at test_runs.py:\d+\)"):
         await job.result(one.node, "nursery")
     assert [one.event for one in caplog.records if one.levelno >= logging.ERROR] == ["run.failed"]
 

@@ -79,7 +79,7 @@ async def test_a_failing_step_is_tried_with_doubling_pauses_and_then_is_stuck_un
     one = await app.get_stuck(cluster)
     pauses = [later[2] - earlier[2] for earlier, later in zip(app.tries, app.tries[1:], strict=False)]
     assert pauses == [pytest.approx(0.9 * seconds, rel=0.15) for seconds in (1, 2, 4, 8)]
-    assert app.problem.startswith("step charge has failed 5 times: TimeoutError: the bank is silent (at test_tries.py:")
+    assert app.problem.startswith("step charge has failed 5 times: TimeoutError: the bank is silent (raised at")
     [step] = await app.flows.steps(one.node, "a")
     assert (step.number, step.name, step.tries, step.idempotency_key) == (1, "charge", 5, app.tries[0][0])
     app.is_down = False

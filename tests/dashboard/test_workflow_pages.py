@@ -1,0 +1,66 @@
+"""The card of workflows in the dashboard, and the page of the ticket shop, in a real Chromium."""
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+import trio
+
+from swimring.client import connect
+from tests.support import workflow_service
+from tests.support.hanging import HANGS
+from tests.support.processes import EXAMPLES, running, started
+from tests.support.web_workers import free_port
+from tests.support.webdriver import open_browser
+from tests.support.workflow_shop import wait_stuck
+
+AUDIT = (Path(__file__).parent / "auditing.js").read_text()
+SHOWS = "const found = document.querySelector(arguments[0]); return found?.innerText.includes(arguments[1])"
+CLICK = "const found = document.querySelector(arguments[0]); return found?.checkVisibility() && (found.click(), true)"
+
+
+async def test_the_dashboard_counts_runs_and_shows_the_cause_of_a_stuck_one_as_text(tmp_path):
+    options = ("--cluster", f"flows-{os.getpid()}", "--admin", "127.0.0.1:0", "--join", "127.0.0.1:1")
+    with trio.fail_after(HANGS):
+        async with (
+            running(f"{workflow_service.__file__}:services", *options, cwd=tmp_path) as node,
+            connect(await node.wait_address()) as mesh,
+            open_browser() as browser,
+        ):
+            await workflow_service.pay.start(mesh, "order 7")
+            await wait_stuck(workflow_service.fragile, mesh, "order 7")
+            await browser.show(width=1400)
+            await browser.go((await node.wait_said("can be watched at")).split()[-1])
+            await browser.until(SHOWS, "#stuck tbody", "the bank is <b>down</b>")
+            await browser.until(SHOWS, "#workflows td.bad", "1")
+            (tmp_path / "dashboard.png").write_bytes(await browser.picture())
+            assert await browser.run(AUDIT) == []
+
+
+async def test_a_buyer_holds_a_seat_reloads_the_page_and_buys_it(tmp_path):
+    port = free_port()
+    options = ("--port", str(port), "--admin", "off", "--storage", str(tmp_path / "shop.sqlite"))
+    with trio.fail_after(2 * HANGS):
+        async with (
+            started(*options, command=(sys.executable, "-m", "examples.shop"), cwd=EXAMPLES.parent) as shop,
+            open_browser() as browser,
+        ):
+            try:
+                await shop.wait_said("The shop is open")
+                await browser.go(f"http://127.0.0.1:{port}/")
+                await browser.run("document.getElementById('name').value = 'ada'")
+                for button in "#login button", "#gift":
+                    await browser.until(CLICK, button)
+                await browser.until(SHOWS, "#wallet", "50.00")
+                await browser.until(CLICK, "#seats .free")
+                await browser.until(SHOWS, "#progress", "is held")
+                await browser.go(f"http://127.0.0.1:{port}/")
+                await browser.until(CLICK, "#buy")
+                for place, text in ("#orders", "A1"), ("#seats .sold", "A1"), ("#wallet", "30.00"):
+                    await browser.until(SHOWS, place, text)
+                (tmp_path / "shop.png").write_bytes(await browser.picture())
+            finally:
+                shop.signal(signal.SIGINT)
+                with trio.CancelScope(shield=True):
+                    await shop.wait_ended()
