@@ -27,7 +27,7 @@ from .hypercorn_connection import FAILURE, serve_with_hypercorn
 from .request_head import HAS_PARSER, MAX_HEAD, read_head
 
 if TYPE_CHECKING:
-    from collections.abc import Coroutine, Generator, Iterable
+    from collections.abc import Callable, Coroutine, Generator, Iterable
 
     from starlette.types import Message
 
@@ -91,6 +91,9 @@ class HttpConnection:
 
     async def _wait_request(self) -> bool:
         """Wait for the first bytes of a request. Return False if none come."""
+        if self._reading.locked():  # `wait_left` of the last request is cancelled, but may still bring this one's bytes
+            async with self._reading:
+                pass
         if self.site.is_stopping:
             return False
         if self._unread:
@@ -154,20 +157,24 @@ class HttpConnection:
         which behind a proxy is another user's, must not wait for it. This sees each wait of the program, and so needs
         neither a timer nor a task for the requests that simply return.
         """
-        resumed_with, is_released = None, False
+        resume: Callable[[Any], Any] = program.send
+        resumed_with: Any = None
+        is_released = False
         with closing(program):
             while True:
                 try:
-                    wait = program.send(resumed_with)
+                    wait = resume(resumed_with)
                 except StopIteration:
                     return
                 if exchange.has_ended and not is_released:
                     is_released, self._owner = True, None
-                    if exchange.is_last:
-                        self._stream.socket.close()
-                    else:
-                        self._nursery.start_soon(self.serve)
-                resumed_with = yield wait
+                    # Nothing may raise here, where the program has nurseries open. So a task closes the socket, too:
+                    # Trio raises in a task that closes a socket for which it is about to wait.
+                    self._nursery.start_soon(self._stream.aclose if exchange.is_last else self.serve)
+                try:
+                    resume, resumed_with = program.send, (yield wait)
+                except Exception as error:  # noqa: BLE001 - Trio throws its error into a task that awaits asyncio
+                    resume, resumed_with = program.throw, error
 
     def _find_addresses(self) -> tuple[object, object]:
         socket = self._stream.socket
@@ -199,6 +206,7 @@ class HttpConnection:
             while not self._has_left:
                 if len(self._unread) >= MAX_HEAD:
                     await trio.sleep_forever()
+                await trio.lowlevel.checkpoint_if_cancelled()  # after the response, the socket may be closed
                 await self._read()
 
     def write_nowait(self, data: bytes) -> bool:

@@ -1,5 +1,6 @@
 """The limits and manners of `--http` hold on both ways that a request can take."""
 
+import asyncio
 import re
 import sys
 from contextvars import ContextVar
@@ -76,6 +77,23 @@ async def quiet() -> StreamingResponse:
         yield b"at last"
 
     return StreamingResponse(parts())
+
+
+@web.get("/parts")
+async def parts(after: int) -> StreamingResponse:
+    async def one_part():
+        for _ in range(after):
+            await trio.lowlevel.checkpoint()
+        yield b"part"
+
+    return StreamingResponse(one_part())
+
+
+@web.get("/asyncio")
+async def with_asyncio() -> None:
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(trio.sleep_forever)
+        await asyncio.sleep(0)
 
 
 @web.get("/large")
@@ -236,6 +254,42 @@ async def test_a_connection_goes_on_after_a_streaming_response(autojump_clock, h
     async with open_server(web, has_parser=has_parser) as server:
         with trio.fail_after(2000):
             assert statuses(await server.exchange(*[get("/quiet")] * 12, pause=101)) == [200] * 12
+
+
+@both_ways
+async def test_a_short_streaming_response_can_be_the_last_of_its_connection(autojump_clock, has_parser, caplog):
+    async with open_server(web, has_parser=has_parser) as server:
+        for after in [0, 1, 2] * 8:  # Trio runs the tasks of one pass in any order
+            assert b"part" in await server.exchange(get(f"/parts?after={after}", "Connection: close\r\n"))
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("passes", range(4))
+async def test_a_task_that_watches_the_client_leaves_the_next_request_to_the_connection(autojump_clock, passes):
+    async def watch(receive):
+        while (await receive())["type"] != "http.disconnect":
+            pass
+
+    async def program(scope, receive, send):
+        if scope["path"] == "/watched":
+            nursery.start_soon(watch, receive)  # outside the call, as for the generated routes
+            for _ in range(passes):
+                await trio.lowlevel.checkpoint()
+            await client.send_all(get(more="Connection: close\r\n"))
+        await Response()(scope, receive, send)
+
+    async with open_server(program, has_parser=True) as server, trio.open_nursery() as nursery:
+        for _ in range(12):
+            async with server.connect() as client:
+                await client.send_all(get("/watched"))
+                assert statuses(await read_all(client)) == [200, 200]
+
+
+@both_ways
+async def test_a_route_that_awaits_asyncio_fails_only_its_request(autojump_clock, has_parser, caplog):
+    async with open_server(web, has_parser=has_parser) as server:
+        assert statuses(await server.exchange(get("/asyncio"))) == [500]
+    assert "a library written for some other framework" in caplog.text
 
 
 @both_ways
