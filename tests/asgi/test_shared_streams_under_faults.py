@@ -86,7 +86,8 @@ async def move_and_kill(*, durable):
                 nursery.start_soon(scene.visit, web, over, nursery)
                 for is_killed in scene.rng.sample([True, False], 2):
                     await trio.sleep(scene.rng.uniform(1, 2))
-                    owner = cluster.owner_of("k", scene.service)
+                    name = cluster.owners_of("k", scene.service)[door.name]  # the key may be moving
+                    [owner] = [one for one in cluster.running if one.name == name]
                     owner.crash() if is_killed else await owner.drain()
                     await trio.sleep(scene.rng.uniform(0.1, 3))
                     await owner.restart()
