@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 __all__ = ["run"]
 
-PAGE = Path(__file__).parents[2] / "docs" / "concepts" / "command-line.md"
+PAGE = Path(__file__).parents[2] / "docs" / "reference" / "command-line.md"
 TESTS = Path(__file__).parents[1]
 ONE = {
     **dict.fromkeys(

@@ -42,7 +42,7 @@ def lines() -> Iterator[tuple[str, ast.Call]]:
 
 
 def documented() -> set[str]:
-    page = (ROOT / "docs" / "concepts" / "monitoring.md").read_text()
+    page = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
     table = page.partition("| event |")[2].partition("\n\n")[0]
     return set(re.findall(r"`([a-z_]+\.[a-z_]+)`", table))
 

@@ -1,4 +1,4 @@
-"""Each statement of docs/concepts/guarantees.md has tests in docs/contributing/guarantee-tests.md, and they exist."""
+"""Each statement of docs/reference/guarantees.md has tests in docs/contributing/guarantee-tests.md, and they exist."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-GUARANTEES = (ROOT / "docs" / "concepts" / "guarantees.md").read_text()
+GUARANTEES = (ROOT / "docs" / "reference" / "guarantees.md").read_text()
 TESTS = (ROOT / "docs" / "contributing" / "guarantee-tests.md").read_text()
 
 

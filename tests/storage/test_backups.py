@@ -14,7 +14,7 @@ from swimring.storage import Save, open_storage
 from tests.support.hanging import HANGS
 from tests.support.postgres_server import PASSWORD, find_programs
 
-MANUAL = (Path(__file__).parents[2] / "docs/concepts/durable.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs/reference/durable.md").read_text()
 SAVES = [
     Save(key=("links", b"%d" % number), fence=Fence(1, "n1"), sequence=1, content=bytes(20_000), may_insert=True)
     for number in range(100)

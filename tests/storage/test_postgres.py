@@ -195,4 +195,4 @@ async def test_a_node_has_two_connections(postgres, database):
 
 
 def test_the_manual_has_the_statements_that_create_the_tables():
-    assert SCHEMA in (Path(__file__).parents[2] / "docs/concepts/durable.md").read_text()
+    assert SCHEMA in (Path(__file__).parents[2] / "docs/reference/durable.md").read_text()

@@ -1,4 +1,4 @@
-"""How the simulated network differs from real ones where docs/concepts/simulation.md says it does.
+"""How the simulated network differs from real ones where docs/reference/simulation.md says it does.
 
 The rest of that table is in tests/contracts/test_transport.py, test_network.py, test_more_faults.py and test_clocks.py.
 """

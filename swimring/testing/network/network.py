@@ -5,7 +5,7 @@
         with network.partition("a", "b"):
             ...
 
-The first call of `at` creates a host. docs/concepts/simulation.md lists the differences from real networks.
+The first call of `at` creates a host. docs/reference/simulation.md lists the differences from real networks.
 """
 
 from __future__ import annotations
