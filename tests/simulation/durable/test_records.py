@@ -297,6 +297,36 @@ def test_a_deletion_ends_all_records_at_once_and_queues_them_for_the_sweep():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("then", ["append", "shared read", "move"])
+@pytest.mark.parametrize("one_at_a_time", [True, False])
+@pytest.mark.parametrize("access", ["turn", "once"])
+def test_a_deletion_whose_caller_has_left_does_not_leave_the_state_without_its_records(access, one_at_a_time, then):
+    async def scenario(cluster, chats, node):
+        await node.call(chats.say, "k", "a")
+        save = SimulatedStorage.save
+
+        async def answer_late(storage, saves):
+            saved = await save(storage, saves)
+            await trio.sleep(2)
+            return saved
+
+        with pytest.MonkeyPatch.context() as patch, trio.move_on_after(1):
+            patch.setattr(SimulatedStorage, "save", answer_late)
+            await chats.run(node, "k", lambda own, _: own.delete(), access)
+        await trio.sleep(0.1)
+        if then == "append":
+            await node.call(chats.say, "k", "b")
+        elif then == "move":
+            await cluster.nodes[0].drain()
+            node = await cluster.nodes[0].restart()
+        for _ in range(7):  # until the sweep
+            await trio.sleep(10)
+            count, records = await node.call(chats.peek, "k")
+            assert count == len(records)
+
+    simulate(scenario, one_at_a_time=one_at_a_time)
+
+
 @pytest.mark.parametrize("is_opened", [True, False], ids=["opened again", "purged"])
 def test_the_records_of_an_expired_key_end_with_it(is_opened, monkeypatch):
     monkeypatch.setattr(durable_keys, "KEPT_AFTER_END", 10.0)
