@@ -28,6 +28,7 @@ from swimring.state import (
     MAX_ANSWERS_BYTES,
     MAX_REMINDERS,
     NO_STATE,
+    CallAnswers,
     Mark,
     read_mark,
     read_reminders,
@@ -308,6 +309,8 @@ class StateCommands:
             if replace if existed else state != NO_STATE:
                 # The answers stay, so that a call that is repeated still takes effect once.
                 answers = b"" if found is None else found.answers
+                if state != NO_STATE and not answers and owned.options.durable:
+                    answers = CallAnswers.unknown()  # without any, a late repetition would count as a new call
                 _replace_records(lease, staged)
                 answers = answers if staged is None or staged.answers is None else staged.answers
                 await lease.backend.commit(lease, lambda: (state, answers, reminders))

@@ -198,7 +198,10 @@ class ReminderCalls(AttemptCalls):
         return not (is_late and (self._had_changed or self._has_changed())) and super()._derives(caller)
 
     def _is_exact(self, call: OutgoingCall, note: Note | None) -> bool:
-        if self._had_changed or (note is not None and note.outcome is Outcome.UNCHANGED):
+        # An attempt that has left no notes may have repeated the poll, and changed the receiver. The age finds the
+        # receipt of that call. A poll that has changed nothing has no receipt, and still gets a new answer.
+        was_poll = note is not None and note.outcome is Outcome.UNCHANGED and self._notes.are_complete
+        if self._had_changed or was_poll:
             if note is None or note.outcome is not Outcome.FAILED:  # a call that has failed cannot count twice
                 self._on_ambiguous(call)
             return False

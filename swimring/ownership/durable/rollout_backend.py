@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from swimring.errors import OwnershipLost, StateUnavailable
 from swimring.identity import Fence
-from swimring.state import NO_STATE, split_mark
+from swimring.state import NO_STATE, CallAnswers, split_mark
 
 from .backend import DurableBackend, FenceTooLow, to_claimed
 from .rollout import is_moved
@@ -128,6 +128,9 @@ class RolloutBackend(DurableBackend):
         leaves_memory = not is_moved(held) and not row.in_memory
         if not (leaves_memory or is_blank) and (copy is stored or (stored is None and held.is_deleted)):
             return copy  # the row is right as it is, and a deleted key needs none
+        if stored is None or copy.answers != stored.answers:
+            # What was forgotten in memory has no receipt in the storage, and may be much younger than the row.
+            copy, row.lease.idle_before = replace(copy, answers=CallAnswers.without_receipts(copy.answers)), 0.0
         sequence = max(held.sequence, 0 if stored is None else stored.sequence) + 2  # the mark gets the one between
         # A node of release 0.3 copies the mark into memory with the reminders. Only that of the row counts.
         copy = replace(copy, reminders=split_mark(copy.reminders)[0], replicas=held.replicas)

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from swimring import CallError, NodeClosed, Overloaded, Request
-from swimring.ownership.durable import durable_keys, open_records
+from swimring.ownership import open_records
+from swimring.ownership.durable import durable_keys
 from swimring.rpc import AttemptCalls
 from swimring.state import CallAnswers, call_ids
 from swimring.testing import dice, open_sim_cluster, run_simulation
@@ -173,6 +174,38 @@ def test_a_reminder_that_resumes_or_polls_loses_no_call_and_is_warned(caplog):
     assert all("repeated_as" in one and "workflows" in one for one in warnings)
 
 
+async def test_a_polling_call_that_has_taken_effect_in_an_attempt_without_notes_counts_once(cluster):
+    shop, prices = Shop(), [0, 100]
+
+    @shop.wallets.on("take", once=True)
+    async def take(request: Request) -> bool:
+        shop.spent.of(request).state += prices[0]
+        return bool(prices[0])
+
+    async def work(request, _reminder):
+        if not await request.node.call(take, "ada"):
+            raise ConnectionError
+        if trio.current_time() < 200:
+            await trio.sleep_forever()
+
+    shop.work = work
+    (wallets,) = await cluster.start(1, shop.wallets)
+    (orders,) = await cluster.start(1, shop.orders)
+    await cluster.settled()
+    await wallets.node.call(shop.place, "o1")
+    await trio.sleep(1)
+    await shop.forget(wallets.node)
+    prices.pop(0)
+    await trio.sleep(70)
+    assert await wallets.node.call(shop.total, "ada") == 100
+    orders.crash()
+    await shop.forget(wallets.node)
+    await trio.sleep_until(201)
+    await orders.restart()
+    await trio.sleep(70)
+    assert (shop.finished["o1"], await wallets.node.call(shop.total, "ada")) == (1, 100)
+
+
 def test_without_these_exceptions_both_kinds_would_go_wrong(monkeypatch):
     monkeypatch.setattr("swimring.rpc.attempt_calls.ReminderCalls._is_exact", lambda *_: True)
     assert run_simulation(lambda: resume_from_own_state(saves=True), seed=0) == 5
@@ -292,6 +325,39 @@ async def test_what_a_node_without_receipts_has_dropped_is_unknown_until_that_is
     await trio.sleep(200)  # the key is closed meanwhile
     await node.repeated_as("third", age=90).call(shop.debit, "ada", 7)
     assert shop.runs[7] == 1
+
+
+async def test_a_key_that_was_imported_without_its_answers_runs_no_late_repetition(cluster):
+    shop = Shop()
+    (one,) = await cluster.start(1, shop.wallets)
+    await one.node.repeated_as("order", age=0).call(shop.debit, "ada", 100)
+    fields = {"ns": "swimring", "service": "wallets"}
+    state, reminders = await one.node.request({**fields, "cmd": "read_state", "of": b"ada"})
+    fields |= {"state": state, "reminders": reminders, "replace": False}
+    await one.node.request({**fields, "cmd": "write_state", "of": b"copy"})
+    with pytest.raises(Overloaded, match="not known any more"):
+        await one.node.repeated_as("order", age=600).call(shop.debit, "copy", 100)
+    await trio.sleep(600)
+    assert await one.node.repeated_as("later order", age=600).call(shop.debit, "copy", 1) == (101, "")
+
+
+async def test_an_answer_that_was_forgotten_in_memory_during_a_roll_is_unknown_however_old_the_row_is(cluster):
+    old, new = Shop(durable=False), Shop()
+    (stays,) = await cluster.start(1, old.wallets)
+    (updated,) = await cluster.start(1, new.wallets)
+    await cluster.settled()
+    key = next(key for number in range(99) if cluster.owner_of(key := f"k{number}", "wallets") is updated)
+    await stays.node.call(old.debit, key, 1)
+    await updated.drain()
+    await trio.sleep(200)
+    await stays.node.repeated_as("order", age=0).call(old.debit, key, 100)
+    began = trio.current_time()
+    await old.forget(stays.node, key)
+    await updated.restart()
+    await trio.sleep(30)
+    assert cluster.owner_of(key, "wallets") is updated
+    with pytest.raises(Overloaded, match="not known any more"):
+        await stays.node.repeated_as("order", age=trio.current_time() - began).call(old.debit, key, 100)
 
 
 @pytest.mark.parametrize(("age", "stored_errors"), [(-1, 0), (float("nan"), 0), (float("inf"), 0), (None, 1), (1, -1)])
