@@ -193,7 +193,11 @@ class _HandedStream:
     async def send_all(self, data: bytes) -> None:
         if self._is_closed:
             raise trio.ClosedResourceError
-        await self._stream.send_all(data)
+        try:
+            await self._stream.send_all(data)
+        except trio.BrokenResourceError:
+            self._server.mark_over()  # behind a pipelined request, hypercorn has stopped reading and would not notice
+            raise
 
     async def send_eof(self) -> None:
         await self._stream.send_eof()

@@ -264,6 +264,15 @@ async def test_a_short_streaming_response_can_be_the_last_of_its_connection(auto
     assert not caplog.records
 
 
+@both_ways
+async def test_a_client_that_leaves_with_a_pipelined_request_leaves_nothing_behind(autojump_clock, has_parser):
+    async with open_server(web, has_parser=has_parser) as server:
+        async with server.connect() as client:
+            await client.send_all(get("/quiet") + get())
+        await trio.sleep(200)
+        assert server.is_empty
+
+
 @pytest.mark.parametrize("passes", range(4))
 async def test_a_task_that_watches_the_client_leaves_the_next_request_to_the_connection(autojump_clock, passes):
     async def watch(receive):
