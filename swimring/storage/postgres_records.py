@@ -43,8 +43,12 @@ Without ``entry IS NOT NULL``, the planner takes the second index of a new table
 for each key.
 """
 
+# The tables go into the schema of the states. In the first schema of the path, which may be that of one user, the
+# nodes of two users would share their states and miss each other's records.
 _CREATE: Final = f"""DO $$ BEGIN
     PERFORM pg_advisory_xact_lock(8320035379045838439);
+    PERFORM set_config('search_path', relnamespace::regnamespace::text, true)
+        FROM pg_class WHERE oid = 'swimring_states'::regclass;
     IF NOT EXISTS (SELECT FROM pg_tables WHERE tablename = 'swimring_records' AND schemaname = current_schema) THEN
         {RECORDS_SCHEMA}
     END IF;

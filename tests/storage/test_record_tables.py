@@ -76,6 +76,16 @@ async def test_nodes_that_start_at_once_create_the_tables_once(postgres, databas
             nursery.start_soon(start)
 
 
+async def test_the_tables_are_created_beside_the_states_and_not_in_the_schema_of_one_user(postgres, database):
+    postgres.execute(SCHEMA, database=database)
+    postgres.execute("CREATE SCHEMA AUTHORIZATION CURRENT_USER", database=database)
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+    with psycopg.connect(postgres.url(database)) as connection:
+        found = connection.execute("SELECT DISTINCT schemaname FROM pg_tables WHERE tablename LIKE 'swimring%'")
+        assert found.fetchall() == [("public",)]
+
+
 async def behind_a_transaction(postgres, database, statements, write):
     """Return the result of ``write``, which waits for a transaction with ``statements`` that is committed meanwhile."""
     results = []
