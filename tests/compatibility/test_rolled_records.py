@@ -11,8 +11,8 @@ import trio
 from swimring import StateUnavailable
 from swimring.ownership.durable import durable_keys
 from swimring.storage import open_storage
-from tests.compatibility import notebooks
 from tests.compatibility.conftest import RELEASES, extract
+from tests.support import notebooks
 from tests.support.fail_over import open_nodes
 from tests.support.processes import environment, started, swimring
 
