@@ -42,6 +42,6 @@ def build_due_index(name: str, options: Options) -> None:
                     _log.info("created the index of due rows in %s", name, extra={"event": "storage.indexed"})
             finally:
                 connection.execute(f"SELECT pg_advisory_unlock({_BUILDING})")  # a pooler keeps the session
-    except psycopg.Error as error:
+    except (psycopg.Error, OSError) as error:
         text = "%s lacks an index, so each node reads all rows with a reminder every 10 s (%s). As its owner, run: %s;"
         _log.warning(text, name, " ".join(str(error).split()), "; ".join(steps), extra={"event": "storage.unindexed"})

@@ -261,6 +261,9 @@ class Primary:
                     _log.warning(text, self._name, server.address, before, extra={"event": "storage.switched"})
         except StorageError as error:
             search.failure = error
+        except Exception as error:  # noqa: BLE001 - a lack of descriptors or threads must not end the node
+            cause = f": {error.strerror}" if isinstance(error, OSError) else ""  # another text may have a password
+            search.failure = StorageError(self._name, f"connecting has failed with {type(error).__name__}{cause}")
         except trio.Cancelled:
             search.failure = StorageError(self._name, "it is closed")
             raise
@@ -383,5 +386,6 @@ class Guarded:
 async def _cancel_and_close(connection: Connection) -> None:
     # A server that waits for a lock does not notice that its client has gone. Without the cancellation, each attempt
     # would leave one more process there, until the server accepts no connection.
-    with trio.move_on_after(2.0, shield=True):  # before libpq 17, the request has no time limit of its own
+    # Before libpq 17, the request has no time limit of its own. It needs a descriptor and a thread, and may get none.
+    with trio.move_on_after(2.0, shield=True), suppress(OSError, RuntimeError):
         await trio.to_thread.run_sync(connection.cancel_and_close, abandon_on_cancel=True)

@@ -1,5 +1,6 @@
 """The connections to PostgreSQL: silent hosts, quiet connections, rotating passwords, and callers that leave."""
 
+import errno
 import socket
 import tempfile
 from contextlib import ExitStack, suppress
@@ -64,6 +65,23 @@ async def test_connecting_outlives_its_statements_and_then_tries_silent_hosts_la
         listener.accept()[0].close()
         with pytest.raises(BlockingIOError):
             listener.accept()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "error", [OSError(errno.EMFILE, "Too many open files"), RuntimeError("can't start new thread")]
+)
+async def test_a_process_without_descriptors_or_threads_connects_later(postgres, database, monkeypatch, error):
+    def connect(**options):
+        raise error
+
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        end_connections(postgres, database)
+        with monkeypatch.context() as patch:
+            patch.setattr("psycopg.connect", connect)
+            with pytest.raises(StorageError, match=type(error).__name__):
+                await storage.save([SAVE])
+        assert await storage.save([SAVE]) == [True]
 
 
 @pytest.mark.slow
