@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 _ANY: Final = Serializer[Any](Any)
 _NO_FIELDS: Final = b"\xa0"
 """The stored arguments of an error with fields, all of which have their defaults."""
+_KEY: Final = "$key"
+"""The entry of stored arguments that has the key of a call."""
 
 _log = logging.getLogger("swimring.recipes")
 
@@ -186,12 +188,15 @@ class Effect(Operation, ABC):
             raw = self._signature.dump(self._arguments)
         except SwimringError:  # a digest takes an object of a subclass, as a call does
             return None
-        return raw if sum(map(len, raw.values())) <= MAX_VALUE else None
+        return {**raw, _KEY: self._raw_key} if sum(map(len, raw.values())) <= MAX_VALUE else None
 
     def has_arguments(self, raw: Mapping[str, bytes]) -> bool:
         """Return whether stored arguments equal those of this operation, once they have passed their upgrades."""
+        fields = dict(raw)
+        if fields.pop(_KEY, None) != self._raw_key:  # equal debits of two wallets must not swap their ids and outcomes
+            return False
         try:
-            return self._identify(self._signature.load(raw)) == self.identity
+            return self._identify(self._signature.load(fields)) == self.identity
         except SwimringError:
             return False
 

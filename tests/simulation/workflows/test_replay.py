@@ -627,3 +627,63 @@ async def test_a_long_run_and_its_replay_cost_in_proportion(cluster, at_once):
             await job.result(one.node, steps)
         calls[steps] = sum(function.callcount for function in profile.getstats()) / steps
     assert calls[400] < 1.5 * calls[80]
+
+
+def transfers_of(version, plan):
+    """Version 2 counts cents in the field that had euros. ``plan`` gets a function that pays euros into a wallet."""
+    flows, wallets, factor = Workflows("flows"), Service("wallets"), 1 if version == 1 else 100
+    balances = wallets.own_keys(int, durable=True)
+
+    @dataclass
+    class Money:
+        amount: int
+
+    if version == 2:
+        swimring.upgrade(2, lambda old: {"amount": 100 * old["amount"]})(Money)
+
+    @wallets.on("add", once=True)
+    async def add(request: Request, money: Money) -> str:
+        balances.of(request).state += money.amount // factor
+        return f"{request.key} has {balances.of(request).state}"
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> list[str]:
+        return await plan(run, lambda wallet, euros: run.call(add, wallet, Money(euros * factor)))
+
+    return job, [flows, wallets]
+
+
+async def run_across_an_upgrade(cluster, plan):
+    (old_job, old), (new_job, new) = transfers_of(1, plan), transfers_of(2, plan)
+    [one] = await cluster.start(1, *old)
+    await old_job.start(one.node, "a")
+    await trio.sleep(10)
+    await one.drain()
+    [two] = await cluster.start(1, *new)
+    with trio.fail_after(100):
+        return await new_job.result(two.node, "a")
+
+
+async def test_calls_that_differ_only_in_their_key_keep_their_outcomes_across_an_upgrade(cluster):
+    async def plan(run, pay):
+        answers = dict.fromkeys("abcdefgh")
+
+        async def pay_into(wallet):
+            answers[wallet] = await pay(wallet, 5)
+
+        async with trio.open_nursery() as nursery:
+            for wallet in answers:
+                nursery.start_soon(pay_into, wallet)
+        await run.sleep(20)
+        return list(answers.values())
+
+    assert await run_across_an_upgrade(cluster, plan) == [f"{wallet} has 5" for wallet in "abcdefgh"]
+
+
+async def test_a_call_of_100_cents_is_no_repetition_of_one_of_100_euros_before_the_upgrade(cluster):
+    async def plan(run, pay):
+        first = await pay("ada", 100)
+        await run.sleep(20)
+        return [first, await pay("ada", 1)]
+
+    assert await run_across_an_upgrade(cluster, plan) == ["ada has 100", "ada has 101"]
