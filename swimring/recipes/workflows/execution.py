@@ -48,6 +48,8 @@ MAX_EFFECTS: Final = 64
 MAX_TIMERS: Final = 500
 """Sleeps and waits of one run at the same time."""
 
+_SLOW_CHECKPOINT: Final = 2.0
+"""Seconds after which the answer to a checkpoint does not prove that this node still owns the run."""
 _MAX_NOTES: Final = 64 * 1024
 _MAX_UNSAVED: Final = 1024 * 1024
 """Bytes of records after which a checkpoint is made although no try begins."""
@@ -210,11 +212,15 @@ class Execution:
                 return None
             if not self._node.owns(self._run.id, service=self._rules.service.name):
                 return 0.0  # the next owner begins the next step, so that this node can leave
-            tries = self._plan_tries()
+            planned_at, tries = self._node.host.boot_time(), self._plan_tries()
             pause = self._seconds_to_wait()
             if not self._trying and pause > STAY:
                 return None if pause == math.inf else pause
             if self._unsaved:
+                await self._checkpoint()
+            if tries and self._node.host.boot_time() > planned_at + _SLOW_CHECKPOINT:
+                # The node may have been paused while the answer was on its way, and the next owner may have run and
+                # stored these steps since. A further write fails then.
                 await self._checkpoint()
             if self._state.has_ended:  # it was cancelled by force meanwhile
                 return None
@@ -407,10 +413,10 @@ class Execution:
         self._unsaved += 1
         if effect.kind == "call":  # a call ends with this execution, because repeating it is safe
             return partial(self._nursery.start_soon, self._await_result, operation_id, partial(effect.run, attempt))
-        name = self._name_of_try(operation_id)
+        name, planned_at = self._name_of_try(operation_id), self._node.host.boot_time()
 
         def begin() -> None:
-            self._steps.begin(name, effect, attempt)
+            self._steps.begin(name, effect, attempt, planned_at=planned_at)
             self._collect(operation_id)
 
         return begin

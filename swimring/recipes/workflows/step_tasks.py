@@ -34,9 +34,9 @@ _KEEP_FOR: Final = 300.0
 class _StepTask:
     """One try of a step."""
 
-    def __init__(self, now: Callable[[], float]) -> None:
+    def __init__(self, now: Callable[[], float], planned_at: float) -> None:
         self._now = now
-        self._awaited_at = now()
+        self._awaited_at = planned_at
         self._is_sole = True
         self.result: TryResult | None = None
         self.ended, self.collected = trio.Event(), trio.Event()
@@ -78,9 +78,9 @@ class StepTasks:
         self.running = 0
         self._tasks: dict[str, _StepTask] = {}
 
-    def begin(self, name: str, step: Effect, attempt: Try) -> None:
-        """Begin the try ``name``."""
-        task = self._tasks[name] = _StepTask(self._node.host.boot_time)
+    def begin(self, name: str, step: Effect, attempt: Try, *, planned_at: float) -> None:
+        """Begin the try ``name``, whose checkpoint began at the boot time ``planned_at``."""
+        task = self._tasks[name] = _StepTask(self._node.host.boot_time, planned_at)
         self._nursery.start_soon(self._run, name, task, step, attempt, name=f"swimring {step.title}")
 
     async def _run(self, name: str, task: _StepTask, step: Effect, attempt: Try) -> None:

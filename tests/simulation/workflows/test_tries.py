@@ -248,6 +248,35 @@ async def test_a_step_that_wakes_from_a_long_pause_repeats_no_call_of_the_next_t
     assert (await bank.node.call(add, "shop", 0), len(began)) == (1, 2)
 
 
+@pytest.mark.parametrize("delay", [0.0005, 0.001, 0.0015])
+async def test_a_node_that_is_paused_during_the_checkpoint_of_a_try_does_not_begin_the_stored_step(cluster, delay):
+    (wallets, add), flows, began, asked = make_wallets(), Workflows("flows"), [], trio.Event()
+
+    async def pay(step: Step) -> int:
+        began.append(step.attempt)
+        return await step.node.call(add, "shop", 1)
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> int:
+        asked.set()
+        return await run.step(pay)
+
+    [bank], nodes = await start(cluster, 1, wallets), await start(cluster, 2, flows)
+    [paused] = [one for one in nodes if one.node.owns("a", service="flows")]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(job.start, bank.node, "a")
+        await asked.wait()
+        await trio.sleep(delay)
+        paused.pause()
+    assert await job.result(bank.node, "a") == 1
+    await make_forget(bank.node, add, ["shop"])
+    began.clear()
+    paused.resume()
+    await cluster.settled()
+    await trio.sleep(5)
+    assert (await bank.node.call(add, "shop", 0), began) == (1, [])
+
+
 async def test_an_error_without_a_text_and_an_argument_of_a_subclass_end_neither_node_nor_run(cluster):
     flows = Workflows("flows")
 
