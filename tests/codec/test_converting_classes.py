@@ -297,6 +297,18 @@ def test_a_missing_field_beside_an_unknown_one_gets_its_default_and_is_logged_on
     assert len(found) == 2
 
 
+def test_a_missing_field_beside_an_extra_one_is_logged(caplog):
+    class Card(BaseModel, extra="allow"):
+        title: str = ""
+
+    read(Card, {})
+    read(Card, {"title": "a", "text": "b"})
+    assert warnings(caplog) == []
+    assert written(read(Card, {"text": "a"})) == {"title": "", "text": "a"}
+    assert warnings(caplog) == [("field.defaulted", "Card.title")]
+    assert "stored text stays an extra field" in caplog.text
+
+
 def test_a_field_that_a_validator_fills_from_an_old_one_is_not_logged(caplog):
     class Card(BaseModel):
         title: str = ""
