@@ -116,7 +116,7 @@ async def balance(request: Request) -> int:
 
 @dataclass
 class Ticket:
-    """A purchase that has succeeded. Its key is the id of the order."""
+    """A purchase that has succeeded. Its key is the receipt, because any buyer can reuse the id of an old order."""
 
     customer: str = ""
     event: str = ""
@@ -174,7 +174,7 @@ async def purchase(run: WorkflowRun, event: str, seat: str, card: str, customer:
         undo.pop_all()
     ticket = Ticket(customer, event, seat, cents, receipt, bought=await run.now())
     await run.call(credit, f"event:{event}", cents)
-    await run.call(issue, run.id, ticket)
+    await run.call(issue, receipt, ticket)
     await run.call(mark, event, seat, "sold")
     return ticket
 

@@ -63,9 +63,10 @@ async def check_books(node: Node, bank: Bank) -> None:
     assert (await shop.orders.counts(node))["stuck"] == 0
     sold: list[shop.Ticket] = []
     for customer in CUSTOMERS:
-        mine = (await node.find(shop.tickets, {"customer": customer}, order="bought")).states.values()
+        mine = (await node.find(shop.tickets, {"customer": customer}, order="bought")).states
+        assert mine.keys() <= bank.charges.keys()
         assert await node.call(shop.balance, customer) == BUDGET - PRICE * len(mine)
-        sold += mine
+        sold += mine.values()
     assert sold
     assert await node.call(shop.balance, "event:concert") == PRICE * len(sold)
     assert sorted(bank.charges) == sorted(ticket.receipt for ticket in sold)
