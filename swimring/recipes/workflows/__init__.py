@@ -116,6 +116,7 @@ class Workflow(Generic[P, R]):
             return await self._start_here(request, arguments, swimring_given)
 
         request, given, _ = inspect.signature(start).parameters.values()
+        request = request.replace(name="swimring_request")  # the workflow may have a parameter `request`
         vars(start)["__signature__"] = inspect.Signature([request, *self._signature.parameters, given])
         start.__annotations__ = {**self._signature.hints, "swimring_given": Given, "return": RunInfo}
         start.__name__, start.__qualname__, start.__doc__ = self.name, self.function.__qualname__, self.function.__doc__

@@ -53,6 +53,19 @@ async def test_a_run_starts_once_and_other_arguments_are_refused(cluster):
     assert notes == []
 
 
+@pytest.mark.parametrize("by_name", [False, True])
+async def test_a_workflow_may_have_a_parameter_named_request(cluster, by_name):
+    flows = Workflows("flows")
+
+    @flows.workflow("echo")
+    async def echo(run: WorkflowRun, request: str) -> str:
+        return request
+
+    [one] = await cluster.start(1, flows)
+    await (echo.start(one.node, "a", request="tea") if by_name else echo.start(one.node, "a", "tea"))
+    assert await echo.result(one.node, "a") == "tea"
+
+
 async def test_a_run_that_does_not_exist_is_an_error_and_is_not_created(cluster):
     flows, trial, approved, _ = make_trials()
     [one] = await cluster.start(1, flows)
