@@ -98,6 +98,28 @@ async def test_a_run_without_the_user_among_its_arguments_belongs_to_its_starter
             assert (await web.post(f"/orders/report.result?key={run_id}", user=user)).json["title"] == "NoSuchRun"
 
 
+async def test_a_run_that_takes_only_the_tenant_belongs_to_its_starter(cluster):
+    flows = Workflows("flows")
+
+    @flows.workflow("export")
+    async def export(run: WorkflowRun, tenant: str) -> str:
+        return tenant
+
+    @flows.workflow("invite")
+    async def invite(run: WorkflowRun, tenant: str, customer: User) -> None: ...
+
+    async def acme() -> str:
+        return "acme"
+
+    [one], program = await cluster.start(1, flows), FastAPI()
+    program.include_router(asgi.routes(flows, given={"tenant": acme, "customer": signed_in}))
+    async with publish(None, one.node) as state:
+        web = RunningProgram(program, state)
+        await web.post("/flows/export?key=e1", user="ada")
+        assert (await web.post("/flows/export.result?key=e1", user="ada")).json == "acme"
+        assert (await web.post("/flows/export.result?key=e1", user="eve")).json["title"] == "NoSuchRun"
+
+
 async def test_a_user_does_not_see_the_text_of_an_undeclared_error(cluster):
     async with serving(cluster, given=GIVEN) as (node, web):
         await web.post("/orders/purchase?key=o1", {"seat": "A7"}, user="ada")

@@ -1,7 +1,7 @@
 """Which runs a web client may see: those of the user that ``given`` of `swimring.asgi.routes` names.
 
-If the workflow has a parameter that ``given`` fills, that argument says whose run it is, however the run was started.
-Otherwise a run belongs to the values of ``given`` with which a web client has started it.
+If ``given`` fills parameters of the workflow, those arguments say whose run it is, however the run was started. If it
+has further values, a run that a web client has started belongs to all values with which that client has started it.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ def check_access(
 
 def _belongs_to(state: RunState, given: dict[str, Any], functions: Mapping[str, Callable[..., Any]]) -> bool:
     names = given.keys() & state.arguments.keys()
-    if not names:
+    # A workflow that takes only the tenant must not open a user's run to the other users of that tenant.
+    if not names or (state.starter and names != given.keys()):
         return state.starter == digest_given(given)
     try:
         signature = signature_of(functions[state.workflow])
