@@ -33,7 +33,7 @@ from swimring.calls import AttemptedCall, is_forgotten, read_effect
 from swimring.codec import decode, encode
 from swimring.errors import CallError, HandlerFailed
 from swimring.identity import GENERATION, AttemptCallId, CallId
-from swimring.state import KEPT_FOR, MAX_NOTES_BYTES, CallNotes, Note, Outcome
+from swimring.state import KEPT_FOR, MAX_NOTES_BYTES, RECEIPTS_LAST, CallNotes, Note, Outcome
 
 from .derived_ids import OUTER, OuterCall, report_uncertain
 
@@ -199,9 +199,10 @@ class ReminderCalls(AttemptCalls):
 
     def _is_exact(self, call: OutgoingCall, note: Note | None) -> bool:
         # An attempt that has left no notes may have repeated the poll, and changed the receiver. The age finds the
-        # receipt of that call. A poll that has changed nothing has no receipt, and still gets a new answer.
-        was_poll = note is not None and note.outcome is Outcome.UNCHANGED and self._notes.are_complete
-        if self._had_changed or was_poll:
+        # receipt of that call. A poll that has changed nothing has no receipt, and still gets a new answer, unless
+        # it is older than receipts last: with an age, it would then be refused for ever.
+        needs_age = not self._notes.are_complete and (self._age() or 0.0) < RECEIPTS_LAST - KEPT_FOR
+        if self._had_changed or (note is not None and note.outcome is Outcome.UNCHANGED and not needs_age):
             if note is None or note.outcome is not Outcome.FAILED:  # a call that has failed cannot count twice
                 self._on_ambiguous(call)
             return False

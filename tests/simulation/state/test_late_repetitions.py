@@ -206,6 +206,29 @@ async def test_a_polling_call_that_has_taken_effect_in_an_attempt_without_notes_
     assert (shop.finished["o1"], await wallets.node.call(shop.total, "ada")) == (1, 100)
 
 
+async def test_a_reminder_that_was_cut_off_once_polls_for_longer_than_receipts_last(cluster, monkeypatch):
+    for module in ("swimring.state.call_ids", "swimring.rpc.attempt_calls"):
+        monkeypatch.setattr(f"{module}.RECEIPTS_LAST", 100)
+    shop = Shop()
+
+    async def work(request, reminder):
+        if reminder.attempt == 1:
+            await trio.sleep_forever()
+        if not await request.node.call(shop.has_spent, "ada"):
+            raise ConnectionError
+
+    shop.work = work
+    (one,) = await cluster.start(1, shop.wallets, shop.orders)
+    await one.node.call(shop.place, "o1")
+    await trio.sleep(1)
+    await cluster.power_cut()
+    await trio.sleep(140)
+    await shop.forget(one.node)
+    await one.node.call(shop.debit, "ada", 1)
+    await trio.sleep(100)
+    assert shop.finished["o1"] == 1
+
+
 def test_without_these_exceptions_both_kinds_would_go_wrong(monkeypatch):
     monkeypatch.setattr("swimring.rpc.attempt_calls.ReminderCalls._is_exact", lambda *_: True)
     assert run_simulation(lambda: resume_from_own_state(saves=True), seed=0) == 5
