@@ -216,6 +216,7 @@ class _Exchange:
         self._is_body_open = True
         self._has_begun = self._is_too_slow = False
         self._receivers = 0
+        self._has_two_lengths = {b"content-length", b"transfer-encoding"} <= {name for name, _ in scope["headers"]}
 
     async def run(self, program: Program) -> None:
         await program(self._scope, self.receive, self.send)
@@ -248,6 +249,9 @@ class _Exchange:
         if self._is_too_slow:
             await trio.lowlevel.checkpoint()
             return
+        if self._has_two_lengths and message["type"] == "http.response.start" and self._scope["http_version"] != "2":
+            # A proxy may have used the other length, and so disagree on where the next request begins (RFC 9112, 6.1).
+            message = {**message, "headers": [*message.get("headers", ()), (b"connection", b"close")]}
         if message["type"] != "http.response.body" or message.get("more_body", False):
             await self._send(message)
             self._has_begun = True

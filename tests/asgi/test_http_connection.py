@@ -273,6 +273,13 @@ async def test_a_client_that_leaves_with_a_pipelined_request_leaves_nothing_behi
         assert server.is_empty
 
 
+@both_ways
+async def test_a_request_with_two_lengths_is_the_last_of_its_connection(autojump_clock, has_parser):
+    both = post("/size", 5)[:-2] + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+    async with open_server(web, has_parser=has_parser) as server:
+        assert statuses(await server.exchange(both + get())) == [200]
+
+
 @pytest.mark.parametrize("passes", range(4))
 async def test_a_task_that_watches_the_client_leaves_the_next_request_to_the_connection(autojump_clock, passes):
     async def watch(receive):
