@@ -111,6 +111,10 @@ class AttemptCalls(OuterCall):
         call_id = AttemptCallId(caller=caller, number=number + generation * GENERATION)
         attempted = call.once = AttemptedCall(call_id, began=trio.current_time())
         attempted.outer_age = self._age if is_repeated else self._age_in_doubt
+        if is_repeated and note is not None and note.outcome is Outcome.FAILED and self._notes.are_complete:
+            # It has surely had no effect, and has an age only for the calls of its handler. With its true age, a call
+            # that has failed for a week would be refused for ever.
+            attempted.outer_age = lambda: min(self._age() or 0.0, RECEIPTS_LAST - KEPT_FOR)
         self._notes.put(name, Note(outcome=Outcome.IN_DOUBT, generation=generation))  # stays if the call is cancelled
         try:
             value, is_unchanged = read_effect(call_id, await self._send(call, send, attempted, note))

@@ -135,13 +135,16 @@ async def test_an_attempt_that_goes_on_after_a_pause_of_its_node_does_not_debit_
     assert await wallets.node.call(shop.total, "ada") == 100
 
 
-@pytest.mark.parametrize("durable", [True, False])
-async def test_an_error_that_passes_is_not_the_answer_for_ever(cluster, durable):
+@pytest.mark.parametrize(("durable", "receipts_last"), [(True, 1_000), (True, 100), (False, 1_000)])
+async def test_an_error_that_passes_is_not_the_answer_for_ever(cluster, durable, receipts_last, monkeypatch):
+    for module in ("swimring.state.call_ids", "swimring.rpc.attempt_calls"):
+        monkeypatch.setattr(f"{module}.RECEIPTS_LAST", receipts_last)
     shop = Shop(durable=durable)
     shop.work, shop.is_poor = lambda request, _: request.node.call(shop.debit, "ada", 100), True
     (one,) = await cluster.start(1, shop.wallets, shop.orders)
     await one.node.call(shop.place, "o1")
     await shop.forget(one.node)
+    await trio.sleep(10)
     shop.is_poor = False
     await trio.sleep(70)
     assert (shop.finished["o1"], await one.node.call(shop.total, "ada")) == (1, 100)
