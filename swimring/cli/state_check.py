@@ -97,6 +97,8 @@ class _Trial:
         self._service: Service | None = None
         self._lines: int | None = None
         """Keys and damaged lines since the last header; None outside an export."""
+        self._records: dict[str, dict[Any, Any]] = {}
+        """The records since the last key, by name and id, if a check needs them. They precede the line of their key."""
 
     def take(self, line: Line | DamagedLine, place: str = "") -> None:
         """Try one line. ``place`` precedes the texts of its problems."""
@@ -122,6 +124,7 @@ class _Trial:
             case Entry() if self._service is not None and line.key.startswith(self._prefix):
                 self.checked += 1
                 self._try_key(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+        self._records = {}
         if self._lines is not None:
             self._lines += 1
 
@@ -141,6 +144,8 @@ class _Trial:
                 self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
             for function in owned.checks:
                 function(state)
+            for with_records in owned.record_checks:
+                with_records(entry.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
         for reminder in read_reminders(entry.reminders, now=0.0):
             with self._trying(f"{place}, reminder {reminder.name} {reminder.id}".rstrip()):
                 _try_reminder(owned, reminder.name, reminder.data)
@@ -151,7 +156,10 @@ class _Trial:
             if owned is not None and name in owned.record_kinds:  # others stay as they are, and no handler reads them
                 with self._trying(f"{place}, record {id_!r} of {name}"):
                     form = owned.record_kinds[name].form
-                    form.dump(*form.restore(value))
+                    record, unknown = form.restore(value)
+                    form.dump(record, unknown)
+                    if owned.record_checks:
+                        self._records.setdefault(name, {})[id_] = record
 
     @contextmanager
     def _trying(self, place: str) -> Iterator[None]:

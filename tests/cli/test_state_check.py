@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from swimring import ConfigError, Service
+from swimring.recipes.workflows.signatures import signature_of
 from tests.support.command_runner import run
 
 __all__ = ["run"]
@@ -58,6 +59,14 @@ orders.signal("paid", Wallet)
 
 @orders.workflow("buy")
 async def buy(run, wallet: Wallet) -> Wallet: ...
+
+async def draw(step, run_id: str) -> Card:
+    raise SystemExit("a check begins no step")
+
+@orders.workflow("deal")
+async def deal(run) -> None:
+    await run.step(draw, run.id)
+    await run.step(draw, "next")
 
 app = [
     bank, orders, KeyValue("kv", Wallet), Cache("cache", Wallet, load=load, fresh_for=1),
@@ -143,6 +152,7 @@ STATES = {
     "orders result": lambda value: {"workflow": "buy", "status": "done", "result": {"value": {"$cbor": value}}},
     "orders signal": lambda value: {
         "workflow": "buy",
+        "arguments": {"wallet": {"$cbor": GOOD}},
         "signals": [{"name": "paid", "value": {"$cbor": value}, "arrived": 1}],
     },
 }
@@ -165,6 +175,32 @@ def test_records_are_tried(check):
     refused, not_restored = problems(check, [header | {"version": 2}, records, entry, end])
     assert ("record 2 of history" in refused, "KeyError" in refused) == (True, True)
     assert ("record 3 of history" in not_restored, "do not restore" in not_restored) == (True, True)
+
+
+def test_the_journal_of_a_run_in_progress_is_replayed(check):
+    async def draw(step, run_id: str): ...
+
+    def run_with(key, value, *, name="draw", **state):
+        identity = f"step {name} {signature_of(draw).digest({'run_id': key})} 1"
+        entry = {"id": identity, "kind": "step", "name": name, "number": 1, "outcome": {"value": {"$cbor": value}}}
+        entry |= {"asked": None, "tries": 1, "began": 1, "ended": 1}
+        state |= {"workflow": "deal", "begun": 1, "finished": 1}
+        summary = {"count": 1, "last_ids": {}}
+        return {"key": key, "records": [["journal", 1, entry]]}, {"key": key, "state": state, "records": summary}
+
+    header, end = export("orders")
+    runs = [
+        *run_with("good", {"title": "a"}),
+        *run_with("refused", {"title": 1}),
+        *run_with("renamed", {"text": "a"}),
+        *run_with("changed", {"title": "a"}, name="shuffle"),
+        *run_with("over", {"title": 1}, status="cancelled", ended=1),
+        {"key": "new", "state": {"workflow": "deal"}},
+    ]
+    refused, renamed, changed = problems(check, [header | {"version": 2}, *runs, end])
+    assert "key refused: the run would be stuck: the stored result of step draw does not fit" in refused
+    assert "key renamed: Card.title gets its default" in renamed
+    assert "key changed: the run would be stuck: the code does not match the journal" in changed
 
 
 def test_a_run_that_has_not_ended_needs_its_workflow(check):

@@ -41,7 +41,7 @@ from .signatures import signature_of
 from .workflow_run import Signal, WorkflowRun
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mapping
     from contextlib import AbstractAsyncContextManager
 
     from swimring import Caller, Duration, Endpoint, FollowedStream, KeyLike, NodeView, OwnedKeys, Request
@@ -259,6 +259,7 @@ class Workflows(Service):
         self._signals: dict[str, Serializer[Any]] = {}
         self._keys = RunKeys(self, at_once=at_once, open_runner=self._open_runner)
         self._keys.states.on_check(self._check_run)
+        self._keys.states.record_checks.append(self._check_journal)
         self._operator = OperatorCommands(self, self._keys)
         self._register_reports()
         self._register_gauges()
@@ -314,7 +315,7 @@ class Workflows(Service):
         return Signal(name=name, endpoint=endpoint if public else self.internal(endpoint), serializer=serializer)
 
     def _check_run(self, state: RunState) -> None:
-        """Try the values of a run. Only a replay could tell the types of the results in its journal."""
+        """Try the arguments, the result and the waiting signals of a run."""
         if (workflow := self._workflows.get(state.workflow)) is None:
             if state.workflow and not state.has_ended:
                 raise SwimringError(f"the program has no workflow {state.workflow}")
@@ -327,6 +328,14 @@ class Workflows(Service):
         for signal in state.signals:
             if (serializer := self._signals.get(signal.name)) is not None:
                 serializer.dump(serializer.load(signal.value))
+
+    def _check_journal(self, key: bytes, state: RunState, records: Mapping[str, Mapping[Any, Any]]) -> None:
+        """Replay a run that this program would continue."""
+        from .journal_check import check_journal  # noqa: PLC0415 - it imports Trio, which clients need not have loaded
+
+        workflow = self._workflows.get(state.workflow)
+        if workflow is not None and state.status in {"running", "stuck"} and state.version <= workflow.version:
+            check_journal(read_run_id(key), state, records, function=workflow.function, rules=self._rules)
 
     def started_by(self, keys: OwnedKeys[Any]) -> None:
         """Let handlers of ``keys`` pass their state to `Workflow.start`, so that a write and a start are atomic."""

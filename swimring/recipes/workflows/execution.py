@@ -22,15 +22,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from swimring import ProtocolError, SwimringError
+from swimring import ProtocolError
 
 from .errors import RunCancelled, Stuck, describe_error, leaves_of
 from .invocation import Invocation
 from .operations import Draw, Effect, Step, Timer, Try, encode_error, encode_result
-from .replay import Replay
+from .replay import Replay, bind_run
 from .run_state import MAX_ENTRIES, MAX_LOST, Entry, Outcome, Pending, TryResult
 from .signatures import signature_of
-from .workflow_run import WorkflowRun
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -146,16 +145,13 @@ class Execution:
     # ---------------------------------------------------------------------------------------------------------- replay
 
     def _new_invocation(self) -> Invocation:
-        return Invocation(self._node, module=self._function.__module__, on_stray=self._wakeup.wake)
+        return Invocation(
+            self._node.event_loop.failure_in, module=self._function.__module__, on_stray=self._wakeup.wake
+        )
 
     async def _replay(self, invocation: Invocation, read: ReadEntries) -> None:
-        state, signature = self._state, signature_of(self._function)
-        try:
-            arguments = signature.bind((), signature.load(state.arguments))
-        except (SwimringError, TypeError) as error:
-            raise Stuck(f"the arguments of the run do not fit this program: {error}") from None
-        run = WorkflowRun(self._run.id, version=state.version, rules=self._rules, perform=invocation.perform)
-        function = partial(self._function, run, **arguments)
+        state = self._state
+        function = bind_run(self._function, self._run.id, state, self._rules, invocation)
         self._nursery.start_soon(invocation.run, function, name=f"swimring workflow {state.workflow}")
         await Replay(invocation, self._run.arguments.get).run(read, dict(state.pending))
 

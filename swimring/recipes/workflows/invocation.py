@@ -33,8 +33,6 @@ if TYPE_CHECKING:
 
     from trio.lowlevel import Task
 
-    from swimring import NodeView
-
     from .operations import Operation
     from .run_state import Outcome
 
@@ -66,9 +64,18 @@ class Invocation:
         end: None until the function has returned or raised.
     """
 
-    def __init__(self, node: NodeView, *, module: str, on_stray: Callable[[], None]) -> None:
-        """``module`` has the user's lines. ``on_stray`` is called when a task moves without an outcome."""
-        self._node, self._module, self._on_stray = node, module, on_stray
+    def __init__(
+        self,
+        failure_in: Callable[[BaseException], tuple[Exception | None, BaseException | None]],
+        *,
+        module: str,
+        on_stray: Callable[[], None],
+    ) -> None:
+        """``module`` has the user's lines. ``on_stray`` is called when a task moves without an outcome.
+
+        ``failure_in`` splits what the function raises into its failure and what has to propagate.
+        """
+        self._failure_in, self._module, self._on_stray = failure_in, module, on_stray
         self.waiting: Final[dict[str, Operation]] = {}
         self.seen: Final[set[str]] = set()
         self.asked = 0
@@ -97,7 +104,7 @@ class Invocation:
             try:
                 self.end = End(await function())
             except BaseException as error:  # noqa: BLE001 - it is the end of the run, or is ignored after `close`
-                failure, propagating = self._node.event_loop.failure_in(error)
+                failure, propagating = self._failure_in(error)
                 self.end = End(error=failure)
                 if propagating is not None:
                     raise propagating from None

@@ -2,20 +2,42 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeAlias
+
+from swimring import SwimringError
 
 from .errors import Stuck
 from .operations import Effect
+from .signatures import signature_of
+from .workflow_run import WorkflowRun
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from .invocation import Invocation
-    from .operations import Operation
-    from .run_state import Entry, Pending
+    from .operations import Operation, Rules
+    from .run_state import Entry, Pending, RunState
 
 ReadEntries: TypeAlias = "Callable[[int], Awaitable[Sequence[Entry]]]"
 """Returns some entries of a journal that follow so many others; none at its end."""
+
+
+def bind_run(
+    function: Callable[..., Awaitable[Any]], run_id: str, state: RunState, rules: Rules, invocation: Invocation
+) -> Callable[[], Awaitable[Any]]:
+    """Return the function of a workflow with its run and its stored arguments.
+
+    Raises:
+        Stuck: the arguments do not fit it.
+    """
+    signature = signature_of(function)
+    try:
+        arguments = signature.bind((), signature.load(state.arguments))
+    except (SwimringError, TypeError) as error:
+        raise Stuck(f"the arguments of the run do not fit this program: {error}") from None
+    run = WorkflowRun(run_id, version=state.version, rules=rules, perform=invocation.perform)
+    return partial(function, run, **arguments)
 
 
 class Replay:
