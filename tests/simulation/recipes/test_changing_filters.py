@@ -58,3 +58,31 @@ def test_a_subscriber_gets_each_message_that_is_published_after_its_block_has_be
                 publishers.cancel_scope.cancel()
 
     run_simulation(scenario, seed=seed)
+
+
+def test_a_late_change_of_filters_does_not_reach_the_next_stream(seed):
+    news = Topics("news", int)
+
+    @news.middleware
+    async def check_slowly(request, call_next):
+        await trio.sleep(1 if "change" in request.message else 0)
+        return await call_next(request)
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            nodes = await cluster.start(2, news)
+            await cluster.settled()
+            owner = cluster.owner_of(news._key_of(TOPICS[0]))
+            hub = next(one for one in nodes if one is not owner).node
+            async with news.subscribe(hub, TOPICS[0]):
+                with trio.move_on_after(0.1):
+                    async with news.subscribe(hub, TOPICS[1]):
+                        pytest.fail("the change of the filters takes a second")
+            await trio.sleep(0.1)
+            with trio.fail_after(10):
+                async with news.subscribe(hub, TOPICS[2]) as messages:
+                    await trio.sleep(2)
+                    await news.publish(hub, TOPICS[2], 7)
+                    assert (await anext(messages)).payload == 7
+
+    run_simulation(scenario, seed=seed)
