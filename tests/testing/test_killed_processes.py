@@ -272,6 +272,17 @@ async def test_a_task_that_is_started_in_a_killed_process_never_runs(cluster):
     assert effects == []
 
 
+async def test_a_nursery_of_the_test_does_not_wait_for_a_start_of_a_killed_process(cluster):
+    async def child(*, task_status):
+        await trio.sleep(2)
+        task_status.started()
+
+    async with trio.open_nursery() as nursery:
+        process = await cluster.run("db", nursery.start, child)
+        await trio.sleep(1)
+        process.crash()
+
+
 async def test_subscriptions_of_the_test_end_with_a_killed_node(cluster):
     topics, room = Topics("topics", int), Presence("room", int)
     one, _ = await cluster.start(2, topics, room)

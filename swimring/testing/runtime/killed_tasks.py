@@ -123,6 +123,8 @@ class _HeldTasks(trio.abc.Instrument):
     def __init__(self) -> None:
         self.tasks: dict[trio.lowlevel.Task, _HeldContext] = {}
         self.is_unwinding = False
+        self._starts: list[Any] = []
+        """The nurseries of living tasks in whose ``start`` a killed task waits, once for each such task."""
         self._all_ended = trio.Event()
 
     def add(self, found: Iterable[trio.lowlevel.Task]) -> None:
@@ -133,10 +135,21 @@ class _HeldTasks(trio.abc.Instrument):
             if task.parent_nursery is not None and not is_killed(task.parent_nursery.parent_task):
                 self.tasks[task].is_root = True
                 _move_to_system_nursery(task)  # a nursery of the test must not wait for it
+            self._end_start(task)
         for task in tasks:
             interrupt(task)  # a task that stayed in the queue of a lock or a channel would take from living ones
         for once in [once for once, task in reversed(_at_kill.items()) if is_killed(task)]:
             once.close()
+
+    def _end_start(self, task: trio.lowlevel.Task) -> None:
+        """Let a living nursery close although ``task`` waits in its ``start``."""
+        for frame, _ in task.iter_await_frames():
+            if frame.f_code is trio.Nursery.start.__code__ and "old_nursery" in frame.f_locals:  # else it has not begun
+                nursery = frame.f_locals["self"]
+                if not is_killed(nursery.parent_task):
+                    self._starts.append(nursery)
+                    nursery._pending_starts -= 1
+                    nursery._check_nursery_closed()
 
     def task_spawned(self, task: trio.lowlevel.Task) -> None:
         """Hold a task that the test starts through a killed node: it could still reach the storage."""
@@ -153,6 +166,8 @@ class _HeldTasks(trio.abc.Instrument):
             await trio.sleep_forever()  # Trio cancels the system nursery when the main task has ended
         finally:
             self.is_unwinding = True
+            for nursery in self._starts:
+                nursery._pending_starts += 1  # `start` counts down when it unwinds
             for context in list(self.tasks.values()):
                 context.release()
             disabled = logging.root.manager.disable
