@@ -32,6 +32,10 @@ class Ids:
 
 ids = Ids()
 
+class Tokens(random.SystemRandom): ...
+
+tokens = Tokens()  # it has no state to seed
+
 async def numbers(own=random.Random()):
     await sleep(5)
     return current_time(), rng.random(), draw(), Ids.shared.random(), ids.rng.random(), own.random(), random.random()

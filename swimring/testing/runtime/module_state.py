@@ -96,7 +96,8 @@ def _search(module: types.ModuleType, depth: int) -> Iterator[random.Random]:
     seen = {vars(random)["_inst"]}  # each run seeds that one already
     for left in reversed(range(depth)):
         for value in level:
-            if issubclass(kind := type(value), random.Random) and kind is not random.SystemRandom and value not in seen:
+            has_state = issubclass(type(value), random.Random) and not issubclass(type(value), random.SystemRandom)
+            if has_state and value not in seen:
                 seen.add(value)
                 yield value
         level = [part for value in level for part in _parts(value, module)][:_MOST_OBJECTS] if left else []
