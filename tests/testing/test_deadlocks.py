@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -103,3 +105,38 @@ def test_waiting_for_a_callback_or_an_allowed_thread_is_no_deadlock():
         return thread
 
     run_simulation(main, seed=1).join()
+
+
+NEVER_ENDING = """
+import contextlib, logging, trio
+from swimring.testing import Deadlock, open_simulated_network, run_simulation
+
+async def ignore_cancellation():
+    while True:
+        with trio.CancelScope(shield=True), contextlib.suppress(trio.Cancelled):
+            await trio.sleep_forever()
+
+async def in_the_test():
+    async with open_simulated_network():
+        await ignore_cancellation()
+
+async def in_a_killed_process():
+    async with open_simulated_network() as network:
+        await network.run("db", ignore_cancellation)
+
+failures = []  # they keep the abandoned tasks alive, as the reports of pytest do
+for main in (in_the_test, in_a_killed_process):
+    try:
+        run_simulation(main, seed=1)
+    except Deadlock as failure:
+        failures.append(failure)
+run_simulation(trio.sleep, 1, seed=1)
+print(len(failures), logging.root.manager.disable)
+"""
+
+
+@pytest.mark.slow
+def test_tasks_that_no_cancellation_ends_leave_nothing_to_later_simulations():
+    # In a process of its own, since the garbage collector complains of abandoned tasks.
+    ended = subprocess.run([sys.executable, "-c", NEVER_ENDING], capture_output=True, text=True, check=False)
+    assert ended.stdout == "2 0\n", ended.stderr

@@ -10,6 +10,7 @@ import contextlib
 import functools
 import gc
 import itertools
+import logging
 import math
 import random
 import sys
@@ -50,6 +51,8 @@ _running: list[int] = []
 """The seed of the running simulation, if there is one. There cannot be two: the replaced names are global."""
 _watchdogs: list[Watchdog] = []
 """Its watchdog."""
+_at_the_end: Final = contextlib.ExitStack()
+"""What `undo_at_the_end` has collected in it."""
 
 
 def run_simulation(
@@ -80,7 +83,7 @@ def run_simulation(
             _simulated_processes(seed), _cheap_sleep(clock), _cheap_scheduler(clock), _ended_by(watchdog),
             watchdog.limited(time_limit, now=0.0), _few_system_calls(watchdog), _few_collections(),
             answered(seed, run_simulation.__code__) as dates,
-            guarded(run_simulation.__code__, dates), refusing(strict=strict),
+            guarded(run_simulation.__code__, dates), refusing(strict=strict), _at_the_end,
         ):  # fmt: skip
             return trio.run(main, *args, clock=clock)
     except BaseException as error:
@@ -102,6 +105,15 @@ def current_seed() -> int:
     return _running[0]
 
 
+def undo_at_the_end(undo: contextlib.ExitStack) -> None:
+    """Close ``undo`` at the end of the running simulation at the latest.
+
+    The watchdog abandons tasks that no cancellation ends. Their blocks are never left, and later runs would find what
+    these blocks have replaced.
+    """
+    _at_the_end.callback(undo.close)
+
+
 def limiting_time(time_limit: Duration | None) -> contextlib.AbstractContextManager[None]:
     """Return a block that fails with `Deadlock` after ``time_limit`` virtual seconds; None changes nothing.
 
@@ -118,12 +130,14 @@ def limiting_time(time_limit: Duration | None) -> contextlib.AbstractContextMana
 @contextlib.contextmanager
 def _ended_by(watchdog: Watchdog) -> Iterator[None]:
     """Raise the failure of ``watchdog``, if it has cancelled the run, in place of whatever came of that."""
+    disabled = logging.root.manager.disable
     try:
         yield
     except BaseException as error:
         if watchdog.failure is None or isinstance(error, KeyboardInterrupt):
             raise
     if watchdog.failure is not None:
+        logging.disable(disabled)  # the log is off while killed tasks unwind, and they may have been abandoned
         raise watchdog.failure from None
 
 
