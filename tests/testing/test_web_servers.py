@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import signal
 from typing import Annotated
 
 import anyio
 import httpx
 import hypercorn.trio
+import pytest
 import trio
 from fastapi import Depends, FastAPI, Request
 
@@ -53,6 +55,32 @@ async def test_each_node_serves_one_program_whose_lifespan_uses_that_node(cluste
         await cluster.settled()
         [(*_, (address, _))] = await trio.socket.getaddrinfo("test", 0, type=trio.socket.SOCK_STREAM)
         assert (await client.post("http://n1/shop/where?key=k", json={})).json() == f"{address} at n1"
+
+
+@pytest.mark.slow
+async def test_programs_open_nodes_of_their_own_by_the_lifespan(cluster):
+    async def run(host):
+        lifespan = asgi.lifespan(shop, listen="0.0.0.0:7979", advertise=host, join=["a", "b"], insecure=True)
+        return await cluster.run(host, serve, program(lifespan))
+
+    before = signal.getsignal(signal.SIGTERM)
+    first, _ = await run("a"), await run("b")
+    assert signal.getsignal(signal.SIGTERM) is before
+    async with httpx.AsyncClient(trust_env=False) as client:
+
+        async def owners(host):
+            urls = [f"http://{host}/shop/where?key={key}" for key in range(12)]
+            return [(await client.post(url, json={})).json().rpartition(" at ")[2] for url in urls]
+
+        await trio.sleep(30)
+        assert await owners("a") == await owners("b")
+        assert len(set(await owners("a"))) == 2
+        first.crash()
+        await trio.sleep(30)
+        assert len(set(await owners("b"))) == 1
+        await first.restart()
+        await trio.sleep(30)
+        assert len(set(await owners("a"))) == 2
 
 
 async def test_a_program_with_a_client_lifespan_runs_on_a_host_of_its_own(cluster):

@@ -23,7 +23,7 @@ import trio
 from swimring._internal.durations import Duration, to_seconds
 from swimring.errors import ConfigError
 from swimring.identity import Address
-from swimring.net import Binding, Network
+from swimring.net import Binding, Network, simulated_machine
 from swimring.testing.runtime.determinism_guard import is_answering
 from swimring.testing.runtime.history import History
 from swimring.testing.runtime.host_answers import register
@@ -627,8 +627,9 @@ class SimProcess:
     async def live(self, *, task_status: trio.TaskStatus[Any]) -> None:
         """Run one life from start to end."""
         network = self._table.network
-        network.host(self.name).clock = self.clock
-        life = network.at(self.name).life
+        own_network, host = network.at(self.name), network.host(self.name)
+        host.clock, life = self.clock, own_network.life
+        simulated_machine.set(lambda: (own_network, host) if is_answering() else (None, None))
         life.process = self
         self._running, self._result, self._ended = True, None, trio.Event()
         self._table.history.begin("life", self.name, f"{self.name} runs")
