@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Iterator, Sequence
 
-MOST_UNDER_WAY = 20_000
+MOST_IN_FLIGHT = 20_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

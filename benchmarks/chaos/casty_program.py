@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 from casty import ActorSystem, Askable, Client, Cluster, Context, Unavailable, actor
 
-from .call_records import MOST_UNDER_WAY, Book, Record, arrivals, record_of, summary
+from .call_records import MOST_IN_FLIGHT, Book, Record, arrivals, record_of, summary
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -156,7 +156,7 @@ class LoadGenerator:
                 await asyncio.sleep(max(0.0, due - time.monotonic()))
                 if self._stopping:
                     return
-                if self._in_flight >= MOST_UNDER_WAY:
+                if self._in_flight >= MOST_IN_FLIGHT:
                     self._skipped += 1
                 elif idempotent:
                     calls.create_task(self._read_one(key, due, patience[1]))

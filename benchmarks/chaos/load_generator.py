@@ -23,7 +23,7 @@ from swimring.errors import CallError, HandlerFailed
 from swimring.swim import FULL_SHARE, Status
 
 from . import bank_service, counter_service
-from .call_records import MOST_UNDER_WAY, Book, Record, arrivals, longest_wait, record_of, summary
+from .call_records import MOST_IN_FLIGHT, Book, Record, arrivals, longest_wait, record_of, summary
 from .deleted_keys import DeletedKeys
 from .followers import Followers
 
@@ -219,7 +219,7 @@ class LoadGenerator:
                 for wait, key, idempotent in arrivals(rng, keys, rate, reads):
                     due += wait
                     await trio.sleep(max(0.0, due - time.monotonic()))
-                    if len(calls.child_tasks) >= MOST_UNDER_WAY:
+                    if len(calls.child_tasks) >= MOST_IN_FLIGHT:
                         self._skipped += 1
                     elif idempotent:
                         calls.start_soon(self._read_one, key, due, patience[1])

@@ -21,8 +21,8 @@ MONTH = 30 * 86_400.0
 
 
 def saves_from(first):
-    usual = {"fence": Fence(1, "n1"), "sequence": 1, "content": bytes(20), "due_in": MONTH, "may_insert": True}
-    return [Save(key=("counter", b"k%d" % number), **usual) for number in range(first, first + BATCH)]
+    defaults = {"fence": Fence(1, "n1"), "sequence": 1, "content": bytes(20), "due_in": MONTH, "may_insert": True}
+    return [Save(key=("counter", b"k%d" % number), **defaults) for number in range(first, first + BATCH)]
 
 
 async def milliseconds(statement, *arguments):

@@ -103,7 +103,7 @@ def _run_node(
     facts = {fact: value for fact, value in (("cluster", node.cluster), ("node", node.name)) if value is not None}
     set_up_logging(admin.log_level, form=admin.log_format, facts=facts, human=human)
     sources.warn_of_relative_storage()
-    raise_descriptor_limit()  # the usual limit of 1,024 is less than the clients that a node can serve
+    raise_descriptor_limit()  # the default limit of 1,024 is less than the clients that a node can serve
     network = BindFailures(SocketNetwork())
     try:
         if trial:

@@ -154,11 +154,11 @@ class ImportedKey:
         waiting, self._waiting = self._waiting[::-1], []
         while self._life is not None and self._refusal is None and (waiting or not self._life):
             portion: dict[str, list[Any]] = {"records": [], "receipts": []}
-            room = _AT_ONCE
-            while waiting and room > 0:
+            bytes_left = _AT_ONCE
+            while waiting and bytes_left > 0:
                 kind, item, size = waiting.pop()
                 portion[kind].append(item)
-                room -= size
+                bytes_left -= size
             try:
                 message = {"cmd": "stage_records", **self._fields, "life": self._life, "replace": self._replace}
                 self._life = await self._ask({**message, **portion})

@@ -42,9 +42,9 @@ class SqlRecords(SqlStorage):
         """Delete the rows ``e`` of ``table`` that ``selection`` selects and that are not being written; count them."""
 
     async def _portion(
-        self, source: str, value: str, values: Values, *, limit: int, room: int, reverse: bool = False
+        self, source: str, value: str, values: Values, *, limit: int, max_bytes: int, reverse: bool = False
     ) -> Portion:
-        """Return the first rows ``place, key, ends_in, sequence, size`` of ``source``, until they fill ``room``.
+        """Return the first rows ``place, key, ends_in, sequence, size`` of ``source``, until they fill ``max_bytes``.
 
         The subquery ``value`` runs only for the rows ``b`` that are returned and have a size.
         """
@@ -53,10 +53,10 @@ class SqlRecords(SqlStorage):
         sums = f"SELECT *, {cost} AS cost, sum({cost}) OVER ({order}) AS total FROM ({source} LIMIT :limit) a"
         rows = await self._query(
             f"""SELECT place, key, CASE WHEN size IS NOT NULL THEN ({value}) END, ends_in, sequence, total
-            FROM ({sums}) b WHERE total - cost < {room:d} {order}""",
+            FROM ({sums}) b WHERE total - cost < {max_bytes:d} {order}""",
             {**values, "cluster": self._cluster, "limit": limit},
         )
-        is_full = len(rows) == limit or (len(rows) > 0 and rows[-1][-1] >= room)
+        is_full = len(rows) == limit or (len(rows) > 0 and rows[-1][-1] >= max_bytes)
         return Portion([Item(*row[:-1]) for row in rows], rows[-1][0] if is_full else None)
 
     async def _window(self, table: str, service: str, after: bytes | None) -> tuple[str, Values, bytes | None]:
@@ -75,7 +75,9 @@ class SqlRecords(SqlStorage):
             AND place >= :first AND place < :end ORDER BY place {"DESC" if span.reverse else ""}"""
         values = {"service": service, "life": life, "first": span.first, "end": span.end}
         value = f"SELECT value {records} AND place = b.place"
-        return await self._portion(source, value, values, limit=span.limit, room=PORTION_BYTES, reverse=span.reverse)
+        return await self._portion(
+            source, value, values, limit=span.limit, max_bytes=PORTION_BYTES, reverse=span.reverse
+        )
 
     async def count_records(self, service: str, life: bytes, after: bytes, /) -> tuple[int, bytes | None]:
         """See `RecordStorage.count_records`."""
@@ -97,7 +99,7 @@ class SqlRecords(SqlStorage):
             FROM (SELECT place, {first.format("key")} AS key, {first.format(self.ENDS_IN)} AS ends_in
                 FROM lives WHERE place IS NOT NULL) k"""
         values = {"service": service, "after": after or b""}
-        return await self._portion(source, _CONTENT, values, limit=PAGE_ROWS, room=PAGE_BYTES)
+        return await self._portion(source, _CONTENT, values, limit=PAGE_ROWS, max_bytes=PAGE_BYTES)
 
     async def read_entries(self, service: str, index: str, span: Span, existing: Existing, /) -> Portion:
         """See `RecordStorage.read_entries`."""
@@ -107,7 +109,9 @@ class SqlRecords(SqlStorage):
             FROM swimring_entries e WHERE {OURS} AND name = :name AND name <> '' AND entry >= :first AND entry < :end
             ORDER BY entry {"DESC" if span.reverse else ""}"""
         values = {**values, "service": service, "name": index, "first": span.first, "end": span.end}
-        return await self._portion(source, _CONTENT, values, limit=span.limit, room=PORTION_BYTES, reverse=span.reverse)
+        return await self._portion(
+            source, _CONTENT, values, limit=span.limit, max_bytes=PORTION_BYTES, reverse=span.reverse
+        )
 
     async def read_unindexed(self, service: str, indexes: Collection[str], after: bytes | None, /) -> Portion:
         """See `RecordStorage.read_unindexed`."""
@@ -117,7 +121,7 @@ class SqlRecords(SqlStorage):
             FROM swimring_states s WHERE {rows} AND present AND {len(names)} > (
                 SELECT count(*) FROM swimring_entries e WHERE {IS_CURRENT} AND name IN (:{", :".join(names)}))
             ORDER BY key"""
-        found = await self._portion(source, _CONTENT, {**values, **names}, limit=PAGE_ROWS, room=PAGE_BYTES)
+        found = await self._portion(source, _CONTENT, {**values, **names}, limit=PAGE_ROWS, max_bytes=PAGE_BYTES)
         return found if found.after is not None else Portion(found.items, last)
 
     async def drop_entries(self, service: str, after: bytes | None, /) -> bytes | None:

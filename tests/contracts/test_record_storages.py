@@ -41,8 +41,8 @@ async def storage(request, tmp_path):
 
 
 def new(key=b"k", **fields):
-    usual = {"fence": Fence(5, "n1"), "sequence": 1, "content": b"one", "may_insert": True}
-    return Save(key=("chats", key), **usual | fields)
+    defaults = {"fence": Fence(5, "n1"), "sequence": 1, "content": b"one", "may_insert": True}
+    return Save(key=("chats", key), **defaults | fields)
 
 
 def span(first=b"\0", end=b"\xff", limit=PAGE_ROWS, **options):

@@ -204,7 +204,7 @@ class Side:
         return call_id
 
     def ask_usual(self, fields: Mapping[str, object]) -> None:
-        """Send a fast-path call, if there is room for it."""
+        """Send a fast-path call, if there is capacity for it."""
         call, header, body = FastCall(), CallHeader("s", f"c{len(self.made)}", "k"), encode_fields(fields)
         if self.session.send_fast(call, header.ns, header.cmd, header.key, math.inf, body, idempotent=False):
             self.made[call.call_id] = MadeCall(header, body, [])

@@ -91,7 +91,7 @@ def test_tasks_that_spin_without_time_passing_fail(monkeypatch):
             await trio.lowlevel.checkpoint()
 
     monkeypatch.setattr(watchdog, "ITERATIONS_AT_ONE_MOMENT", 1000)
-    assert "virtual time stands still" in str(deadlock_of(spin))
+    assert "virtual time stalls" in str(deadlock_of(spin))
 
 
 def test_waiting_for_a_callback_or_an_allowed_thread_is_no_deadlock():

@@ -87,7 +87,7 @@ async def test_threads_of_a_killed_process_do_not_use_up_the_limiter_of_the_next
         await process.wait()
 
 
-async def test_errors_and_cancellations_cross_a_thread_as_usual(cluster):
+async def test_errors_and_cancellations_cross_a_thread(cluster):
     def wait():
         while True:
             time.sleep(1)

@@ -5,7 +5,7 @@ Such a member never reads the storage. If it returns after the keys have left me
     n3, old program                n1, updated                         row
     claim, fence 9 --------------> take(9) --------------------------> 1000
                                    stores 1000 as a copy in memory
-    goes on from 1000 <----------- answers the claim as usual
+    goes on from 1000 <----------- answers the claim from that copy
 
 A row that was the only place of its key is first saved as shared. From then on, a later state in memory may replace it:
 see `Rollout.outranks`. That save is a write under the fence of the claim, so the row also wins over a state that the

@@ -23,7 +23,7 @@ _HIDDEN_SPLIT: Final = 3
 _TLS_HEADER: Final = 5
 _HANDSHAKE_RECORDS: Final = 12
 _HANDSHAKE_RECORD: Final = range(8192)
-_USUAL_RECORD: Final = 256
+_FIXED_RECORD_SIZE: Final = 256
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class _TlsRecords:
                 length, self._header = int.from_bytes(self._header[3:]), b""
                 self._count, position = self._count + 1, position + length
                 varies = self._count <= _HANDSHAKE_RECORDS and length in _HANDSHAKE_RECORD
-                size += _USUAL_RECORD if varies else _TLS_HEADER + length
+                size += _FIXED_RECORD_SIZE if varies else _TLS_HEADER + length
         self._body_left = position - len(content)
         return size
 

@@ -55,7 +55,7 @@ _DICE: Final = "draw from request.node.host.rng or .entropy(size), or from the m
 _FILE: Final = "keep it in request.node.store, whose disk is simulated here"
 _SOCKET: Final = "use the simulated network: nodes of cluster.start, or without strict the sockets of Trio or anyio"
 _THREAD: Final = "virtual time would jump past it: await instead, or use trio.to_thread.run_sync, which is simulated"
-_BLOCKED: Final = "the event loop stands still while a thread runs, so wait by trio.from_thread.run or time.sleep"
+_BLOCKED: Final = "the event loop stalls while a thread runs, so wait by trio.from_thread.run or time.sleep"
 
 _CLOCKS: Final = (
     "time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "clock_gettime",

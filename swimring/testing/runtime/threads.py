@@ -1,6 +1,6 @@
 """Run the functions of `trio.to_thread.run_sync` repeatably: in real threads, but never beside the event loop.
 
-A thread starts after a seeded delay. The event loop stands still while it runs, until it returns or waits in a way that
+A thread starts after a seeded delay. The event loop stalls while it runs, until it returns or waits in a way that
 is simulated: `time.sleep`, or a call of `trio.from_thread`. So the seed decides the whole order, and no virtual time
 passes while a thread computes. A system task drives each thread, which therefore pauses and dies with its process.
 """

@@ -1,7 +1,7 @@
 """Fail a simulation that would never end, and say where its tasks wait.
 
 A deadlock is certain when every task waits and no timer is left that could wake one. Nodes and heartbeats always have
-timers, so such a run fails at a limit of virtual time. Tasks that never wait keep the clock still, so the iterations
+timers, so such a run fails at a limit of virtual time. Tasks that never wait stall the clock, so the iterations
 of the event loop are counted.
 """
 
@@ -128,7 +128,7 @@ class Watchdog:
         self._moment, self._iterations = now, self._iterations + iterations if now == self._moment else 0
         if self._iterations > ITERATIONS_AT_ONE_MOMENT:
             self._iterations = 0
-            self._end("tasks run on and on without waiting, so virtual time stands still")
+            self._end("tasks run on and on without waiting, so virtual time stalls")
 
     def _end(self, reason: str) -> bool:
         """Cancel the test, or interrupt the tasks that have outlasted its cancellation."""

@@ -405,7 +405,7 @@ def test_the_mark_is_no_reminder_for_the_program_or_its_operator():
 
 
 @pytest.mark.slow
-def test_a_key_with_records_has_room_for_999_reminders():
+def test_a_key_with_records_has_capacity_for_999_reminders():
     async def remind(own, mine):
         mine.append("a")
         for number in range(999):
