@@ -89,3 +89,15 @@ async def test_at_each_step_of_the_end_of_a_client():
                 if await act_during_the_end(lambda: connect(str(node.me.address)), step):
                     break
     assert step > 3
+
+
+@pytest.mark.parametrize("begin", [news.subscribe, room.watch])
+async def test_a_reader_that_begins_while_its_hub_closes(cluster, begin):
+    [one] = await cluster.start(1, news, room)
+    node = one.node
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.drain)
+        for step in range(100):
+            for reader in range(3):  # each iteration of the event loop is shuffled
+                nursery.start_soon(attempt, enter, begin(node, f"{step}/{reader}"))
+            await trio.lowlevel.checkpoint()

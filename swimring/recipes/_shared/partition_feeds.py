@@ -173,6 +173,8 @@ class FeedHub(Generic[L]):
         Raises:
             NodeClosed: the node has left.
         """
+        if self._is_closed:  # its nursery may take no further feed
+            raise hub_closed()
         log = self._logs.get(filters) or self._add(filters)
         log.readers += 1
         try:
@@ -187,8 +189,6 @@ class FeedHub(Generic[L]):
 
     def _add(self, filters: frozenset[str]) -> L:
         log = self._logs[filters] = self._make_log(filters)
-        if self._is_closed:
-            log.fail(hub_closed())
         for filter_ in sorted(filters):
             self._tree.add(filter_, log)
             for partition in partitions_of([filter_], levels=self._levels):
