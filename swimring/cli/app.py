@@ -49,7 +49,7 @@ _COMMANDS: Final = {
         "new": _Command("new:new", "Create a project with a service and tests.", "swimring new shop --template kv"),
         "dev": _Command(
             "dev:dev",
-            "Run several nodes on this machine, with keys that kill, drain, freeze and add them.",
+            "Run several nodes on this machine, with keys that kill, drain, pause and add them.",
             "swimring dev hello:app --reload",
         ),
         "call": _Command(

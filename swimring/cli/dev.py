@@ -1,4 +1,4 @@
-"""``swimring dev``: run several nodes in one terminal, with keys that kill, drain, freeze and add nodes."""
+"""``swimring dev``: run several nodes in one terminal, with keys that kill, drain, pause and add nodes."""
 
 from __future__ import annotations
 
@@ -32,8 +32,7 @@ if TYPE_CHECKING:
 MOST: Final = 20
 """Nodes that find each other on one machine without settings: the number of default ports."""
 _KEYS: Final = (
-    "keys: 1-9 choose a node; k kill -9, d drain, p partition (freeze it with SIGSTOP), h heal, "
-    "a add a node or start one again, q quit"
+    "keys: 1-9 choose a node; k kill -9, d drain, p pause (SIGSTOP), h resume, a add a node or start one again, q quit"
 )
 
 
@@ -233,14 +232,14 @@ class _Session:
         self._apply(NodeProcess.drain, "hands over its keys and leaves")
 
     async def _freeze(self) -> None:
-        self._apply(NodeProcess.freeze, "is frozen: to the others it looks dead, until h")
+        self._apply(NodeProcess.freeze, "is frozen: paused with SIGSTOP, it looks dead to the others until h")
 
     async def _heal(self) -> None:
         frozen = [process for process in self._fleet.running if process.frozen]
         for process in frozen:
             process.resume()
         names = ", ".join(process.label for process in frozen)
-        self._output.print_event(f"{names} goes on" if frozen else "nothing is frozen")
+        self._output.print_event(f"{names} goes on" if frozen else "nothing is paused")
 
     async def _add(self) -> None:
         ended = (label for label, process in self._fleet.processes.items() if not process.running)

@@ -114,7 +114,7 @@ def reach_findings(
                 Finding(
                     check="reach", subject=f"{name} to {other}", verdict=BAD, found=" and ".join(observations),
                     means=f"{other} answers here, so the way from {name} to {other}, or back, is closed for datagrams",
-                    do=f"open UDP and TCP between these two machines in both directions; if {other} was frozen, wait",
+                    do=f"open UDP and TCP between these two machines in both directions; if {other} was paused, wait",
                 )
             )  # fmt: skip
     return findings
