@@ -8,9 +8,11 @@ import pytest
 import trio
 import trio.testing
 
+from swimring.errors import OwnershipLost
 from swimring.identity import MAX_KEY_BYTES, Fence
 from swimring.mux import Limits
 from swimring.net import SystemHost
+from swimring.ownership.lease_states import State
 from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
 from tests.support.ownership_nodes import JOURNEY, One, open_nodes
@@ -173,3 +175,26 @@ async def test_a_second_pause_during_the_recovery_begins_it_again(autojump_clock
         await trio.sleep(5)
         assert open_at(a) == set(KEYS)
         assert b.asked["presence"] == 2
+
+
+async def test_a_later_fence_that_arrives_first_after_a_pause_ends_a_moving_key(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    host, owned = PausingHost(), Service("kv").own_keys(int, budget=10)
+
+    async def call() -> None:
+        with pytest.raises(OwnershipLost):
+            await a.ownership.run(owned, "k", lambda _own: trio.sleep_forever())
+
+    async with open_nodes("a", "b", hosts={"a": host}) as (a, b), trio.open_nursery() as nursery:
+        for one in (a, b):
+            one.believe(a=1, b=0)
+        nursery.start_soon(call)
+        await trio.sleep(1)
+        a.believe(a=0, b=1)
+        await trio.sleep(1)
+        leases = a.ownership._activations.leases
+        assert leases.get(("kv", b"k")).state is State.MOVING
+        host.paused += 15
+        leases.supersede(("kv", b"k"), Fence(2**62, "b"))
+        assert open_at(a) == set()
