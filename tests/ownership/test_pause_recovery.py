@@ -182,9 +182,12 @@ async def test_a_later_fence_that_arrives_first_after_a_pause_ends_a_moving_key(
 ) -> None:
     host, owned = PausingHost(), Service("kv").own_keys(int, budget=10)
 
+    async def hold(_own: KeyState[int]) -> None:
+        await trio.sleep_forever()
+
     async def call() -> None:
         with pytest.raises(OwnershipLost):
-            await a.ownership.run(owned, "k", lambda _own: trio.sleep_forever())
+            await a.ownership.run(owned, "k", hold)
 
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b), trio.open_nursery() as nursery:
         for one in (a, b):
