@@ -12,15 +12,25 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from fastapi import Depends
 
 from swimring.codec import compile_validator
+from swimring.service import Service
 
 from .handler_fields import parameter
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from swimring.service import BaseEndpoint
 
 ALL_GIVEN: Final = "swimring_given"
+
+
+def handlers_with_all_given(offered: Iterable[object]) -> list[BaseEndpoint[...]]:
+    """Return the handlers of the services in ``offered`` that have `ALL_GIVEN`, including those without a route.
+
+    A workflow that web clients cannot start still names its user by a parameter, which guards its other routes.
+    """
+    services = [one for one in offered if isinstance(one, Service)]
+    return [one for service in services for one in service.endpoints if ALL_GIVEN in one.signature.fields]
 
 
 def given_for(

@@ -135,3 +135,20 @@ async def test_without_given_every_client_reaches_every_run(cluster):
     async with serving(cluster) as (_, web):
         await web.post("/orders/report?key=r1")
         assert (await web.post("/orders/report.result?key=r1")).json == 7
+
+
+async def test_a_web_client_cannot_start_a_workflow_that_is_not_public_but_gets_its_result(cluster):
+    flows = Workflows("flows")
+
+    @flows.workflow("refund", public=False)
+    async def refund(run: WorkflowRun, customer: User, cents: int) -> int:
+        return cents
+
+    [one], program = await cluster.start(1, flows), FastAPI()
+    program.include_router(asgi.routes(flows, given={"customer": signed_in}))
+    async with publish(None, one.node) as state:
+        web = RunningProgram(program, state)
+        assert (await web.post("/flows/refund?key=r1", {"cents": 999}, user="eve")).status == 404
+        await refund.start(one.node, "r1", User("ada"), 30)
+        assert (await web.post("/flows/refund.result?key=r1", user="ada")).json == 30
+        assert (await web.post("/flows/refund.result?key=r1", user="eve")).json["title"] == "NoSuchRun"

@@ -267,11 +267,14 @@ class Workflows(Service):
     # ---------------------------------------------------------------------------------------------------- declarations
 
     def workflow(
-        self, name: str, *, version: int = 1
+        self, name: str, *, version: int = 1, public: bool = True
     ) -> Callable[[Callable[Concatenate[WorkflowRun, P], Awaitable[R]]], Workflow[P, R]]:
         """Declare the decorated function as a workflow, with the handlers ``NAME`` to start it and ``NAME.result``.
 
         Raise ``version`` when the steps change, and branch on `WorkflowRun.version` while older runs are in progress.
+
+        Web clients can start a ``public`` workflow with arguments of their choice. Pass False if only your own code may
+        start it, as for a refund. Its result, its status and its public signals keep their routes.
 
         Raises:
             ConfigError: the name is taken, or the version is wrong. When decorating: the function is not async, or one
@@ -285,6 +288,8 @@ class Workflows(Service):
         def register(function: Callable[..., Awaitable[R]]) -> Workflow[P, R]:
             workflow = self._workflows[name] = Workflow[P, R](self, self._keys, function, name=name, version=version)
             self._keys.functions[name], self._keys.versions[name] = function, version
+            if not public:
+                self.internal(workflow._start)  # noqa: SLF001 - the service decides which of its handlers have routes
             return workflow
 
         return register
