@@ -32,8 +32,8 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs" / "howto"
 RUN = {
-    "find-a-slow-handler", "roll-without-downtime", "run-on-three-machines", "secrets-and-tls", "ship-it",
-    "watch-and-alert",
+    "change-a-class", "find-a-slow-handler", "roll-without-downtime", "run-on-three-machines", "secrets-and-tls",
+    "ship-it", "watch-and-alert",
 }  # fmt: skip
 WITH_OTHER_PROGRAMS = {"open-it-to-browsers"}
 """Pages that need dig and packages of npm: tests/dashboard/test_other_programs.py runs their commands."""
@@ -221,6 +221,24 @@ async def test_find_a_slow_handler(machines: list[Machine], typed: list[str]) ->
                 assert " ms  ok" in await tracing.wait_said("hello:visit")
             assert "hello.visit" in await machine.type(top)
             assert "lag" in await machine.type(members)
+    assert set(typed) >= set(commands_of(page))
+
+
+async def test_change_a_class(machines: list[Machine], typed: list[str]) -> None:
+    """The old class stores an order. The new one reads it, in the running cluster and in an export."""
+    machine, page = machines[0], "change-a-class"
+    text = (PAGES / f"{page}.md").read_text()
+    for name, code in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", text, re.DOTALL):
+        deploys = "\nold, app = program(Before, euro=1), program(FirstDeploy, euro=100)\n" * (name == "orders.py")
+        (machine.folder / name).write_text(code + deploys)
+    check_cluster, export, check_export = commands_of(page)
+    with trio.fail_after(HANGS):
+        async with machine.go_on("swimring run orders:old --listen 10.0.0.1 --insecure --storage o.sqlite") as node:
+            await node.wait_address()
+            await machine.type("swimring call orders tip --key k7 --join 10.0.0.1")
+            assert "problems: 0" in await machine.type(check_cluster)
+            await machine.type(export, SWIMRING_JOIN="10.0.0.1")
+        assert "problems: 0" in await machine.type(check_export)
     assert set(typed) >= set(commands_of(page))
 
 

@@ -85,7 +85,8 @@ async def test_an_evicted_frozen_process_stops_when_it_continues(cluster: str) -
             assert await nodes["b"].wait_ended() == 1
             assert "an operator has declared b dead; start it again" in nodes["b"].said
             assert "Traceback" not in nodes["b"].said
-            status, _out, err = await swimring("evict", "b", *via)
+            assert (await swimring("evict", "b", *via))[0] == 0  # a roll may still wait for a dead member
+            status, _out, err = await swimring("evict", "unknown", *via)
             assert (status, "name one that takes part" in err) == (2, True)
 
 

@@ -18,10 +18,11 @@ import pytest
 from swimring.cli import main
 from swimring.client import connect
 from swimring.security import key_id
+from tests.cli import test_state_check
 from tests.support.command_table import COMMANDS
 from tests.support.processes import HELLO, Serving, environment, nodes_of
 
-from . import test_demo, test_new, test_state_command
+from . import test_demo, test_new, test_records_commands, test_state_command, test_workflows
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -42,6 +43,12 @@ ELSEWHERE = {
     **dict.fromkeys(
         ["state show", "state delete", "state export", "state import"],
         test_state_command.test_an_import_skips_keys_that_exist_unless_it_replaces_them,
+    ),
+    "state find": test_records_commands.test_find_prints_the_keys_with_their_states,
+    "state check": test_state_check.test_the_output_is_bounded_and_a_prefix_selects_keys,
+    **dict.fromkeys(
+        ["workflows list", "workflows show", "workflows retry", "workflows resolve", "workflows cancel"],
+        test_workflows.test_the_commands_show_stuck_runs_and_get_them_going,
     ),
     "sim": test_new.test_a_failing_sweep_prints_the_reason_and_returns_its_status,
 }

@@ -4,6 +4,7 @@ WORKFLOW_STEP_SECONDS=60 makes the steps of the roll last a minute.
 """
 
 import itertools
+import json
 import os
 import signal
 import sys
@@ -152,6 +153,7 @@ async def test_the_commands_show_stuck_runs_and_get_them_going(cluster, tmp_path
         status, out, err = await swimring("workflows", "list", "fragile", "--status", "stuck", "--limit", "2", *where)
         assert (status, [line.split()[:2] for line in out.splitlines()[1:]]) == (0, [["c", "stuck"], ["b", "stuck"]])
         assert "more than 2 runs" in err
+        assert await swimring_json("workflows", "list", "fragile", *where)
         _, out, _ = await swimring("workflows", "show", "fragile", "a", *where)
         assert "a is stuck: step charge has failed once: ConnectionError" in out
         assert "number 1 has the idempotency key" in out
@@ -161,7 +163,7 @@ async def test_the_commands_show_stuck_runs_and_get_them_going(cluster, tmp_path
         await swimring_json("workflows", "resolve", "fragile", "b", "charge", "--error", "Declined", *where)
         with pytest.raises(workflow_service.Declined):
             await pay.result(mesh, "b")
-        await swimring("workflows", "retry", "fragile", "c", *where)
+        assert json.loads((await swimring("workflows", "retry", "fragile", "c", "--json", *where))[1])["status"]
         await wait_stuck(fragile, mesh, "c")
         assert (await swimring_json("workflows", "show", "fragile", "c", *where))["steps"][0]["tries"] == 2
         assert (await swimring("workflows", "cancel", "fragile", "c", *where))[0] == 1  # it stays stuck
