@@ -289,7 +289,8 @@ def _is_for_temporary_file() -> bool:
         if frame.f_globals.get("__name__") == "tempfile":
             return True
         frame = frame.f_back
-    return False
+    # swimring hands its certificates to `ssl` in a file that lasts for one call.
+    return frame is not None and frame.f_globals.get("__name__") == "swimring.derived_certificates"
 
 
 def _is_numeric_look_up() -> bool:
