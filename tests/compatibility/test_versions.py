@@ -3,6 +3,7 @@
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import pytest
 import trio
 
 import swimring
@@ -20,10 +21,14 @@ def test_the_changelog_names_the_version_of_the_package():
     assert version_in({"error": "no answer"}) is None
 
 
-async def test_members_shows_the_version_of_each_node_whichever_node_it_asks(release: Path):
+@pytest.mark.parametrize("each_release", ["9f41d487"], indirect=True)
+async def test_members_shows_the_version_of_each_node_whichever_node_it_asks(each_release: Path):
+    # The release asks its installation for its version, and must not find that of this checkout.
+    (installed := each_release / "swimring-0.1.0.dist-info").mkdir()
+    (installed / "METADATA").write_text("Metadata-Version: 2.1\nName: swimring\nVersion: 0.1.0\n")
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(HANGS))
-        old = await start(stack, release, "old", "127.0.0.1:1")
+        old = await start(stack, each_release, "old", "127.0.0.1:1")
         new = await start(stack, ROOT, "new", await old.wait_address())
         await old.wait_said("new alive")
         for node in (old, new):
