@@ -21,6 +21,8 @@ from pathlib import Path
 import pytest
 import trio
 
+from swimring.builtin import describe
+from swimring.client import connect
 from tests.support.hanging import HANGS
 from tests.support.processes import environment, started
 
@@ -98,6 +100,14 @@ class Reader:
             if number := re.search(r"process (\d+)", line):
                 self._processes[number[1]] = int(re.search(r"process (\d+)", found[-1])[1])
             self.compared += 1
+        if shown:
+            await self._wait_until_keys_have_moved()
+
+    async def _wait_until_keys_have_moved(self) -> None:
+        """A node that starts takes its keys in steps of a second. A reader is slower than that, unlike this test."""
+        async with connect() as mesh:
+            while [describe(one)["takes"] for one in mesh.members if one.status.active] != ["all"] * 3:
+                await mesh.wait_changed(mesh.members)
 
     async def _run(self, command: str, shown: str) -> None:
         # On a terminal, curl draws no meter of its progress.
