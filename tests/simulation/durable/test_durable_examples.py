@@ -4,7 +4,7 @@ from examples import chat_room, shared_board, web_counter
 from swimring.testing import open_sim_cluster, run_simulation
 
 
-def test_capacitys_visits_and_lines_outlast_a_power_cut():
+def test_rooms_visits_and_lines_outlast_a_power_cut():
     line = shared_board.Line("1", "#123456", [(1, 2)])
 
     async def main():
