@@ -72,6 +72,7 @@ def test_an_extra_field_with_the_name_of_a_note_or_a_private_attribute_is_refuse
         written(Open.model_validate({name: True}))
 
 
+@pytest.mark.skipif(not hasattr(attrs, "Converter"), reason="attrs has that class from version 24.1 on")
 def test_an_attrs_converter_that_takes_no_result_of_its_own_does_not_stop_the_others():
     @attrs.define
     class Review:
