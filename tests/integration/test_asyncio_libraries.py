@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import gc
 import re
@@ -81,7 +82,16 @@ async def test_the_page_reads_from_postgres_and_a_cancelled_call_cancels_its_que
         assert not thread.is_alive()
 
 
-async def test_a_driver_that_is_used_directly_gets_advice(postgres, caplog):
+@pytest.fixture
+def idle_loop():
+    """The loop that ``asyncio.get_event_loop`` returns. Without it, that function makes one that nobody closes."""
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        asyncio.set_event_loop(loop)
+        yield loop
+        asyncio.set_event_loop(None)
+
+
+async def test_a_driver_that_is_used_directly_gets_advice(postgres, caplog, idle_loop):
     app = Service("app")
 
     @app.on("connect")
@@ -90,11 +100,7 @@ async def test_a_driver_that_is_used_directly_gets_advice(postgres, caplog):
 
     @app.on("wait")
     async def wait(request: Request) -> None:
-        other = asyncio.new_event_loop()
-        try:
-            await other.create_future()
-        finally:
-            other.close()
+        await idle_loop.create_future()
 
     async with open_node(app, **ALONE) as node:
         for handler in (connect, wait):
