@@ -1,4 +1,4 @@
-"""The figures of docs/reference/limits.md are those of the source."""
+"""The figures of docs/reference/limits.md are those of the source, and the pages that repeat one agree with it."""
 
 from __future__ import annotations
 
@@ -6,19 +6,63 @@ import inspect
 import pkgutil
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from swimring.asgi.web_server import server_config
 from swimring.gossip.seed_caller import called_within
+from swimring.mux import Limits
+from swimring.recipes import Workflows
+from swimring.recipes.workflows.run_state import Pending, TryResult
+from swimring.rpc.unread_answers import UnreadAnswers
+from swimring.security.encryption import MAX_MINUTES_OFF
+from swimring.state.records import MAX_UNSAVED
+from swimring.state.reminders import StoredReminder
 from swimring.storage import postgres_options
 from swimring.swim import Profile, shortest_suspicion
 
-PAGE = (Path(__file__).parents[2] / "docs" / "reference" / "limits.md").read_text()
-ROWS = [line.strip("| ").split(" | ") for line in re.sub(r"\[(.*?)\]\(.*?\)", r"\1", PAGE).splitlines() if "|" in line]
+ROOT = Path(__file__).parents[2]
+
+
+def text_of(page: str) -> str:
+    """Return a page with each link replaced by its text."""
+    return re.sub(r"\[([^\[\]]*)\]\(.*?\)", r"\1", (ROOT / "docs" / f"{page}.md").read_text())
+
+
+def rows_of(text: str) -> dict[str, str]:
+    """Return the figures of each row by its first cell. A column of settings is left out."""
+    rows = {}
+    for header, body in re.findall(r"(?m)^(\|.*)\n\|---.*\n((?:\|.*\n)+)", text):
+        for line in body.splitlines():
+            what, *cells = (cell.strip() for cell in line[1:-1].split("|"))
+            assert what not in rows
+            rows[what] = " ".join(cells[:-1] if header.endswith("setting |") else cells)
+    return rows
+
+
+def times_to_replace_a_lost_machine(profile: Profile) -> list[float]:
+    return [5 * profile.probe_interval + shortest_suspicion(profile, members) for members in (10, 100)]
+
+
+def first_pause_of_a_step() -> float:
+    step = Pending(kind="step", name="charge", number=1, began=0)
+    step.end_try(TryResult(ending="raised"), now=0, jitter=1)
+    return step.due
+
+
+def time_of_repetitions_in_the_browser() -> float:
+    (milliseconds,) = re.findall(r"until = Date.now\(\) \+ ([\d_]+)", (ROOT / "swimring/asgi/live.js").read_text())
+    return int(milliseconds) / 1000
+
+
+ROWS = rows_of(text_of("reference/limits"))
+UNREAD = vars(UnreadAnswers(SimpleNamespace(limits=Limits()), {}, print))
+POSTGRES = vars(postgres_options)["_DEFAULTS"]
 UNITS = {"ms": 0.001, "minute": 60, "hour": 3600, "day": 86_400, "KiB": 2**10, "MiB": 2**20, "%": 0.01}
 
-# The beginning of a row, and the sources of its first figures: a constant, ``function(parameter)`` for a default, or
-# ``function().field``.
+# The beginning of a row, and a source for each of its figures: the name of a constant, ``function(parameter)`` for a
+# default, ``function().field``, or a number that is computed here from the source.
 SOURCES = {
     "size of a key": ["identity.MAX_KEY_BYTES"],
     "size of a message, a result": ["mux.Limits(message)"],
@@ -33,6 +77,8 @@ SOURCES = {
     "unread bytes of one stream": ["mux.Limits(stream_window)"],
     "size of a frame": ["mux.Limits(frame_body)"],
     "requests and replies in flight": ["mux.Limits(message_window)"],
+    "unread replies to one peer, above which the calls": [UNREAD["_most_bytes"]],
+    "unread replies to one peer, above which further": [UNREAD["_most_answers"]],
     "size of an `int`": ["codec.cbor.MAX_INTEGER_BITS"],
     "digits of a `Decimal`": ["codec.cbor.MAX_DECIMAL_DIGITS", "codec.cbor.MAX_DECIMAL_EXPONENT"],
     "nesting of a value": ["codec.cbor.MAX_DEPTH"],
@@ -51,9 +97,12 @@ SOURCES = {
     "members that a query": ["node.queries.AT_ONCE"],
     "name and payload of a broadcast": ["swim.Profile(broadcast_limit)", "swim.config.LARGEST_BROADCAST"],
     "broadcasts that wait for a slow": ["swim.Profile(broadcast_backlog)"],
+    "broadcasts that a node remembers": ["swim.REMEMBERED"],
+    "broadcasts that a node queues": ["swim.REMEMBERED"],
     "events that wait for a listener": ["gossip.subscriptions.QUEUE_LIMIT"],
     "metadata of a node": ["swim.member.METADATA_LIMIT"],
     "`details` of a node": ["swim.metadata_details.DETAILS_LIMIT"],
+    "members whose `details`": ["node.metadata_details.KEPT"],
     "all settings of a cluster": ["state.cluster_settings.MAX_SETTINGS_BYTES"],
     "wait for a cancelled": ["asyncio_thread.ENDS_WITHIN"],
     "size of a state": ["state.copies.MAX_STATE_BYTES"],
@@ -65,30 +114,40 @@ SOURCES = {
     "time without a call": ["service.Service.own_keys(idle)"],
     "delay with which a key ends": ["state.key_limits.LEAST_GRACE"],
     "time for which a handler": ["ownership.turns.SLOW_TURN"],
-    "first attempt of `initial`": ["ownership.key_opening.FIRST_LIMIT"],
+    "time limit of the first attempt of `initial`": ["ownership.key_opening.FIRST_LIMIT"],
     "time for which a deletion": ["ownership.replicated.tombstone_collector.MISSED_FOR"],
     "time for which a key remembers": ["state.call_ids.KEPT_FOR"],
-    "size of one such": ["state.call_ids.MAX_ANSWERS_BYTES"],
+    "size of one remembered answer": ["state.call_ids.MAX_ANSWERS_BYTES"],
     "reminders of a key": ["state.reminders.MAX_REMINDERS"],
     "keys of one `own_keys`": ["service.reminders.REMINDERS_AT_ONCE"],
-    "longest pause before a reminder": ["state.reminders.LONGEST_PAUSE"],
+    "longest pause before a reminder": [
+        "state.reminders.LONGEST_PAUSE",
+        StoredReminder(name="renew", due=0).fail(now=0).due,
+    ],
     "attempts in a row that end with their": ["state.reminders.MAX_LOST"],
     "notes of one reminder": ["state.call_notes.MAX_NOTES_BYTES", "ownership.key_reminders._NOTES_OF_A_KEY"],
     "different calls that get an id in one attempt": ["rpc.attempt_calls.MAX_DERIVED"],
-    "wait for the result": ["ownership.durable.storage_client.RESULT_WITHIN"],
-    "time for which a call": ["policies.retry.STORAGE_PATIENCE"],
+    "wait for the database": ["ownership.durable.storage_client.RESULT_WITHIN"],
+    "time for which a call or search": ["policies.retry.STORAGE_PATIENCE"],
     "wait of a starting node for its storage": ["storage.location.OPEN_WITHIN"],
+    "attempt to connect to one address": [int(POSTGRES["connect_timeout"])],
+    "silence of a connection to PostgreSQL": [int(POSTGRES["keepalives_idle"])],
     "age of an answer": ["ownership.durable.backend.LAG"],
     "time for which a durable": ["state.call_ids.RECEIPTS_LAST"],
     "time for which the receipt": ["ownership.open_records.RECEIPT_LASTS"],
     "size of a record": ["state.copies.MAX_STATE_BYTES"],
     "size of the id of a record": ["state.records.MAX_ID_BYTES"],
     "edits of records in one checkpoint": ["state.records.MAX_UNSAVED", "state.records._EDIT_BYTES"],
-    "edits of a key that wait": ["state.records.MAX_UNSAVED"],
+    "unsaved edits of a key, above which calls": [MAX_UNSAVED],
+    "unsaved edits of a key, above which a further": [2 * MAX_UNSAVED],
     "page of records or of `find`": ["service.records.KeyRecords.page(limit)", "service.records.MAX_PAGE"],
     "indexes of one `own_keys`": ["service.indexes.MAX_INDEXES", "service.indexes.MAX_FIELDS"],
     "part of a text by which an index": ["service.indexes._SORTED_BYTES"],
     "part of a text in the view": ["service.indexes._SHOWN_CHARACTERS"],
+    "attempts of an export": ["cli.state_records._ATTEMPTS"],
+    "`local`": times_to_replace_a_lost_machine(Profile.local()),
+    "`lan`": times_to_replace_a_lost_machine(Profile.lan()),
+    "`wan`": times_to_replace_a_lost_machine(Profile.wan()),
     "time between two probes": [
         "swim.Profile.local().probe_interval",
         "swim.Profile.lan().probe_interval",
@@ -100,20 +159,22 @@ SOURCES = {
         "swim.Profile.wan().heal_interval",
     ],
     "time for which a dead": ["swim.Profile(tombstone_retention)"],
-    "addresses of former members": ["swim.membership._FORMER_ADDRESSES"],
+    "addresses of dead members": ["swim.membership._FORMER_ADDRESSES"],
     "members of a cluster": ["swim.membership.MEMBERS_LIMIT"],
     "silence on a connection": ["mux.Limits(idle_interval)", "mux.Limits(idle_patience)"],
     "time to connect to a node": ["mux.Limits(dial_within)", "mux.Limits(hello_within)"],
     "pause between two searches": ["gossip.reconnector._FIRST_RETRY", "gossip.reconnector._LONGEST_RETRY"],
-    "time and addresses for one source": ["discovery.finder.ANSWERS_WITHIN", "discovery.finder.MOST_SEEDS"],
+    "time in which one source": ["discovery.finder.ANSWERS_WITHIN"],
+    "addresses that one source": ["discovery.finder.MOST_SEEDS"],
     "time for which members": ["gossip.seed_caller.CALLED_FOR", "gossip.seed_caller.CALL_INTERVAL"],
-    "wait of a starting node with state": ["gossip.seed_caller.CALLED_WITHIN"],
+    "wait of a starting node with state": [called_within(Profile.lan()), called_within(Profile.wan())],
     "failures of a health": ["policies.withdrawal.FAILURES", "policies.withdrawal.SUCCESSES"],
     "shortest withdrawal of a service": [
         "policies.withdrawal.SHORTEST_HOLD",
         "policies.withdrawal.LONGEST_HOLD",
         "policies.withdrawal.CALM",
     ],
+    "difference between clocks": [60 * MAX_MINUTES_OFF],
     "pause before a worker": ["cli.fleet._FIRST_PAUSE", "cli.fleet._LONGEST_PAUSE"],
     "time for running calls without state": ["node.settings.Settings(drain_within)"],
     "time for running calls of a key with state": [
@@ -123,7 +184,7 @@ SOURCES = {
     "time for running streams": ["ownership.activation.STREAM_ENDS_WITHIN"],
     "time for a leaving": ["node.settings.Settings(hand_over_within)"],
     "state that a node": ["node.settings.Settings(hand_over_bandwidth)"],
-    "keys that their next": ["ownership.activations.WARM"],
+    "time since its last call": ["ownership.activations.WARM"],
     "time that an idle": [
         "swim.Profile.local().leave_propagate",
         "swim.Profile.lan().leave_propagate",
@@ -131,13 +192,14 @@ SOURCES = {
     ],
     "delay of a new ring": ["placement.rebalancer.QUIET", "placement.rebalancer.LIMIT"],
     "time between the four": ["placement.gradual_join.STEP_INTERVAL"],
-    "wait before such a step": ["placement.gradual_join.BROUGHT_PATIENCE", "placement.gradual_join.DRAIN_PATIENCE"],
+    "wait of a joining node for the state": ["placement.gradual_join.BROUGHT_PATIENCE"],
+    "wait of a joining node for a member": ["placement.gradual_join.DRAIN_PATIENCE"],
     "points on the ring": ["ring.hashring.DEFAULT_POINTS"],
     "weight of a node": ["swim.member.Metadata(weight)", "ring.hashring.MAX_WEIGHT"],
     "time for running calls on a connection": ["rpc.connection_pool._CALLS_IN_FLIGHT"],
-    "part of its time that a call may wait": ["policies.admission.LATE"],
-    "part of its time that a call may then": ["policies.admission.PATIENCE"],
-    "cost at which calls": ["policies.node_choice.COSTLY"],
+    "part of its time limit that a call may wait in a queue": ["policies.admission.LATE"],
+    "part of its time limit that a call may wait in an overloaded": ["policies.admission.PATIENCE"],
+    "cost of a node": ["policies.node_choice.COSTLY"],
     "latency with which a failed": ["policies.node_choice.FAILURE"],
     "keys or callers that one rate": ["policies.call_rate.MAX_SUBJECTS"],
     "pause of an open": ["policies.circuit_breaker.FIRST_PAUSE", "policies.circuit_breaker.LONGEST_PAUSE"],
@@ -148,42 +210,61 @@ SOURCES = {
     "size of a message of a WebSocket": ["asgi.channels.MAX_MESSAGE", "asgi.channels.MAX_AHEAD"],
     "keys in the URL of one event": ["asgi.event_streams.MOST_KEYS"],
     "requests with an `Idempotency-Key`": ["state.call_ids.MAX_DIGESTS", "state.call_ids.KEPT_FOR"],
+    "time for which `call` in the browser": [time_of_repetitions_in_the_browser()],
     "time between two comments": ["asgi.event_streams.PING_INTERVAL"],
     "time between two pings": ["asgi.web_server.PING_INTERVAL"],
     "request line and headers": ["asgi.request_head.MAX_HEAD"],
+    "time without a request": [server_config().keep_alive_timeout],
     "wait for the next": ["asgi.hypercorn_connection.BODY_WITHIN"],
     "time for which a client": ["asgi.web_server.READ_WITHIN"],
+    "requests on one connection": [server_config().keep_alive_max_requests],
     "time in which a leaving": ["asgi.web_server.LINGER"],
+    "further time that a leaving": [server_config().graceful_timeout],
     "time for which an answer": ["admin.dns_zone.TTL"],
     "records in an answer": ["admin.dns_zone.MOST_RECORDS"],
     "connections to the admin": ["admin.http.server.MAX_CONNECTIONS"],
     "open pages of the dashboard": ["admin.http.routes.MOST_PAGES"],
     "nodes that the dashboard": ["admin.http.cluster_report.MOST_NODES", "admin.http.event_stream.REPORT_INTERVAL"],
-    "time of an order": ["admin.http.actions.DONE_WITHIN"],
+    "time in which a node has to answer an order": ["admin.http.actions.DONE_WITHIN"],
     "pairs of service and command": ["observe.metrics.MAX_COMMANDS"],
+    "time for which `connect()`": ["client.connector.SCAN_WITHIN"],
+    "longest pause of a client": ["client.topology_watcher._LONGEST_PAUSE"],
+    "wait of a closing client": ["mux.Limits(idle_patience)"],
+    "members that a client accepts": ["client.topology_updates.MAX_MEMBERS"],
+    "time limit of a command": ["admin.options.client_options.ClientOptions(within)"],
+    "nodes of `swimring dev`": ["cli.dev.MOST"],
+    "time in which a node ends": ["cli.shutdown.STOP_WITHIN"],
+    "key/value store: size of a value": ["state.copies.MAX_STATE_BYTES"],
     "key/value store: values of one `watch_prefix`": ["recipes.key_value.prefix_watch.MAX_KEYS"],
     "cache: time for which a missing": ["recipes.cache.Cache(missing_for)"],
-    "cache: first attempt of a load": ["recipes.cache.shared_loads.LONGEST"],
+    "cache: time limit of the first attempt": ["recipes.cache.shared_loads.LONGEST"],
     "cache: pause before a load": ["recipes.cache.shared_loads.ERRORS_KEPT"],
     "cache: near copies on a node": ["recipes.cache.near_copies.MOST"],
     "sets: size of a set": ["recipes.sets.MAX_BYTES"],
     "topics: size of a payload": ["recipes._shared.topic_log.MAX_PAYLOAD"],
     "topics: length of a topic": ["recipes._shared.topic_filters.MAX_LENGTH"],
     "topics: keys among which the topics": ["recipes._shared.topic_filters.PARTITIONS"],
-    "topics: latest messages that each": ["recipes._shared.topic_log.NEWEST", "recipes._shared.topic_log.MAX_BYTES"],
+    "topics: latest messages": ["recipes._shared.topic_log.NEWEST", "recipes._shared.topic_log.MAX_BYTES"],
+    "topics: older messages": ["recipes._shared.topic_log.MAX_ARCHIVE"],
     "topics: messages that wait": ["recipes.topics.topic_hub.MAX_MESSAGES", "recipes.topics.topic_hub.MAX_BYTES"],
     "topics: messages of one key that wait": ["ownership.change_feed.MAX_BACKLOG"],
     "topics: filters of a node": ["recipes.topics.topic_hub.MAX_FILTERS"],
     "presence: time for which people": ["recipes.presence.presence_hub.ABSENT_AFTER"],
-    "presence: people that move": ["recipes.presence.attendance.MAX_HANDED_OFF"],
+    "presence: size of a list": ["recipes.presence.attendance.MAX_HANDED_OFF"],
     "registry: time between two checks": ["recipes.registry.Registry.announce(every)"],
+    "registry: failed checks": ["recipes.registry._FAILURES"],
     "locks: lease": ["recipes.locks.Locks(lease)"],
     "schedule: delay up to which a run is on time": ["recipes.schedule.job_clock.ON_TIME"],
-    "schedule: missed runs that are made": ["recipes.schedule.job_clock.MOST"],
+    "schedule: missed runs": ["recipes.schedule.job_clock.MOST"],
     "schedule: time in which jobs": ["recipes.schedule._READ_CLOCK"],
-    "schedule: wait before a durable": ["ownership.durable.storage_client.ATTEMPT_LASTS"],
+    "schedule: wait before an interrupted": ["ownership.durable.storage_client.ATTEMPT_LASTS"],
+    "workflows: time of one try of a step": [vars(Workflows("orders"))["_rules"].step_within],
+    "workflows: tries of a step in a row": ["recipes.workflows.run_state.MAX_LOST"],
     "workflows: failed tries of a step": ["recipes.workflows.Workflows(tries)"],
-    "workflows: longest pause between two tries": ["recipes.workflows.run_state.LONGEST_PAUSE"],
+    "workflows: longest pause between two tries": [
+        "recipes.workflows.run_state.LONGEST_PAUSE",
+        first_pause_of_a_step(),
+    ],
     "workflows: time of one try of `run.call`": ["recipes.workflows.run_state.CALL_WITHIN"],
     "workflows: runs that execute": ["recipes.workflows.Workflows(at_once)"],
     "workflows: time for which a waiting": ["recipes.workflows.execution.STAY"],
@@ -194,7 +275,7 @@ SOURCES = {
     "workflows: sleeps and waits": ["recipes.workflows.execution.MAX_TIMERS"],
     "workflows: steps and calls": ["recipes.workflows.execution.MAX_EFFECTS"],
     "workflows: runs that are counted": ["recipes.workflows.MOST_COUNTED"],
-    "virtual time in which timers": ["testing.runtime.watchdog.BUSY_SECONDS"],
+    "virtual time after which a test": ["testing.runtime.watchdog.BUSY_SECONDS"],
     "wait of `cluster.settled()` in virtual": [
         "testing.clusters.sim_cluster.SETTLES_WITHIN",
         "testing.clusters.real_cluster.SETTLES_WITHIN",
@@ -208,15 +289,48 @@ SOURCES = {
     "deliveries in `network.trace.last`": ["testing.network.network_core._TRACE_KEEPS"],
 }
 
+# The rows whose figures are in no constant, each with the file that measures them.
+MEASURED = {"pause of calls in a fail-over": "tests/support/fail_over.py"}
 
-def figures(beginning: str) -> list[float]:
-    """Return the numbers of the one row that begins so, behind its first cell, in seconds and bytes."""
-    (row,) = [row for row in ROWS if row[0] == beginning] or [row for row in ROWS if row[0].startswith(beginning)]
-    found = re.findall(rf"(\d+(?:,\d{{3}})*(?:\.\d+)?) ?({'|'.join(UNITS)})?", " ".join(row[1:]))
+# Where the explanation on another page needs a figure: the page, its words, and the row whose first figure they give.
+REPEATED = [
+    ("changes", "database for eight days", "time for which the receipt"),
+    ("recipes/key-value", "may be a second old", "age of an answer"),
+    ("recipes/locks", "`lan` | 15, the default", "locks: lease"),
+    ("recipes/topics", "over 256 keys", "topics: keys among which"),
+    ("recipes/topics", "opens 256 streams", "topics: keys among which"),
+    ("howto/open-it-to-browsers", "arrive within a minute", "time for which a key remembers"),
+    ("howto/open-it-to-browsers", "idle connection after 5 s", "time without a request"),
+    ("reference/durable", "a second out of date", "age of an answer"),
+    ("reference/guarantees", "after less than an hour", "time for which a deletion"),
+    ("reference/guarantees", "older copy after more than an hour", "time for which a deletion"),
+    ("reference/guarantees", "away for more than an hour", "time for which members"),
+    ("reference/guarantees", "answer for seven days", "time for which a durable"),
+    ("reference/load", "places for 90 %", "part of its time limit that a call may wait in a queue"),
+    ("reference/load", "more than 50 %", "part of its time limit that a call may wait in an overloaded"),
+    ("reference/repetitions", "only for about a minute", "time for which a key remembers"),
+    ("reference/repetitions", "database for eight days", "time for which the receipt"),
+    ("reference/repetitions", "For seven days", "time for which a durable"),
+    ("reference/routing", "when two nodes have died", "nodes that may die during"),
+]
+NUMBER_WORDS = {"a": "1", "an": "1", "two": "2", "seven": "7", "eight": "8"}
+
+
+def row_of(beginning: str) -> str:
+    """Return the first cell of the one row that begins so."""
+    (row,) = [beginning] if beginning in ROWS else [row for row in ROWS if row.startswith(beginning)]
+    return row
+
+
+def figures_in(text: str) -> list[float]:
+    """Return the numbers of a text, in seconds and bytes."""
+    found = re.findall(rf"(\d+(?:,\d{{3}})*(?:\.\d+)?) ?({'|'.join(UNITS)})?", text)
     return [float(number.replace(",", "")) * UNITS.get(unit, 1) for number, unit in found]
 
 
-def value_of(source: str) -> float:
+def value_of(source: str | float) -> float:
+    if not isinstance(source, str):
+        return source
     name, parameter, field = re.fullmatch(r"([\w.]+)(?:\((\w*)\)\.?(\w*))?", source).groups()
     found = pkgutil.resolve_name(f"swimring.{name}")
     if parameter:
@@ -224,27 +338,27 @@ def value_of(source: str) -> float:
     return getattr(found(), field) if field else found
 
 
-def test_each_figure_is_that_of_its_constant() -> None:
+def test_each_row_has_its_sources_or_is_measured() -> None:
+    assert sorted(map(row_of, [*SOURCES, *MEASURED])) == sorted(ROWS)
+    assert all((ROOT / path).exists() for path in MEASURED.values())
+
+
+def test_each_figure_is_that_of_its_source() -> None:
     wrong = {}
     for beginning, sources in SOURCES.items():
         values = [value_of(source) for source in sources]
-        if figures(beginning)[: len(values)] != pytest.approx(values):
+        if figures_in(ROWS[row_of(beginning)]) != pytest.approx(values):
             wrong[beginning] = values
     assert wrong == {}
 
 
-@pytest.mark.parametrize("profile", [Profile.local(), Profile.lan(), Profile.wan()], ids=lambda profile: profile.name)
-def test_the_time_to_replace_a_lost_machine_is_five_probes_and_a_suspicion(profile: Profile) -> None:
-    bounds = [5 * profile.probe_interval + shortest_suspicion(profile, members) for members in (10, 100)]
-    assert figures(f"`{profile.name}`") == pytest.approx(bounds)
+def test_the_time_to_replace_a_lost_machine_stands_in_the_text_as_in_its_table() -> None:
+    (bound,) = re.findall(r"nearly always within (\d+ s)", text_of("reference/limits"))
+    assert figures_in(bound) == times_to_replace_a_lost_machine(Profile.lan())[:1]
 
 
-def test_the_wait_for_a_call_at_a_seed_follows_the_profile() -> None:
-    waits = [called_within(Profile.lan()), called_within(Profile.wan())]
-    assert figures("wait of a starting node with state")[:2] == pytest.approx(waits)
-
-
-def test_the_times_of_postgresql_are_the_default_options() -> None:
-    defaults = vars(postgres_options)["_DEFAULTS"]
-    assert figures("attempt to connect to one address") == [int(defaults["connect_timeout"])]
-    assert figures("silence of a connection to PostgreSQL") == [int(defaults["keepalives_idle"])]
+@pytest.mark.parametrize(("page", "words", "beginning"), REPEATED)
+def test_a_page_that_repeats_a_figure_agrees_with_the_table(page: str, words: str, beginning: str) -> None:
+    assert words in text_of(page)
+    in_digits = " ".join(NUMBER_WORDS.get(word, word) for word in words.split())
+    assert figures_in(in_digits) == figures_in(ROWS[row_of(beginning)])[:1]
