@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import NAMESPACE
+from swimring.builtin import NAMESPACE, describe
 from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
 from swimring.service import Request, Service
 from swimring.swim import LAST_INCARNATION, Status
@@ -162,6 +162,20 @@ class _Cluster:
             raise ConfigError("node", name, f"name one that takes part in cluster {self.mesh.cluster}: {names}")
         return member
 
+    async def wait_spread(self, record: dict[str, Any]) -> None:
+        """Wait until the reporting node shows the share of keys in ``record``, which a member has just answered.
+
+        The member answers before it gossips. Without this wait, `swimring members` could show the member as it was
+        before a command that has ended. A newer record ends the wait too, since gossip spreads only the newest one.
+        """
+
+        def is_outdated(member: Member) -> bool:
+            is_older = (member.generation, member.incarnation) < (record["generation"], record["incarnation"])
+            return member.name == record["name"] and is_older and describe(member)["takes"] != record["takes"]
+
+        while any(map(is_outdated, self.active)):
+            await self.mesh.wait_changed(self.mesh.members)
+
     @asynccontextmanager
     async def connect(self, member: Member) -> AsyncIterator[Mesh]:
         """Connect to this member only.
@@ -180,7 +194,7 @@ class _Cluster:
 
 
 def _request(name: str, cmd: str, text: str, client: ClientOptions, *, as_json: bool) -> None:
-    """Send a command to one node and print `text`, or the node's record as JSON."""
+    """Send a command to one node, wait until its effect has spread, and print `text` or the node's record as JSON."""
 
     async def run(cluster: _Cluster) -> None:
         async with cluster.connect(cluster.member(name)) as mesh:
@@ -189,6 +203,7 @@ def _request(name: str, cmd: str, text: str, client: ClientOptions, *, as_json: 
             raise CallError(
                 f"{member['name']} has taken the address {member['address']} of {name}: the state of {name} is unknown"
             )
+        await cluster.wait_spread(member)
         if as_json:
             print_json(member)
         else:

@@ -6,11 +6,15 @@ import json
 import os
 import re
 import signal
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import pytest
 import trio
 
+from swimring import Service, open_node
+from swimring.builtin import describe
+from swimring.swim import Profile
 from tests.support.hanging import HANGS
 from tests.support.processes import in_terminal, swimring, swimring_json, three
 
@@ -46,6 +50,21 @@ async def test_a_node_is_cordoned_and_uncordoned_by_its_name(cluster: str) -> No
             status, out, err = await swimring("cordon", "nobody", *via)
             assert (status, out) == (2, "")
             assert f"name one that takes part in cluster {cluster}: a, b, c" in err
+
+
+@pytest.mark.slow
+async def test_cordon_and_uncordon_end_only_when_gossip_has_spread_their_effect(cluster: str) -> None:
+    slow_gossip = replace(Profile.lan(), gossip_interval=1, probe_interval=30, probe_timeout=10)
+    options = {"cluster": cluster, "listen": "127.0.0.1:0", "profile": slow_gossip}
+    with trio.fail_after(HANGS):
+        async with (
+            open_node(Service("app"), name="a", join=["127.0.0.1:1"], **options) as a,
+            open_node(Service("app"), name="b", join=[a.me.address], **options),
+        ):
+            await a.wait_ring("app", nodes=2)
+            for command, share in [("cordon", "cordoned"), ("uncordon", "all")]:
+                await swimring_json(command, "b", "--join", str(a.me.address))
+                assert {member.name: describe(member)["takes"] for member in a.members}["b"] == share
 
 
 async def test_a_drained_node_hands_off_its_keys_and_ends_with_status_0(cluster: str) -> None:
