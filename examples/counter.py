@@ -13,6 +13,6 @@ async def add(request: Request, by: int = 1) -> int:
     return own.state  # the database has it before the answer leaves
 
 
-@app.on("read", idempotent=True, shared=True)  # waits for no write, and no crash takes its value back
+@app.on("read", idempotent=True, shared=True)  # returns the last committed count, also during a write
 async def read(request: Request) -> int:
     return counters.of(request).state
