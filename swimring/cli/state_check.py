@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
-from swimring.codec import collecting_warnings, tolerating
-from swimring.errors import ConfigError, SwimringError
-from swimring.state import MAX_STATE_BYTES, read_reminders
+from swimring.codec import collecting_warnings, decode, tolerating
+from swimring.errors import ConfigError, HandlerFailed, InvalidResult, SwimringError
+from swimring.mux import decode_failure
+from swimring.service import Endpoint
+from swimring.state import MAX_STATE_BYTES, STORED_ERROR, read_reminders
 
 from .client import run_with_client
 from .entrypoint import FAILED
@@ -22,9 +24,10 @@ from .state_file import DamagedLine, End, Entry, Header, RecordsLine
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
+    from contextlib import AbstractContextManager
 
     from swimring.client import Mesh
-    from swimring.service import OwnedKeys, Service
+    from swimring.service import Service
 
     from .state_file import Line
 
@@ -57,10 +60,10 @@ def check(
         if with_state and set(with_state).isdisjoint(mesh.services):
             allowed = f"a program with a service of the cluster, which has: {', '.join(mesh.services) or 'none'}"
             raise ConfigError("app", app, allowed)
-        for name in with_state:
-            if name in mesh.services:
+        for name in (service.name for service in services):
+            if name in mesh.services:  # also one without own_keys, which may have had them
                 await read_service(mesh, name, trial.take, prefix=prefix, within=client.within)
-            else:
+            elif name in with_state:
                 report(f"swimring: {name} is not checked, because no member offers it")
 
     if file is None:
@@ -98,7 +101,7 @@ class _Trial:
         self._lines: int | None = None
         """Keys and damaged lines since the last header; None outside an export."""
         self._records: dict[str, dict[Any, Any]] = {}
-        """The records since the last key, by name and id, if a check needs them. They precede the line of their key."""
+        """The names of the records before the line of the next key; with the values by id, if a check needs them."""
 
     def take(self, line: Line | DamagedLine, place: str = "") -> None:
         """Try one line. ``place`` precedes the texts of its problems."""
@@ -144,22 +147,35 @@ class _Trial:
                 self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
             for function in owned.checks:
                 function(state)
-            for with_records in owned.record_checks:
-                with_records(entry.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
+            with _as_in_a_call():
+                for with_records in owned.record_checks:
+                    with_records(entry.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
+        for name in sorted(self._records.keys() - owned.record_kinds.keys()):
+            self._add(f"{place}: the program does not declare its records {name}")
         for reminder in read_reminders(entry.reminders, now=0.0):
             with self._trying(f"{place}, reminder {reminder.name} {reminder.id}".rstrip()):
-                _try_reminder(owned, reminder.name, reminder.data)
+                if owned.reminder_handler(reminder.name) is None:
+                    raise SwimringError("the program has no handler for it")
+                data = owned.load_reminder_data(reminder.name, reminder.data)
+                owned.dump_reminder_data(reminder.name, data, has_id=False)
+                if reminder.name in owned.reminder_checks:
+                    with _as_in_a_call():
+                        owned.reminder_checks[reminder.name](data)
 
     def _try_records(self, service: Service, line: RecordsLine, place: str) -> None:
         owned = service.owned.find(line.key)
         for name, id_, value in line.records:
-            if owned is not None and name in owned.record_kinds:  # others stay as they are, and no handler reads them
+            loaded = self._records.setdefault(name, {})
+            if owned is not None and name in owned.record_kinds:
                 with self._trying(f"{place}, record {id_!r} of {name}"):
                     form = owned.record_kinds[name].form
                     record, unknown = form.restore(value)
                     form.dump(record, unknown)
                     if owned.record_checks:
-                        self._records.setdefault(name, {})[id_] = record
+                        loaded[id_] = record
+        for _, answer, _ in line.receipts:
+            with self._trying(f"{place}, receipt"):
+                _try_answer(service, answer)
 
     @contextmanager
     def _trying(self, place: str) -> Iterator[None]:
@@ -178,7 +194,26 @@ class _Trial:
             self.problems.append(problem)
 
 
-def _try_reminder(owned: OwnedKeys[Any], name: str, data: bytes) -> None:
-    if owned.reminder_handler(name) is None:
-        raise SwimringError("the program has no handler for it")
-    owned.dump_reminder_data(name, owned.load_reminder_data(name, data), has_id=False)
+def _as_in_a_call() -> AbstractContextManager[None]:
+    """Enforce constraints again, for stored values that become the arguments of a call."""
+    return tolerating(lambda _marks: False)
+
+
+def _try_answer(service: Service, answer: bytes) -> None:
+    """Read the stored answer of a call as its repetition would. It names no handler, so any with ``once`` may fit."""
+    if answer.startswith(STORED_ERROR):
+        failed = decode_failure(answer.removeprefix(STORED_ERROR))
+        if isinstance(failed, HandlerFailed) and failed.declared and service.errors.rebuild(failed) is failed:
+            raise SwimringError(f"the program cannot create the stored error {failed.declared[0]}")
+        return
+    refusals = []
+    for endpoint in service.endpoints:
+        if endpoint.once and isinstance(endpoint, Endpoint):
+            try:
+                endpoint.load_result(decode(answer))
+            except InvalidResult as error:
+                refusals.append(error.reason)
+            else:
+                return
+    reasons = "; ".join(refusals) or "there is none"
+    raise SwimringError(f"the stored result fits no handler with once=True: {reasons:.1000}")

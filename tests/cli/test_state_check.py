@@ -1,12 +1,16 @@
-"""``swimring state check`` with exports. The suite of all features runs it on the states of a cluster."""
+"""``swimring state check`` with exports. tests/integration/test_state_check.py runs it on a cluster."""
 
+import base64
 import json
 import sys
 
 import pytest
 
 from swimring import ConfigError, Service
+from swimring.codec import encode
+from swimring.mux import encode_failure
 from swimring.recipes.workflows.signatures import signature_of
+from swimring.state import STORED_ERROR
 from tests.support.command_runner import run
 
 __all__ = ["run"]
@@ -38,7 +42,11 @@ class Page:
     def __post_init__(self):
         assert self.text != "boomboom"
 
-bank = Service("bank")
+@dataclass
+class TooPoor(Exception):
+    wallet: Wallet
+
+bank = Service("bank", errors=[TooPoor])
 wallets = bank.own_keys(Wallet, keys=re.compile("^w"), durable=True)
 cards = bank.own_keys(list[Card], keys=re.compile("^c"))
 pages = bank.own_keys(Page, keys=re.compile("^p"))
@@ -52,9 +60,19 @@ def is_modest(wallet):
 
 wallets.records("history", Wallet)
 
+@bank.on("empty", once=True)
+async def empty(request) -> Wallet: ...
+
+@bank.on("pick", once=True)
+async def pick(request) -> list[Card]: ...
+
+@bank.on("count", idempotent=True)
+async def count(request) -> int: ...
+
 async def load(key): ...
 
-orders = Workflows("orders")
+orders = Workflows("orders", errors=[TooPoor])
+orders.started_by(wallets)
 orders.signal("paid", Wallet)
 
 @orders.workflow("buy")
@@ -67,6 +85,13 @@ async def draw(step, run_id: str) -> Card:
 async def deal(run) -> None:
     await run.step(draw, run.id)
     await run.step(draw, "next")
+
+@bank.on("debit", once=True)
+async def debit(request, wallet: Wallet) -> None: ...
+
+@orders.workflow("spend")
+async def spend(run, wallet: Wallet) -> None:
+    await run.call(debit, "w1", wallet)
 
 app = [
     bank, orders, KeyValue("kv", Wallet), Cache("cache", Wallet, load=load, fresh_for=1),
@@ -94,6 +119,11 @@ def check(run, tmp_path, monkeypatch):
 
 def export(service, *entries):
     return [{"format": "swimring states", "version": 1, "service": service}, *entries, {"exported": len(entries)}]
+
+
+def with_records(service, *lines):
+    header, end = export(service)
+    return [header | {"version": 2}, *lines, end]
 
 
 def problems(check, lines):
@@ -149,6 +179,11 @@ STATES = {
     "news archive": lambda value: topic_log(value, archived=True),
     "room": lambda value: {"entries": {"1": {"id": "1", "place": "a", "name": "b", "payload": {"$cbor": value}}}},
     "orders argument": lambda value: {"workflow": "buy", "arguments": {"wallet": {"$cbor": value}}},
+    "orders argument after the end": lambda value: {
+        "workflow": "buy",
+        "status": "done",
+        "arguments": {"wallet": {"$cbor": value}},
+    },
     "orders result": lambda value: {"workflow": "buy", "status": "done", "result": {"value": {"$cbor": value}}},
     "orders signal": lambda value: {
         "workflow": "buy",
@@ -177,18 +212,73 @@ def test_records_are_tried(check):
     assert ("record 3 of history" in not_restored, "do not restore" in not_restored) == (True, True)
 
 
+def test_records_that_the_program_does_not_declare_are_reported_once_for_their_key(check):
+    records = {"key": "w1", "records": [["past", 1, GOOD], ["past", 2, GOOD], ["history", 1, GOOD]]}
+    lines = with_records("bank", records, {"key": "w1", "state": GOOD}, {"key": "w2", "state": GOOD})
+    (problem,) = problems(check, lines)
+    assert "key w1: the program does not declare its records past" in problem
+
+
+def stored_error(declared):
+    return STORED_ERROR + encode_failure(Exception(), executed=True, declare=lambda _error: declared)
+
+
+@pytest.mark.parametrize(
+    ("answer", "text"),
+    [
+        (encode(GOOD), None),
+        (encode([{"title": "a"}]), None),
+        (stored_error(("TooPoor", encode({"wallet": GOOD}))), None),
+        (stored_error(None), None),
+        (encode(BAD), "KeyError"),
+        (encode(7), "fits no handler with once=True"),
+        (encode([{"title": 1}]), "title: found int 1"),
+        (stored_error(("TooPoor", encode({"wallet": BAD}))), "cannot create the stored error TooPoor"),
+        (stored_error(("TooRich", encode({}))), "cannot create the stored error TooRich"),
+    ],
+    ids=lambda one: "" if isinstance(one, bytes) else one,
+)
+def test_a_receipt_has_to_fit_a_handler_that_takes_effect_once(check, answer, text):
+    receipts = {"key": "w1", "receipts": [["00" * 16, base64.b64encode(answer).decode(), 1]]}
+    found = problems(check, with_records("bank", receipts, {"key": "w1", "state": GOOD}))
+    assert [("key w1, receipt: " in one, text in one) for one in found] == [(True, True)] * (text is not None)
+
+
+@pytest.mark.parametrize(
+    ("workflow", "arguments", "text"),
+    [
+        ("buy", {"wallet": GOOD}, None),
+        ("buy", {"wallet": BAD}, "KeyError"),
+        ("buy", {"wallet": FINE}, "do not restore"),
+        ("buy", {"wallet": {"euros": -1}}, "found int -100"),  # the start is a call, which enforces the constraint
+        ("buy", {"purse": GOOD}, "there is no parameter purse"),
+        ("buy", {}, "wallet"),
+        ("sell", {}, "the program has no workflow sell"),
+    ],
+)
+def test_the_arguments_of_a_run_that_has_not_started_are_tried(check, workflow, arguments, text):
+    arguments = {name: {"$cbor": value} for name, value in arguments.items()}
+    entry = with_reminder({"workflow": workflow, "run_id": "r", "arguments": arguments}, "start orders")
+    found = problems(check, export("bank", entry))
+    assert [("reminder start orders 7: " in one, text in one) for one in found] == [(True, True)] * (text is not None)
+
+
+async def draw(step, run_id: str): ...
+
+
+def id_of_draw(key, name="draw"):
+    return f"step {name} {signature_of(draw).digest({'run_id': key})} 1"
+
+
+def run_with(key, value, *, name="draw", error="", **state):
+    """Return the lines of a run of `deal`, whose first step has this outcome."""
+    entry = {"id": id_of_draw(key, name), "kind": "step", "name": name, "number": 1, "asked": None}
+    entry |= {"outcome": {"value": {"$cbor": value}, "error": error}, "tries": 1, "began": 1, "ended": 1}
+    state |= {"workflow": "deal", "begun": 1, "finished": 1}
+    return {"key": key, "records": [["journal", 1, entry]]}, {"key": key, "state": state}
+
+
 def test_the_journal_of_a_run_in_progress_is_replayed(check):
-    async def draw(step, run_id: str): ...
-
-    def run_with(key, value, *, name="draw", **state):
-        identity = f"step {name} {signature_of(draw).digest({'run_id': key})} 1"
-        entry = {"id": identity, "kind": "step", "name": name, "number": 1, "outcome": {"value": {"$cbor": value}}}
-        entry |= {"asked": None, "tries": 1, "began": 1, "ended": 1}
-        state |= {"workflow": "deal", "begun": 1, "finished": 1}
-        summary = {"count": 1, "last_ids": {}}
-        return {"key": key, "records": [["journal", 1, entry]]}, {"key": key, "state": state, "records": summary}
-
-    header, end = export("orders")
     runs = [
         *run_with("good", {"title": "a"}),
         *run_with("refused", {"title": 1}),
@@ -197,16 +287,65 @@ def test_the_journal_of_a_run_in_progress_is_replayed(check):
         *run_with("over", {"title": 1}, status="cancelled", ended=1),
         {"key": "new", "state": {"workflow": "deal"}},
     ]
-    refused, renamed, changed = problems(check, [header | {"version": 2}, *runs, end])
+    refused, renamed, changed = problems(check, with_records("orders", *runs))
     assert "key refused: the run would be stuck: the stored result of step draw does not fit" in refused
     assert "key renamed: Card.title gets its default" in renamed
     assert "key changed: the run would be stuck: the code does not match the journal" in changed
 
 
-def test_a_run_that_has_not_ended_needs_its_workflow(check):
-    states = {"workflow": "sell"}, {"workflow": "sell", "status": "done", "ended": 1}, {}
+def test_the_journal_of_a_failed_run_is_replayed_if_a_retry_can_continue_it(check):
+    runs = [
+        *run_with("good", {"title": "a"}, status="failed", ended=1),
+        *run_with("refused", {"title": 1}, status="failed", ended=1),
+        *run_with("compensated", {"title": 1}, status="failed", ended=1, has_compensated=True),
+    ]
+    (problem,) = problems(check, with_records("orders", *runs))
+    assert "key refused: a retry of the failed run would be stuck: the stored result of step draw" in problem
+
+
+def test_the_errors_of_steps_and_of_runs_are_tried(check):
+    def failed_with(key, wallet):
+        result = {"error": "TooPoor", "value": {"$cbor": {"wallet": wallet}}}
+        return {"key": key, "state": {"workflow": "deal", "status": "failed", "ended": 1, "result": result}}
+
+    runs = [*run_with("a", {"wallet": GOOD}, error="TooPoor"), *run_with("b", {"wallet": BAD}, error="TooPoor")]
+    runs += failed_with("c", GOOD), failed_with("d", BAD), failed_with("e", FINE)
+    of_step, refused, not_restored = problems(check, with_records("orders", *runs))
+    assert "key b: the run would be stuck: step draw has raised TooPoor, which this program cannot create" in of_step
+    assert "key d: the run has ended with TooPoor, which this program cannot" in refused
+    assert "key e: the run has ended with TooPoor, which this program cannot" in not_restored
+
+
+def test_the_decision_of_an_operator_is_tried(check):
+    def resolved_as(key, value):
+        pending = {"kind": "step", "name": "draw", "number": 1, "began": 1, "decision": {"value": {"$cbor": value}}}
+        return {"key": key, "state": {"workflow": "deal", "begun": 1, "pending": {id_of_draw(key): pending}}}
+
+    (problem,) = problems(check, export("orders", resolved_as("a", {"title": "a"}), resolved_as("b", {"title": 1})))
+    assert "key b: the run would be stuck: step draw was not resolved" in problem
+
+
+def test_a_run_cannot_call_with_a_stored_value_that_breaks_a_newer_constraint(check):
+    states = ({"workflow": "spend", "arguments": {"wallet": {"$cbor": {"euros": euros}}}} for euros in (1, -1))
     (problem,) = problems(check, export("orders", *({"key": "k", "state": state} for state in states)))
-    assert "line 2: orders, key k: the program has no workflow sell" in problem
+    assert "line 3: orders, key k: the run would be stuck: bank:debit: wallet.cents: found int -100" in problem
+
+
+@pytest.mark.parametrize(
+    ("state", "text"),
+    [
+        ({"workflow": "sell"}, "the program has no workflow sell"),
+        ({"workflow": "deal", "version": 2}, "the program lacks version 2 of the workflow deal"),
+        (
+            {"workflow": "deal", "signals": [{"name": "sent", "value": {"$cbor": 1}, "arrived": 1}]},
+            "the signal sent waits, and the program has no such signal",
+        ),
+    ],
+)
+def test_a_run_that_has_not_ended_needs_its_workflow_its_version_and_its_signals(check, state, text):
+    states = state, state | {"status": "done", "ended": 1}, {}
+    (problem,) = problems(check, export("orders", *({"key": "k", "state": state} for state in states)))
+    assert f"line 2: orders, key k: {text}" in problem
 
 
 @pytest.mark.parametrize(("service", "score"), [("tags", None), ("scores", 1.0)])

@@ -182,9 +182,13 @@ class Workflow(Generic[P, R]):
         if reminder not in caller.owned.reminders:
             allowed = f"pass them to started_by of {self._service.name} where they are declared"
             raise ConfigError(f"workflow {self.name}: start", f"keys of {caller.owned.service}", allowed)
-        self._start.load_arguments(self._start.message(args, kwargs))  # the reminder could only fail again and again
-        start = _Start(self.name, read_run_id(to_key(run_id)), self._dump(args, kwargs))
+        start = _Start(self.name, read_run_id(to_key(run_id)), self._prepare(args, kwargs))
         await caller.remind(reminder, data=start, after=0)
+
+    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, bytes]:
+        """Encode arguments for a later start. Those that it would refuse could only fail again and again."""
+        self._start.load_arguments(self._start.message(args, kwargs))
+        return self._dump(args, kwargs)
 
     async def result(self, caller: Caller, run_id: KeyLike) -> R:
         """Wait for the end of a run, however long that takes, and return its result. Leaving does not affect the run.
@@ -320,30 +324,24 @@ class Workflows(Service):
         return Signal(name=name, endpoint=endpoint if public else self.internal(endpoint), serializer=serializer)
 
     def _check_run(self, state: RunState) -> None:
-        """Try the arguments, the result and the waiting signals of a run."""
-        if (workflow := self._workflows.get(state.workflow)) is None:
-            if state.workflow and not state.has_ended:
-                raise SwimringError(f"the program has no workflow {state.workflow}")
-            return
-        signature = signature_of(workflow.function)
-        if state.status != "done":  # a failed run may be retried
-            signature.dump(signature.load(state.arguments))
-        elif state.result is not None:
-            signature.result.dump(signature.result.load(state.result.value))
-        for signal in state.signals:
-            if (serializer := self._signals.get(signal.name)) is not None:
-                serializer.dump(serializer.load(signal.value))
+        from .journal_check import check_values  # noqa: PLC0415 - it imports Trio, which clients need not have loaded
+
+        check_values(state, self._keys, signals=self._signals, service=self)
 
     def _check_journal(self, key: bytes, state: RunState, records: Mapping[str, Mapping[Any, Any]]) -> None:
-        """Replay a run that this program would continue."""
-        from .journal_check import check_journal  # noqa: PLC0415 - it imports Trio, which clients need not have loaded
+        from .journal_check import check_journal  # noqa: PLC0415 - as above
 
-        workflow = self._workflows.get(state.workflow)
-        if workflow is not None and state.status in {"running", "stuck"} and state.version <= workflow.version:
-            check_journal(read_run_id(key), state, records, function=workflow.function, rules=self._rules)
+        check_journal(read_run_id(key), state, records, keys=self._keys, rules=self._rules)
+
+    def _check_start(self, start: _Start) -> None:
+        """Prepare the start of a run as its reminder will, and call nothing."""
+        if (workflow := self._workflows.get(start.workflow)) is None:
+            raise SwimringError(f"the program has no workflow {start.workflow}")
+        workflow._prepare((), signature_of(workflow.function).load(start.arguments))  # noqa: SLF001 - its own workflow
 
     def started_by(self, keys: OwnedKeys[Any]) -> None:
         """Let handlers of ``keys`` pass their state to `Workflow.start`, so that a write and a start are atomic."""
+        keys.reminder_checks[_start_reminder(self)] = self._check_start
 
         @keys.on_reminder(_start_reminder(self))
         async def start(request: Request, reminder: Reminder[_Start]) -> None:

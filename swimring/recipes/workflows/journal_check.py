@@ -1,4 +1,4 @@
-"""Replay a stored run without a node, for ``swimring state check``. Only a replay knows the types in a journal."""
+"""Try a stored run without a node, for ``swimring state check``. Only a replay knows the types in a journal."""
 
 from __future__ import annotations
 
@@ -10,30 +10,61 @@ import trio
 
 from swimring import SwimringError
 
-from .errors import Stuck
+from .errors import Stuck, rebuild_error
 from .invocation import Invocation
+from .operations import Effect, encode_error
 from .replay import Replay, bind_run
+from .signatures import signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
+
+    from swimring import Serializer, Service
 
     from .operations import Rules
+    from .run_keys import RunKeys
     from .run_state import Entry, RunState
 
 
+def check_values(state: RunState, keys: RunKeys, *, signals: Mapping[str, Serializer[Any]], service: Service) -> None:
+    """Read and write the arguments of a run, its result or error, and its waiting signals.
+
+    Raises:
+        SwimringError: one of them does not fit, or the run waits for code that the program lacks.
+    """
+    if (function := keys.functions.get(state.workflow)) is None:
+        if state.workflow and not state.has_ended:
+            raise SwimringError(f"the program has no workflow {state.workflow}")
+        return
+    if state.version > keys.versions[state.workflow] and not state.has_ended:
+        raise SwimringError(f"the program lacks version {state.version} of the workflow {state.workflow}")
+    signature = signature_of(function)
+    signature.dump(signature.load(state.arguments))  # also after the end, when a repeated start is compared with them
+    if (outcome := state.result) is not None and not outcome.error:
+        signature.result.dump(signature.result.load(outcome.value))
+    elif outcome is not None:
+        error = rebuild_error(service, outcome.error, outcome.value)
+        if error is None or encode_error(service, error) is None:
+            raise SwimringError(f"the run has ended with {outcome.error}, which this program cannot create or send")
+    for signal in state.signals:
+        if (serializer := signals.get(signal.name)) is not None:
+            serializer.dump(serializer.load(signal.value))
+        elif not state.has_ended:
+            raise SwimringError(f"the signal {signal.name} waits, and the program has no such signal")
+
+
 def check_journal(
-    run_id: str,
-    state: RunState,
-    records: Mapping[str, Mapping[Any, Any]],
-    *,
-    function: Callable[..., Awaitable[Any]],
-    rules: Rules,
+    run_id: str, state: RunState, records: Mapping[str, Mapping[Any, Any]], *, keys: RunKeys, rules: Rules
 ) -> None:
-    """Give ``function`` the stored outcomes of a run. No step or call begins.
+    """Replay a run that this program would continue, by itself or after ``retry``. No step or call begins.
 
     Raises:
         SwimringError: the run would be stuck.
     """
+    is_over = state.status in {"done", "cancelled"} or state.has_compensated
+    if is_over or state.version > keys.versions.get(state.workflow, 0):
+        return
+    function = keys.functions[state.workflow]
     journal = [entry for number, entry in sorted(records["journal"].items()) if number <= state.finished]
 
     async def read(after: int) -> Sequence[Entry]:
@@ -48,6 +79,9 @@ def check_journal(
             try:
                 nursery.start_soon(invocation.run, bind_run(function, run_id, state, rules, invocation))
                 await Replay(invocation, read_arguments).run(read, state.pending)
+                for stored_id, pending in state.pending.items():
+                    if pending.decision is not None and isinstance(step := invocation.waiting.get(stored_id), Effect):
+                        step.accept(pending.decision)
             except Stuck as stuck:
                 problem = str(stuck)
             finally:
@@ -58,7 +92,8 @@ def check_journal(
     context = copy_context()
     with ThreadPoolExecutor(1) as thread:
         if problem := thread.submit(lambda: context.run(lambda: trio.run(find_problem))).result():
-            raise SwimringError(f"the run would be stuck: {problem}")
+            run = "a retry of the failed run" if state.has_ended else "the run"
+            raise SwimringError(f"{run} would be stuck: {problem}")
 
 
 def _failure_in(error: BaseException) -> tuple[Exception | None, None]:
