@@ -1,10 +1,11 @@
 """Each feature, in memory and durable: through each way to call, in an export and an import, and in a roll.
 
-Most faults lie between two features that each have good tests. `crossed_features.FEATURES` has an entry for each recipe
+Most faults lie between two features that each have good tests. `crossed_features.FEATURES` has a line for each recipe
 and for services of one's own. All cases of a test share one cluster, since starting nodes takes most of the time.
 """
 
 # ruff: noqa: TID251 - real nodes need the real clock
+import ast
 import itertools
 import json
 import re
@@ -13,13 +14,14 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import pytest
 
 from swimring import Service, recipes
 from tests.compatibility.conftest import RELEASES, ROOT, extract
 from tests.support import crossed_features
-from tests.support.crossed_features import CASES, digest, services
+from tests.support.crossed_features import CASES, FEATURES, IN_LAST_RELEASE, digest, services
 from tests.support.processes import environment
 from tests.support.ways_to_call import WAYS, WITHIN, open_ways
 
@@ -37,10 +39,10 @@ class Key:
 
     def put(self, ways, way):
         """Add an item, and check that all ways read it."""
-        name = f"guest{len(self.names)}"
+        name = f"guest{len(self.names)}"  # with a port it is an address, too, which a registry needs
         way = way if way != "http" or self.feature.web_put else "client"
         result = ways[way].put(
-            self.feature, self._service, self._key, {"name": name, "password": "tulip", "cents": 1200}
+            self.feature, self._service, self._key, {"name": f"{name}:1", "password": "tulip", "cents": 1200}
         )
         if self.feature.holds:
             self._blocks.enter_context(result)
@@ -117,7 +119,13 @@ def command(*arguments):
 
 def test_every_recipe_has_a_case():
     offered = {kind for kind in vars(recipes).values() if isinstance(kind, type) and issubclass(kind, Service)}
-    assert offered <= {type(service) for service in services}
+    assert offered - {type(service) for _, service in CASES.values()} == set(), "add a line to FEATURES"
+
+
+def test_each_feature_joins_with_one_line():
+    nodes = ast.walk(ast.parse(Path(crossed_features.__file__).read_text()))
+    entries = [one for one in nodes if isinstance(one, ast.Call) and getattr(one.func, "id", "") == "Feature"]
+    assert [one.end_lineno - one.lineno for one in entries] == [0] * len(FEATURES)
 
 
 # --------------------------------------------------------------------------------------------------------- ways to call
@@ -208,10 +216,10 @@ def rolled(postgres, tmp_path_factory):
 
         def wait_rings():
             for feature, service in CASES.values():
-                ways.wait_ring(service, nodes=sum(node.is_new or not feature.is_new for node in nodes))
+                ways.wait_ring(service, nodes=sum(node.is_new or feature in IN_LAST_RELEASE for node in nodes))
 
         def use(key, way):
-            if key.feature.is_new and not any(node.is_new for node in nodes):
+            if key.feature not in IN_LAST_RELEASE and not any(node.is_new for node in nodes):
                 return
             if key.names:
                 key.check(ways, at_once=not key.feature.holds)

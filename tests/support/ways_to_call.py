@@ -1,8 +1,10 @@
 """The four ways to use a cluster, behind one blocking interface: a node, a client, the blocking client, and HTTP."""
 
+import inspect
 import json
 import socket
-from contextlib import ExitStack, asynccontextmanager, contextmanager
+from collections import ChainMap
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, contextmanager
 from functools import partial
 
 import anyio
@@ -14,11 +16,64 @@ from swimring import asgi, open_node
 from swimring.asgi.web_server import open_web_server
 from swimring.client import connect, connect_blocking
 from tests.support.asgi_program import read_event
-from tests.support.crossed_features import Item, services
+from tests.support.crossed_features import FEATURES, Item, endpoint_of, services, source
 
 WAYS = ("node", "client", "blocking", "http")
 WITHIN = 90.0
 """Seconds after which one call has hung, also on a busy machine."""
+
+
+class Operation:
+    """A method of a service, or a handler if the service has no method of that name.
+
+    Its first parameter is the key. The last of its other required ones takes the item, or the name of the item if the
+    feature shows only names. Those in between take a label. The options of the feature fill parameters by name.
+    """
+
+    def __init__(self, feature, service, name):
+        self._feature, self._service, self._name = feature, service, name
+        self._method = method if inspect.ismethod(method := getattr(service, name, None)) else None
+        if self._method is None:
+            self._key, *others = list(inspect.signature(endpoint_of(service, name).function).parameters.values())
+        else:
+            _caller, self._key, *others = inspect.signature(self._method).parameters.values()
+        self._options = {one.name: feature.options[one.name] for one in others if one.name in feature.options}
+        required = (one for one in others if one.default is one.empty and one.kind is not one.VAR_KEYWORD)
+        self.required = [one for one in required if one.name not in self._options]
+
+    def _values(self, fields, make):
+        if not self.required:
+            return []
+        value = fields["name"] if self._feature.kind is str else make(**fields)
+        return [fields["name"].upper()] * (len(self.required) - 1) + [value]
+
+    def call(self, caller, key, fields=None):
+        """Return the coroutine or the block of a typed call."""
+        function = self._method or (lambda caller, *args, **kwargs: caller.call(self._endpoint, *args, **kwargs))
+        return function(caller, key, *self._values(fields, Item), **self._options)
+
+    @property
+    def _endpoint(self):
+        return endpoint_of(self._service, self._name)
+
+    def request(self, web, route, key, fields=None):
+        """Request a route whose fields are named as the parameters. Return its answer, or the block of its stream."""
+        endpoint = endpoint_of(self._service, route)
+        named = zip([self._key, *self.required], [key, *self._values(fields, dict)], strict=True)
+        key_field, *others = ({one.name: [value] if one.kind is one.VAR_POSITIONAL else value} for one, value in named)
+        has_key_field = self._key.name in endpoint.signature.fields
+        sent = ChainMap(key_field if has_key_field else {}, self._options, *others)
+        if endpoint.has_items:
+            return web.events(route, **sent, **({} if has_key_field else {"key": key}))
+        return web.post(route, None if has_key_field else key, **sent)
+
+
+def _operations_of_put(way, feature, service, key, fields):
+    """Return the operations of a put. If none of them takes the item, the service finds it in `source`."""
+    operations = [Operation(feature, service, name) for name in feature.put.split()]
+    if not feature.holds and not any(one.required for one in operations):
+        way.put(FEATURES["store"], source, f"{service.name} {key}", fields)
+    return operations
 
 
 class Typed:
@@ -28,10 +83,18 @@ class Typed:
         self.run, self._enter = run, enter
 
     def put(self, feature, service, key, fields):
-        return (self._enter if feature.holds else self.run)(partial(feature.put, service), key, Item(**fields))
+        operations = _operations_of_put(self, feature, service, key, fields)
+        return [(self._enter if feature.holds else self.run)(one.call, key, fields) for one in operations][-1]
 
     def get(self, feature, service, key):
-        return self.run(partial(feature.get, service), key)
+        async def read(caller):
+            reading = Operation(feature, service, feature.get).call(caller, key)
+            if inspect.iscoroutine(reading):
+                return await reading
+            async with reading as items:
+                return await anext(items)
+
+        return self.run(read)
 
 
 def through_portal(portal, caller):
@@ -55,10 +118,17 @@ class Web:
         return Web(self._client, service.name)
 
     def put(self, feature, service, key, fields):
-        return feature.web_put(self.of(service), key, fields)
+        if callable(feature.web_put):
+            return feature.web_put(self.of(service), key)
+        routes = zip(_operations_of_put(self, feature, service, key, fields), feature.web_put.split(), strict=True)
+        return [one.request(self.of(service), route, key, fields) for one, route in routes][-1]
 
     def get(self, feature, service, key):
-        return feature.web_get(self.of(service), key)
+        answer = Operation(feature, service, feature.get).request(self.of(service), feature.web_get, key)
+        if not isinstance(answer, AbstractContextManager):
+            return answer
+        with answer as first:
+            return first
 
     def post(self, command, key=None, /, **fields):
         answer = self._client.post(f"/{self.service}/{command}", params={"key": key} if key else {}, json=fields)
