@@ -232,7 +232,7 @@ class _Session:
         self._apply(NodeProcess.drain, "hands over its keys and leaves")
 
     async def _freeze(self) -> None:
-        self._apply(NodeProcess.freeze, "is frozen: paused with SIGSTOP, it looks dead to the others until h")
+        self._apply(NodeProcess.freeze, "is paused with SIGSTOP, and looks dead to the others until you press h")
 
     async def _heal(self) -> None:
         frozen = [process for process in self._fleet.running if process.frozen]

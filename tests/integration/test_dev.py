@@ -70,7 +70,7 @@ async def test_the_keys_of_dev_kill_drain_freeze_heal_and_add_nodes(cluster: str
             assert (await statuses(address))["n1"] == "alive"
             await dev.press("2p")
             await dev.wait_said("n2 is chosen")
-            await dev.wait_said("n2 is frozen")
+            await dev.wait_said("n2 is paused")
             await dev.wait_said("n2 dead")  # logged by n1
             await dev.press("h")
             await dev.wait_said("n2 goes on")
@@ -147,7 +147,7 @@ async def test_a_frozen_node_ends_when_its_parent_is_killed(cluster: str) -> Non
         async with in_terminal("dev", HELLO, "-n", "1", "--cluster", cluster) as dev:
             _, pid = await serving(dev, "n1")
             await dev.press("p")
-            await dev.wait_said("n1 is frozen")
+            await dev.wait_said("n1 is paused")
             end = os.pidfd_open(pid)
             dev.signal(signal.SIGKILL)
             await trio.lowlevel.wait_readable(end)
