@@ -33,6 +33,20 @@ def administrator(postgres, database):
         yield connection
 
 
+async def test_a_take_reads_only_if_one_of_its_keys_has_a_row(postgres, database):
+    statements = []
+
+    async def note():
+        statements.append(None)
+
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        assert (await storage.guarded_by(note).take(TAKES), len(statements)) == ([None] * 20, 1)
+        await storage.save(SAVES[1::2])
+        rows = await storage.take(TAKES)
+    assert rows[::2] == [None] * 10
+    assert [(row.key, row.fence) for row in rows[1::2]] == [(key, Fence(2, "n2")) for key in KEYS[1::2]]
+
+
 # -------------------------------------------------------------------------------------------------------------- locks
 
 
