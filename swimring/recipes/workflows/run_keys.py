@@ -50,6 +50,8 @@ class RunKeys:
             budget=_BUDGET,
             reminders_at_once=at_once,
         )
+        # A run that has not begun has no try to collect. It stores its first operation, or its end, before all else.
+        self.states.checkpoints_first = lambda state: not state.begun
         self.journals: Final = self.states.records("journal", Entry)
         self.arguments: Final = self.states.records("arguments", dict[str, bytes])
         self.functions: Final[dict[str, Callable[..., Awaitable[Any]]]] = {}

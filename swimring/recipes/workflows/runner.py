@@ -73,7 +73,7 @@ class Runner:
             pause = self._rules.keep
         elif status == "running" and execution.is_woken:  # a signal has arrived while the function was unwound
             pause = 0.0
-        await (own.checkpoint() if pause is None or pause == math.inf else own.remind(REMINDER, after=pause))
+        await (own.checkpoint() if pause is None or pause == math.inf else _go_on_later(run, pause))
         execution.release_steps()
         self.ended[status] += 1
 
@@ -83,7 +83,7 @@ class Runner:
         if not state.postponed:
             _log.warning("run %r waits: %s", run.id, state.problem, extra={"event": "run.postponed"})
         state.postponed += 1
-        await run.own.remind(REMINDER, after=min(4.0 + state.postponed, LONGEST_PAUSE))
+        await _go_on_later(run, min(4.0 + state.postponed, LONGEST_PAUSE))
 
     async def _forget(self, run: OpenRun) -> None:
         age = self._node.host.wall_ms() / 1000 - (run.own.state.ended or 0.0)
@@ -91,7 +91,7 @@ class Runner:
         if left <= 1.0:
             await run.own.delete()
         elif left < math.inf:
-            await run.own.remind(REMINDER, after=left)
+            await _go_on_later(run, left)
 
     async def keep_counting(self, count_stuck: Callable[[], Awaitable[int]]) -> None:
         """Count the stuck runs now and then. Their keys are closed, so no node has an event for them."""
@@ -100,6 +100,10 @@ class Runner:
             with suppress(CallError, ConfigError, NodeClosed), trio.move_on_after(_COUNT_INTERVAL):
                 is_counter = self._node.owns(_COUNTER_KEY, service=self._rules.service.name)
                 self.stuck = await count_stuck() if is_counter else 0
+
+
+async def _go_on_later(run: OpenRun, seconds: float) -> None:
+    await run.own.remind(REMINDER, after=seconds, ends_attempt=True)
 
 
 @asynccontextmanager

@@ -125,3 +125,25 @@ def test_a_reminder_that_sets_itself_anew_goes_on_at_once_after_a_planned_move(a
             assert len(attempts) > before
 
     run_simulation(main, seed=0)
+
+
+@pytest.mark.parametrize(("name", "saves"), [("tick", 3), ("other", 4)])
+async def test_ends_attempt_saves_a_commit_but_only_the_running_reminder_gives_up_its_row(cluster, name, saves):
+    app = Service("ticker")
+    counts = app.own_keys(int, durable=True)
+
+    @counts.on_reminder("tick")
+    @counts.on_reminder("other")
+    async def tick(request: Request, _reminder: Reminder) -> None:
+        await request.own.remind(name, after=3600, ends_attempt=True)
+        due_in.append(cluster.database.rows["ticker", b"k"].due_in)
+
+    @app.on("start", once=True)
+    async def start(request: Request) -> None:
+        await request.own.remind("tick", after=0)
+
+    [one], due_in = await cluster.start(1, app), []
+    await one.node.call(start, "k")
+    await trio.sleep(5)
+    assert due_in == [pytest.approx(3600 if name == "tick" else 30, abs=1)]
+    assert one.node.ownership_statistics().storage.statements["save"].keys == saves

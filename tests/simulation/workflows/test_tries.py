@@ -371,6 +371,43 @@ async def test_a_step_that_ends_five_nodes_is_stuck_but_crashes_between_progress
     assert "5 tries of step work in a row have ended with their node" in await wait_stuck(flows, one.node, "a")
 
 
+async def test_a_workflow_that_ends_its_node_before_its_first_step_is_parked_after_three_nodes(cluster, caplog):
+    flows, ended = Workflows("flows"), []
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> None:
+        ended.append(one.name)
+        one.crash()
+        await run.sleep(1)
+
+    [client], [one] = await start(cluster, 1, Service("client")), await start(cluster, 1, flows)
+    with trio.move_on_after(1):
+        await job.start(client.node, "a")
+    for _ in range(5):
+        if not one.running:
+            await one.restart()
+        await trio.sleep(45)
+    assert (len(ended), "is parked" in caplog.text) == (3, True)
+
+
+async def test_a_run_makes_one_commit_for_its_start_one_for_each_step_and_one_for_its_end(cluster):
+    flows = Workflows("flows")
+
+    async def add(step: Step, number: int) -> int:
+        return number + 1
+
+    @flows.workflow("count")
+    async def count(run: WorkflowRun) -> int:
+        return await run.step(add, await run.step(add, await run.step(add, 0)))
+
+    [one] = await cluster.start(1, flows)
+    await count.start(one.node, "a")
+    assert await count.result(one.node, "a") == 3
+    await trio.sleep(60)
+    statements = one.node.ownership_statistics().storage.statements
+    assert [statements[kind].keys for kind in ("take", "save", "records")] == [1, 5, 0]
+
+
 async def test_a_step_of_two_minutes_runs_once_in_a_roll_and_its_run_can_be_read_meanwhile(cluster):
     flows, began, slowest = Workflows("flows"), Counter(), 0.0
 
