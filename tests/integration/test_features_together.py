@@ -226,9 +226,11 @@ def rolled(postgres, tmp_path_factory):
             # A page holds a lock or its presence only as long as its stream, which ends with the node.
             key.put(ways, "node" if key.feature.holds and way == "http" else way)
 
-        start(old, "old0")
-        start(old, "old1")
-        wait_rings()
+        # Nodes that join in the same moment do not know each other yet. Both would plan the jobs of a schedule in
+        # memory, and the loser would log that its plan was overwritten.
+        for name in "old0", "old1":
+            start(old, name)
+            wait_rings()
         try:
             story.each("on 0.3", lambda key: use(key, "blocking"))
             steps = [(ROOT, "new0"), (ROOT, "new1"), (old, "back0"), (old, "back1"), (ROOT, "again")]
