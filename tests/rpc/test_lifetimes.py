@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import math
+from contextlib import AsyncExitStack
 
 import pytest
 import trio
 from trio.testing import MockClock
 
-from swimring.errors import DeadlineExceeded, StreamLost, StreamReset
+from swimring.errors import CallError, DeadlineExceeded, StreamLost, StreamReset
 from swimring.instrument import Instrument
 from swimring.mux import ITEMS, Limits, ResetCode
 from swimring.rpc import IncomingCall, OutgoingCall
 from tests.support.rpc_endpoints import two_ends
 
+KIB = 1024
 SHORT = Limits(call_lifetime=60, idle_interval=10, idle_patience=5)
 
 
@@ -78,6 +80,34 @@ async def test_a_handler_whose_items_were_reset_ends_without_a_cancellation(cloc
             await trio.sleep(1)
             assert not ended.is_set()
         assert a.leftovers == b.leftovers == (0, 0, 0)
+
+
+@pytest.mark.usefixtures("clock")
+async def test_a_call_whose_items_are_reset_while_its_answer_waits_for_credit_counts_as_executed() -> None:
+    limits, ran, all_ran = Limits(message=16 * KIB, message_window=32 * KIB), [], trio.Event()
+
+    async def answer_together(incoming: IncomingCall) -> bytes:
+        incoming.begin()
+        await trio.sleep_until(1)
+        ran.append(incoming)
+        if len(ran) == len(calls):
+            all_ran.set()
+        return bytes(15 * KIB)
+
+    async with two_ends(answer_together, limits=limits) as (a, b, _), AsyncExitStack() as stack:
+        peer = await a.to(b)
+        calls = [
+            await stack.enter_async_context(peer.open(OutgoingCall(cmd="c", streams={ITEMS: None}))) for _ in range(20)
+        ]
+        await all_ran.wait()
+        assert b.pool.connections[0].inbound.unread.waiting_bytes
+        for call in calls:
+            call.streams[ITEMS].reset(ResetCode.CANCELLED, "nobody reads them")
+        for call in calls:
+            try:
+                await call.result()
+            except CallError as error:
+                assert error.maybe_executed  # noqa: PT017 - most calls return
 
 
 class Orphans(Instrument):
