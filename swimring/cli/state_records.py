@@ -80,10 +80,12 @@ class ExportedKey:
             if not with_receipts:
                 entry, mark = replace(entry, answers=None), replace(mark, receipts=b"")
             records = await self._read_all(ask, service, mark, receipts=False) if mark.life else 0
-            if records is not None:
-                receipts = await self._read_all(ask, service, mark, receipts=True) if mark.receipts else 0
+            if records is None:
+                continue
+            receipts = await self._read_all(ask, service, mark, receipts=True) if mark.receipts else 0
+            if receipts is not None:
                 summary = RecordsSummary(count=records, last_ids=mark.last_ids) if mark.life else None
-                self.entry = replace(entry, records=summary, receipts=receipts or 0)
+                self.entry = replace(entry, records=summary, receipts=receipts)
                 return
         text = f"the export is not complete: records of key {key_to_line(self._key)} were replaced or deleted while"
         raise CallError(f"{text} they were read, {_ATTEMPTS} times. Repeat it when that key is quiet")

@@ -175,12 +175,8 @@ class StateCommands:
         async def run() -> Any:
             _, transfer = self._with_records(state_key)
             if last_of is not None:
-                return await transfer.read_last(service, read, last_of)
-            return await (
-                transfer.read_receipts(service, read, after)
-                if receipts
-                else transfer.read_records(state_key, read, after)
-            )
+                return await transfer.read_last(state_key, read, last_of)
+            return await (transfer.read_receipts if receipts else transfer.read_records)(state_key, read, after)
 
         return await self._at_owner(request, state_key, run, here=here)
 

@@ -39,6 +39,16 @@ class Mark:
     receipt_count: int = 0
     """The receipts that were written in that life."""
 
+    def has_reached(self, other: Mark) -> bool:
+        """Return whether this mark is ``other``, or a later one of the same lives."""
+        return (
+            other.life in {b"", self.life}
+            and other.receipts in {b"", self.receipts}
+            and self.rewrites >= other.rewrites
+            and self.receipt_count >= other.receipt_count
+            and all(self.last_ids.get(name, -1) >= number for name, number in other.last_ids.items())
+        )
+
     def to_wire(self) -> list[Any]:
         """Return the form that `read_mark` reads: a list that may grow at its end."""
         return [self.life, dict(self.last_ids), self.rewrites, self.receipts, self.receipt_count]

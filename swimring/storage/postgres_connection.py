@@ -37,7 +37,8 @@ LOCK_NOT_AVAILABLE: Final = "55P03"
 _NOT_PREPARED: Final = "26000"
 _ALREADY_PREPARED: Final = "42P05"
 
-# At a stricter level, a write fails where it should wait for a row and then see its new fence.
+# At a stricter level, a write fails where it should wait for a row and then see its new fence. And a standby
+# refuses even a read at the level serializable.
 _READ_COMMITTED: Final = "SET transaction_isolation = 'read committed'"
 _PRELUDE: Final = """SELECT current_setting('transaction_read_only') = 'off',
     set_config('lock_timeout', :lock_timeout, true), set_config('jit', 'off', true),
@@ -104,14 +105,14 @@ class Connection:
             self._connection.cancel_safe(timeout=1.0)
 
     async def run(
-        self, statement: str, values: Values, *, writes: bool = False, prepare: bool = False, lock_wait: float = 0.0
+        self, statement: str, values: Values, *, set_level: bool = False, prepare: bool = False, lock_wait: float = 0.0
     ) -> Rows:
         """Run ``statement`` and return its rows. After a cancellation, `finish` has to precede the next statement.
 
         Args:
             statement: SQL with parameters of the form ``:name``.
             values: their values.
-            writes: whether the statement changes anything.
+            set_level: whether it has to run at read committed, whatever the default of the server is.
             prepare: whether the server shall keep one plan for it, which has to find its rows through indexes.
             lock_wait: seconds after which a wait for a lock fails with `LOCK_NOT_AVAILABLE`; 0 for no limit.
 
@@ -120,7 +121,7 @@ class Connection:
         """
         # Nothing is sent until all is encoded, so a value that cannot be encoded leaves no half of a pipeline behind.
         steps = (
-            *_prelude(writes=writes, prepare=prepare, lock_wait=lock_wait),
+            *_prelude(set_level=set_level, prepare=prepare, lock_wait=lock_wait),
             _bind(statement, values, prepare=prepare),
         )
         try:
@@ -258,10 +259,10 @@ def _bind(text: str, values: Values, *, prepare: bool) -> _Step:
 
 
 @lru_cache(maxsize=32)
-def _prelude(*, writes: bool, prepare: bool, lock_wait: float) -> tuple[_Step, ...]:
+def _prelude(*, set_level: bool, prepare: bool, lock_wait: float) -> tuple[_Step, ...]:
     settings = {"lock_timeout": f"{lock_wait * 1000:.0f}"}
     last = _bind(_PRELUDE_OF_PREPARED if prepare else _PRELUDE, settings, prepare=True)
-    return (_bind(_READ_COMMITTED, {}, prepare=True), last) if writes else (last,)
+    return (_bind(_READ_COMMITTED, {}, prepare=True), last) if set_level else (last,)
 
 
 # -------------------------------------------------------------------------------------- the binary format of values

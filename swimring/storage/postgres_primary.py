@@ -147,7 +147,10 @@ class Primary:
 
     async def read(self, statement: str, values: Values, *, prepare: bool = False) -> Rows:
         """Return the rows of a statement that only reads. They contain all that any node has committed before."""
-        return await self._run(_READER, lambda reader: reader.run(statement, values, prepare=prepare))
+        may_be_standby = not self._NEEDS_WRITES
+        return await self._run(
+            _READER, lambda reader: reader.run(statement, values, set_level=may_be_standby, prepare=prepare)
+        )
 
     async def write(
         self, statement: str, values: Values, *, prepare: bool = False, lock_wait: float | None = None
@@ -160,7 +163,7 @@ class Primary:
         """
         wait = LOCK_WAIT if lock_wait is None else lock_wait
         return await self._run(
-            _WRITER, lambda writer: writer.run(statement, values, writes=True, prepare=prepare, lock_wait=wait)
+            _WRITER, lambda writer: writer.run(statement, values, set_level=True, prepare=prepare, lock_wait=wait)
         )
 
     async def _run(self, role: int, send: Callable[[Connection], Awaitable[Rows]]) -> Rows:

@@ -1,12 +1,14 @@
 """``swimring state`` reads a database that cannot be written, and calls do not."""
 
 import json
+from contextlib import closing
 from dataclasses import dataclass
 
 import pytest
 import trio
 
 from swimring import Request, Service
+from swimring.cli.state_records import ExportedKey
 from swimring.storage.sqlite import SqliteStorage
 from tests.support.command_runner import run  # noqa: F401 - a fixture
 from tests.support.fail_over import open_nodes, refusal_of, replicated  # noqa: F401 - a fixture
@@ -30,6 +32,12 @@ KEYS = [f"k{number}" for number in range(70)]
 async def post(request: Request) -> None:
     chats.of(request).state.title = str(request.key)
     lines.of(request).append("hello")
+
+
+@app.on("keep_receipt", once=True)
+async def keep_receipt(request: Request, call: str) -> None:
+    chats.of(request).state.title = call
+    chats.of(request).open_records()[0].add_receipt(call.encode(), b"answer")
 
 
 @app.on("title", idempotent=True)
@@ -60,8 +68,13 @@ async def check_commands(run, node, cause):
     assert sorted((await state("list", "chats"))[0].split()) == sorted(KEYS)
 
 
-@pytest.mark.parametrize("way", ["read-only", "crash"])
-async def test_postgresql_without_a_server_that_can_be_written(replicated, run, way):
+@pytest.mark.parametrize(
+    ("way", "isolation"), [("read-only", "read committed"), ("crash", "read committed"), ("crash", "serializable")]
+)
+async def test_postgresql_without_a_server_that_can_be_written(replicated, run, way, isolation):
+    replicated.primary.execute("CREATE ROLE ada SUPERUSER LOGIN PASSWORD 'secret'")
+    replicated.primary.execute(f"ALTER ROLE ada SET default_transaction_isolation = '{isolation}'")
+    replicated.url = replicated.url.replace("postgres@", "ada:secret@")
     await fill(replicated.url)
     async with open_nodes(2, app, storage=replicated.url) as (node, _):
         await trio.to_thread.run_sync(replicated.lose_primary, way)
@@ -80,3 +93,33 @@ async def test_sqlite_on_a_full_disk(tmp_path, run):
             CREATE TRIGGER fill AFTER UPDATE ON swimring_states BEGIN INSERT INTO ballast VALUES (zeroblob(1e6)); END"""
         )
         await check_commands(run, node, "disk is full")
+
+
+@pytest.mark.parametrize("grows", ["records", "receipts"])
+async def test_an_export_that_falls_back_to_a_lagging_standby_reads_the_key_again(replicated, grows):
+    async def add_one(node, name):
+        await (node.call(post, "k") if grows == "records" else node.call(keep_receipt, "k", name))
+
+    async with open_nodes(1, app, storage=replicated.url) as (node,):
+        warnings = []
+
+        async def ask(message):
+            answer = await node.request({"ns": "swimring", **message})
+            if message["cmd"] == "read_key":
+                if not warnings:
+                    await trio.to_thread.run_sync(replicated.lose_primary, "crash")
+                warnings.append(answer[4])
+            return answer
+
+        await add_one(node, "first")
+        (written,) = replicated.primary.execute("SELECT pg_current_wal_lsn()::text")[0]
+        replicated.standby.wait_until(f"SELECT pg_last_wal_replay_lsn() >= '{written}'")
+        replicated.standby.execute("SELECT pg_wal_replay_pause()")
+        replicated.standby.wait_until("SELECT pg_get_wal_replay_pause_state() = 'paused'")
+        await add_one(node, "second")
+        with closing(ExportedKey(b"k")) as exported:
+            await exported.read(ask, "chats", with_receipts=True)
+        if grows == "records":
+            assert (exported.entry.records.count, exported.entry.records.last_ids) == (1, {"lines": 1})
+        assert "may be out of date" in (warnings[-1] or "")
+        await trio.to_thread.run_sync(replicated.standby.execute, "SELECT pg_promote()")

@@ -1,7 +1,8 @@
 """Records and receipts on their way into an export, or out of one. Neither direction needs a lease.
 
 An export reads the state of a key first, and its records afterwards. It leaves out what was appended in between, and
-learns from the mark in the row whether anything else has changed.
+learns from the mark in the row whether anything else has changed. If the primary fails in between, the records come
+from a standby, which may not have those of the state yet. The mark in the standby's row shows that, too.
 
 An import must not destroy a key before all of its replacement is stored and checked. So it *stages* the records under a
 life that no row names, and one save then switches the key to that life. The life has a head, its *claim*, which keeps
@@ -29,7 +30,7 @@ if TYPE_CHECKING:
     from swimring.ownership.context import Context
     from swimring.service import OwnedKeys
     from swimring.state import RecordId, StateKey
-    from swimring.storage import RecordStorage
+    from swimring.storage import Portion, RecordStorage
 
     from .operator_reads import OperatorReads
     from .storage_client import StorageClient
@@ -63,10 +64,19 @@ class RecordTransfer:
             raise InvalidRequest(f"{self._context.me} cannot store records: {self._client.without_records}")
         return self._client.record_storage
 
-    async def _read(self, statement: Callable[[RecordStorage], Awaitable[T]]) -> T:
+    async def _read(self, state_key: StateKey, mark: Mark, life: bytes, span: Span) -> Portion | None:
+        """Return records of one of the lives of ``mark``; None if the server that answers is behind ``mark``."""
+
+        def read(storage: RecordStorage) -> Awaitable[Portion]:
+            return storage.read_records(state_key[0], life, span)
+
+        async def read_unless_behind(storage: RecordStorage) -> Portion | None:
+            # The row comes first: a standby could catch up between the records and a later look at the row.
+            return await read(storage) if (await _read_mark(storage, state_key)).has_reached(mark) else None
+
         _ = self._storage  # raises if it has no records
-        found, _warning = await self._reads.run(statement)  # the read of the key's state reports that
-        return found
+        portion, warning = await self._reads.run(read)
+        return portion if warning is None else (await self._reads.run(read_unless_behind))[0]
 
     async def _run(self, statement: Callable[[], Awaitable[T]]) -> T:
         try:
@@ -77,18 +87,22 @@ class RecordTransfer:
     # ---------------------------------------------------------------------------------------------------------- export
 
     async def has_any(self, service: str) -> bool:
-        """Return whether the storage has a record or a receipt of ``service``."""
+        """Return whether the storage may have a record or a receipt of ``service``."""
         if self._client.without_records is not None:
             return False
-        return bool((await self._read(lambda storage: storage.read_lives(service, None))).items)
+        lives, warning = await self._reads.run(lambda storage: storage.read_lives(service, None))
+        return bool(lives.items) or warning is not None  # a standby may not have the first ones yet
 
     async def read_records(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
         """Return the next ``[name, id, value]`` of ``mark``, and the place behind which more may follow.
 
-        The result is None in the place of the last portion if the key has changed by more than appends since ``mark``.
+        The result is None if the server is behind ``mark``, and in the place of the last portion if the key has changed
+        by more than appends since ``mark``. The export then reads the key again.
         """
         span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
-        items, edge = await self._read(lambda storage: storage.read_records(state_key[0], mark.life, span))
+        if (portion := await self._read(state_key, mark, mark.life, span)) is None:
+            return None
+        items, edge = portion
         if edge is None and not await self._is_unchanged(state_key, mark):
             return None
         records = [(*read_place(item.place), item.value) for item in items]
@@ -96,21 +110,26 @@ class RecordTransfer:
 
     async def _is_unchanged(self, state_key: StateKey, mark: Mark) -> bool:
         # The row decides, and not the owner: a save can be committed, and so be seen, before the owner learns of that.
-        service, key = state_key
-        page = await self._read(lambda storage: storage.scan(service, Existing(), prefix=key, limit=1, contents=True))
-        now = read_stored(page.rows[0].content).mark if page.rows and page.rows[0].key == state_key else Mark()
+        now, _ = await self._reads.run(lambda storage: _read_mark(storage, state_key))
         return (now.life, now.rewrites) == (mark.life, mark.rewrites)
 
-    async def read_last(self, service: str, mark: Mark, name: str) -> list[Any]:
+    async def read_last(self, state_key: StateKey, mark: Mark, name: str) -> list[Any]:
         """Return the last few ``[name, id, value]`` of one name."""
-        span = span_of(name, limit=_SHOWN, reverse=True)
-        items, _ = await self._read(lambda storage: storage.read_records(service, mark.life, span))
-        return [[*read_place(item.place), item.value] for item in reversed(items)]
+        portion = await self._read(state_key, mark, mark.life, span_of(name, limit=_SHOWN, reverse=True))
+        if portion is None:
+            reason = "the server that answers does not have the records of this state yet: repeat the command"
+            raise StateUnavailable(reason, owner=self._context.me)
+        return [[*read_place(item.place), item.value] for item in reversed(portion.items)]
 
-    async def read_receipts(self, service: str, mark: Mark, after: bytes) -> list[Any]:
-        """Return the next ``[call, answer, end]`` of ``mark``, and the place behind which more may follow."""
+    async def read_receipts(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
+        """Return the next ``[call, answer, end]`` of ``mark``, and the place behind which more may follow.
+
+        The result is None if the server is behind ``mark``.
+        """
         span = Span(first=after + b"\0", end=_END, limit=PAGE_ROWS)
-        items, edge = await self._read(lambda storage: storage.read_records(service, mark.receipts, span))
+        if (portion := await self._read(state_key, mark, mark.receipts, span)) is None:
+            return None
+        items, edge = portion
         now = self._context.wall_ms() / 1000
         # A later receipt may be that of a call whose effect the exported state lacks.
         receipts = [
@@ -173,6 +192,11 @@ class RecordTransfer:
             found += counted
         if found != count:
             raise InvalidRequest(f"the key had {count:,} records, and {found:,} different ones were stored")
+
+
+async def _read_mark(storage: RecordStorage, state_key: StateKey) -> Mark:
+    page = await storage.scan(state_key[0], Existing(), prefix=state_key[1], limit=1, contents=True)
+    return read_stored(page.rows[0].content).mark if page.rows and page.rows[0].key == state_key else Mark()
 
 
 def _checked_place(owned: OwnedKeys[Any], name: str, id_: RecordId, value: bytes) -> bytes:
