@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring.errors import ConfigError, StorageError
-from swimring.storage import RecordStorage, SqlStorage, open_storage
+from swimring.storage import RecordStorage, SqlStorage, open_storage, repeat_at_start
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -88,4 +88,4 @@ class NodeStorage:
 async def _prepare_records(storage: Storage) -> None:
     if not isinstance(storage, RecordStorage):
         raise ConfigError("storage", storage.name, "records and find_by need a swimring.storage.RecordStorage")
-    await storage.prepare_records()
+    await repeat_at_start(storage.prepare_records)  # else one lost connection would cost the receipts until a restart

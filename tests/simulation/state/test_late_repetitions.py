@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from swimring import CallError, NodeClosed, Overloaded, Request
+from swimring import CallError, NodeClosed, Overloaded, Request, StorageError
 from swimring.ownership import open_records
 from swimring.ownership.durable import durable_keys
 from swimring.rpc import AttemptCalls
@@ -332,6 +332,21 @@ async def test_a_node_without_the_table_warns_once_and_follows_the_rule_for_keys
     with pytest.raises(Overloaded, match="not known any more"):
         await one.node.repeated_as("order", age=62).call(shop.debit, "ada", 100)
     assert len(events(caplog, "once.no_receipts")) == 1
+
+
+@pytest.mark.parametrize(("failures", "warnings"), [(3, 0), (1_000, 1)], ids=["passing", "lasting"])
+async def test_only_a_lasting_error_at_the_start_leaves_a_node_without_receipts(cluster, caplog, failures, warnings):
+    shop, storage = Shop(), cluster.database.connect("n1")
+    errors = [StorageError(storage.name, "the connection was lost")] * failures
+
+    async def prepare_records():
+        if errors:
+            raise errors.pop()
+
+    storage.prepare_records = prepare_records
+    (one,) = await cluster.start(1, shop.wallets, storage=storage)
+    await one.node.repeated_as("order", age=0).call(shop.debit, "ada", 100)
+    assert len(events(caplog, "once.no_receipts")) == warnings
 
 
 async def test_what_a_node_without_receipts_has_dropped_is_unknown_until_that_is_long_ago(cluster):
