@@ -27,8 +27,6 @@ if TYPE_CHECKING:
 
     from .topic_log import FeedItem, Line
 
-_FEW: Final = 8
-
 
 class HubItem(NamedTuple):
     """An item of a feed, with its partition."""
@@ -109,8 +107,8 @@ class Feed(Generic[L]):
 
     @property
     def has_capacity(self) -> bool:
-        """Whether the feed takes another log. A change of the filters costs as much as the feed has of them."""
-        return len(self.filters) < _FEW
+        """Whether the feed takes another log."""
+        return True
 
     def wanted(self) -> set[str]:
         """Return the filters that the stream should have."""
@@ -208,7 +206,7 @@ class FeedHub(Generic[L]):
         return feed
 
     def _make_feed(self, partition: int) -> Feed[L]:
-        return Feed(partition)
+        raise NotImplementedError
 
     def _remove(self, log: L) -> None:
         del self._logs[log.filters]

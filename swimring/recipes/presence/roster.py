@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from itertools import islice
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
@@ -60,6 +60,11 @@ class Roster:
         self.version += 1
         self._changed.append(name)
         return True
+
+    def is_larger_than(self, size: int) -> bool:
+        """Return whether the whole roster takes more than ``size`` bytes. The cost of this follows ``size``."""
+        sizes = (len(name) + len(payload) + _PERSON_COST for name, payload in self.people.items())
+        return any(total > size for total in accumulate(sizes))
 
     def parts_since(self, version: int | None) -> list[RosterPart]:
         """Return what has changed since this version; None: the whole roster."""
