@@ -19,7 +19,7 @@ POSITION: Final = "@position"
 """The field of a message. No parameter of a handler can have this name."""
 START: Final = "start"
 """The position before the first record of any life."""
-_FORM: Final = re.compile(r"([0-9a-f]+)\.(.+)\.([0-9]{1,19})")
+_FORM: Final = re.compile(r"([0-9a-f]+)\.([A-Za-z0-9._:-]+)\.([0-9]{1,19})")
 _LOST: Final = "the records of this position are gone: the key was deleted or restored since"
 
 _read: Final[ContextVar[str | None]] = ContextVar("swimring_position_read", default=None)

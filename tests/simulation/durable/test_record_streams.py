@@ -99,3 +99,54 @@ def test_a_route_sends_a_reset_and_starts_over_if_the_records_of_the_last_event_
             assert (await stream.event()).data["id"] == 1
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("last", ["1", "?", "start,start", "ab.a%0Db.1"])
+def test_a_route_sends_a_reset_before_the_records_if_it_cannot_read_the_last_event_id(last):
+    async def scenario(cluster, chats, node):
+        await say(node, chats, "ab")
+        for url, header in (URL, last), (f"{URL}&last_event_id={last}", ""):
+            async with page(node, chats, url, last_event_id=header) as stream:
+                found = [(one.name, one.data.get("id")) for one in await events(stream, 2)]
+                assert found == [("reset", None), ("message", 1)]
+                assert (await stream.event()).data["id"] == 2
+
+    simulate(scenario)
+
+
+def test_a_page_with_several_keys_gets_each_record_once_wherever_its_connection_breaks(seed):
+    async def scenario(cluster, chats, node):
+        async def say_to_all(text):
+            for key in "abc":
+                await node.call(chats.say, key, text)
+
+        url, last, seen = "/api/chats/watch?key=a&key=b&key=silent&key=c", "", {}
+        for text in "uvwxyz":
+            await say_to_all(text)
+        for count in (1, 2, 3, 5, 7):
+            async with page(node, chats, url, last_event_id=last) as stream:
+                for event in await events(stream, count):
+                    seen[event.name], last = seen.get(event.name, "") + event.data["value"], event.id or ""
+        assert seen == dict.fromkeys(("key:a", "key:b", "key:c"), "uvwxyz")
+        await node.call(chats.delete, "b")
+        await node.call(chats.say, "b", "anew")
+        async with page(node, chats, f"{url}&last_event_id={last}") as stream:
+            reset, first = await events(stream, 2)
+        assert (reset[:2], first[:2]) == (("reset", {"key": "b"}), ("key:b", {"id": 1, "value": "anew"}))
+
+    simulate(scenario, nodes=3, seed=seed)
+
+
+def test_a_page_whose_positions_do_not_fit_into_an_id_begins_anew_with_a_reset_for_each_key(monkeypatch):
+    monkeypatch.setattr("swimring.asgi.event_streams._MAX_ID", 60)
+
+    async def scenario(cluster, chats, node):
+        for key in "ab":
+            await node.call(chats.say, key, "x")
+        url = "/api/chats/watch?key=a&key=b"
+        async with page(node, chats, url) as stream:
+            last = (await events(stream, 2))[-1].id
+        async with page(node, chats, url, last_event_id=last) as stream:
+            assert sorted(one.name for one in await events(stream, 4)) == ["key:a", "key:b", "reset", "reset"]
+
+    simulate(scenario)
