@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Union
 from swimring.codec import Schemas
 
 from .json_types import documented_as
-from .problems import MEDIA_TYPE, CallProblem, Refusal
+from .problems import MEDIA_TYPE, CallProblem, Refusal, status_of_declared
 
 if TYPE_CHECKING:
     from swimring.codec import JsonSchema
@@ -23,7 +23,7 @@ _OF_CALLS: Final = {
     400: "The request is wrong, or the handler raised `ValueError`.",
     401: "The client is not signed in.",
     403: "The client or its site may not make this call, or the handler raised `PermissionError`.",
-    404: "The handler raised `FileNotFoundError`.",
+    404: "The handler raised `FileNotFoundError`, or there is no such run of a workflow.",
     409: "The handler raised an error that its service declares, or `FileExistsError`.",
     413: "The body, or the state that the call would store, is larger than its limit.",
     415: "The body is not JSON.",
@@ -44,10 +44,11 @@ _ONLY_REFUSALS: Final = frozenset({401, 415, 422})
 def error_responses(endpoint: BaseEndpoint[...]) -> dict[int | str, dict[str, Any]]:
     """Return the argument ``responses`` of FastAPI for the route of ``endpoint``."""
     schemas = Schemas(web=True)
-    declared = {} if endpoint.has_items else _declared_problems(endpoint, schemas)
+    by_status = {} if endpoint.has_items else _declared_problems(endpoint, schemas)
+    declared = {name: schema for found in by_status.values() for name, schema in found.items()}
     responses: dict[int | str, dict[str, Any]] = {}
     for status, description in (_OF_STREAMS if endpoint.has_items else _OF_CALLS).items():
-        problems = [] if status in _ONLY_REFUSALS else [*(declared if status == 409 else ()), CallProblem.__name__]
+        problems = [] if status in _ONLY_REFUSALS else [*by_status.get(status, ()), CallProblem.__name__]
         responses[status] = {"description": description, "content": _content(problems)}
     # FastAPI puts a schema among the components only if it is the model of an entry. It adds the model to the media
     # type of the route, which for a call with one result is JSON.
@@ -61,10 +62,11 @@ def error_responses(endpoint: BaseEndpoint[...]) -> dict[int | str, dict[str, An
     return responses
 
 
-def _declared_problems(endpoint: BaseEndpoint[...], schemas: Schemas) -> dict[str, JsonSchema]:
-    """Return the schema of the `CallProblem` of each declared error, by its name in the document."""
-    found: dict[str, JsonSchema] = {}
-    for name, content in endpoint.errors.describe_all(schemas).items():
+def _declared_problems(endpoint: BaseEndpoint[...], schemas: Schemas) -> dict[int, dict[str, JsonSchema]]:
+    """Return the schema of the `CallProblem` of each declared error, by its status and its name in the document."""
+    found: dict[int, dict[str, JsonSchema]] = {}
+    errors = endpoint.errors
+    for kind, (name, content) in zip(errors.declared, errors.describe_all(schemas).items(), strict=True):
         members = {
             "title": {"type": "string", "const": name.rpartition(".")[2]},
             "status": {"type": "integer"},
@@ -74,7 +76,8 @@ def _declared_problems(endpoint: BaseEndpoint[...], schemas: Schemas) -> dict[st
             "error": content,
         }
         in_document = re.sub(r"\W", "_", f"{endpoint.service}_{name}_problem", flags=re.ASCII)
-        found[in_document] = {"type": "object", "properties": members, "required": [*members]}
+        schema: JsonSchema = {"type": "object", "properties": members, "required": [*members]}
+        found.setdefault(status_of_declared(kind), {})[in_document] = schema
     return found
 
 

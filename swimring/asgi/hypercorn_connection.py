@@ -200,6 +200,9 @@ class _HandedStream:
             raise
 
     async def send_eof(self) -> None:
+        # hypercorn is closing, perhaps for bytes behind the last request. Trio would answer a write that the program
+        # begins meanwhile with `BusyResourceError`, which hypercorn passes to the program.
+        self._is_closed = True
         await self._stream.send_eof()
 
     async def aclose(self) -> None:

@@ -3,6 +3,7 @@
 import asyncio
 import re
 import sys
+from contextlib import suppress
 from contextvars import ContextVar
 
 import h2.connection
@@ -381,3 +382,23 @@ async def test_the_pages_of_the_default_program_work_under_any_prefix():
             re.findall(rb"""["'][^"']*openapi.json""", (await pages.fetch("GET", page)).body)[0][1:] == b"openapi.json"
         )
     assert (await pages.fetch("GET", "/openapi.json")).json["servers"] == [{"url": "."}]
+
+
+@both_ways
+async def test_bytes_behind_the_last_request_are_no_failure_of_the_program(autojump_clock, has_parser, caplog):
+    async def talk(scope, receive, send):
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        for _ in range(50):
+            await send({"type": "http.response.body", "body": b"x", "more_body": True})
+        await send({"type": "http.response.body"})
+
+    async with open_server(talk, has_parser=has_parser) as server:
+        for steps in range(40):
+            async with server.connect() as client:
+                await client.send_all(get(more="Connection: close\r\n"))
+                for _ in range(steps):
+                    await trio.lowlevel.checkpoint()
+                with suppress(trio.BrokenResourceError):  # the response has ended already
+                    await client.send_all(get())
+                await read_all(client)
+    assert caplog.records == []

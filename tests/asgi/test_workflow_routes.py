@@ -63,6 +63,8 @@ def test_operators_commands_and_signals_that_are_not_public_have_no_route():
     commands = {"purchase", "purchase.result", "report", "report.result", "status", "watch", "confirmed"}
     assert set(web.openapi()["paths"]) == {f"/orders/{command}" for command in commands}
     assert "swimring_given" not in str(web.openapi())
+    responses = web.openapi()["paths"]["/orders/status"]["post"]["responses"]
+    assert ["NoSuchRun" in str(responses[status]) for status in ("404", "409")] == [True, False]
 
 
 @pytest.mark.parametrize("starter", ["the web client", "a node"])
@@ -76,6 +78,7 @@ async def test_only_the_user_in_the_arguments_reaches_a_run(cluster, starter):
             foreign = await web.post(f"/orders/{command}?key=o1", fields, user="eve")
             missing = await web.post(f"/orders/{command}?key=o2", fields, user="eve")
             assert (foreign.json["title"], foreign.body) == ("NoSuchRun", missing.body.replace(b"o2", b"o1"))
+            assert (foreign.status, foreign.json["status"], foreign.json["code"]) == (404, 404, "not_found")
         async with web.connect("GET", "/orders/watch?key=o1", user="ada") as of_ada:  # pages may share a stream
             assert (await of_ada.event()).data["status"] == "running"
             assert b"NoSuchRun" in (await web.fetch("GET", "/orders/watch?key=o1", user="eve")).body

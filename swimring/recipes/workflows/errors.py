@@ -21,6 +21,8 @@ _MAX_TEXT: Final = 400
 class NoSuchRun(SwimringError, LookupError):
     """No run has this id, or the run belongs to another user. Nothing was changed."""
 
+    _swimring_status = 404  # of generated routes, which answer other declared errors with 409
+
 
 class RunExists(SwimringError):
     """A run with this id was started with another workflow or other arguments. It goes on unchanged."""
