@@ -153,7 +153,7 @@ async def test_the_page_is_readable_at_all_widths_and_in_both_themes(tmp_path: P
         await browser.run("document.getElementById('run').requestSubmit()")
         await browser.until(DRAWN)
         faults = {}
-        for width in (400, 800, 1400):
+        for width in (360, 400, 650, 800, 1190, 1280, 1400):
             for theme in ("light", "dark"):
                 await browser.show(width=width, theme=theme, motion="reduce")
                 await browser.until(SETTLED, width, theme)
