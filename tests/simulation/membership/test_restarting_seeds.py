@@ -71,6 +71,34 @@ def test_members_with_state_call_at_a_seed_that_has_gone_for_a_limited_time(
     assert called == ["n1:7979"] * calls
 
 
+def test_a_seed_that_refutes_while_its_address_is_looked_up_is_not_called(monkeypatch: pytest.MonkeyPatch) -> None:
+    called, looked_up = [], trio.Event()
+
+    async def call(_self: object, seed: object) -> None:
+        called.append(seed)
+
+    async def slow_seed_of(address: object) -> object:
+        looked_up.set()
+        await trio.sleep(10)
+        return address
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            seed, other = await cluster.start(2, store, join=["n1:7979"], profile="lan")
+            await cluster.settled()
+            await store.put(seed.node, "k", 1)
+            other.node._gossiper._seed_caller._seed_of = slow_seed_of
+            seed.pause()
+            await looked_up.wait()
+            seed.resume()
+            await trio.sleep(5)
+            monkeypatch.setattr(seed_caller.SeedCaller, "_call", call)
+            await trio.sleep(30)
+
+    run_simulation(scenario, seed=1)
+    assert called == []
+
+
 async def add_around_a_lost_seed(profile: str, down: float) -> int | None:
     """Take the machine of the only seed away for ``down`` seconds, and add 1 to 1000 there as soon as it serves."""
     counters = KeyValue("kv", int, replicas=2)
