@@ -248,3 +248,15 @@ async def test_a_generator_that_is_left_is_closed_in_its_task_and_has_not_run_ah
         gc.enable()
     assert len(tasks) == 1
     assert taken == [1] or how == "cancelled in the generator"
+
+
+async def test_an_error_in_the_cleanup_of_a_generator_that_is_left_is_logged(loop, caplog):
+    async def rows():
+        try:
+            yield 1
+        finally:
+            raise ConnectionError("the rollback has failed")
+
+    async with contextlib.aclosing(loop.iterate(rows)) as items:
+        assert await anext(items) == 1
+    assert [one.exc_info[0] for one in caplog.records if one.name == "swimring.asyncio"] == [ConnectionError]
