@@ -34,6 +34,11 @@ def key_to_line(key: str | bytes, *, only_ascii: bool = False) -> str:
     return f'"{"".join(_NAMED.get(one) or escape(index, one) for index, one in enumerate(text))}"'
 
 
+def key_to_json(key: str | bytes) -> str:
+    """Return a key for a list in JSON: a text as it is, unless it would be read as the line of another key."""
+    return key if isinstance(key, str) and not _QUOTED.fullmatch(key) else key_to_line(key)
+
+
 def key_of_line(line: str) -> bytes:
     """Return the key that a line stands for.
 

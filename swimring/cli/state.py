@@ -30,7 +30,7 @@ from swimring.service import list_keys as list_pages
 from .client import run_with_client
 from .completers import ServiceName
 from .entrypoint import FAILED
-from .key_lines import key_of_line, key_to_line
+from .key_lines import key_of_line, key_to_json, key_to_line
 from .output import encodes_all, print_json, print_text
 from .state_file import (
     MAX_LINE,
@@ -75,7 +75,7 @@ def list_keys(
     async def show(mesh: Mesh) -> None:
         keys = _keys(mesh, service, prefix, within=client.within)
         if as_json:
-            print_json([key if isinstance(key, str) else key_to_line(key) async for key in keys])
+            print_json([key_to_json(key) async for key in keys])
             return
         only_ascii = not encodes_all()
         async for key in keys:

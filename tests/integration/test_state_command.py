@@ -167,7 +167,7 @@ def test_each_line_of_a_listing_names_one_key_for_show_and_delete(state, tmp_pat
     assert state("import", file)[0] == 0
     listed = state("list", "orders")[1].splitlines()
     assert {r'"tmp:1\nadmin"', "ff00", r'"\xff\x00"', '"ada"', "zoë"} < set(listed)
-    assert json.loads(state("list", "orders", "--json")[1]).count("ff00") == 1
+    assert len(set(json.loads(state("list", "orders", "--json")[1]))) == len(keys)
     shown = [json.loads(state("show", "orders", line)[1]) for line in listed]
     assert keys_and_states(map(json.dumps, shown)) == keys_and_states(lines)
     assert [state("delete", "orders", line)[1] for line in listed] == [f"deleted {line}\n" for line in listed]
