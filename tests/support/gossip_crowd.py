@@ -177,6 +177,7 @@ class Crowd:
             self.network.freeze(victim.host)
 
     def _end(self, victim: CrowdMember) -> None:
+        # A cancellation is as hard as a kill here: see `gossip_nodes.Cluster.crash`.
         victim.here = False
         victim.scope.cancel()
         self.gate.resume(victim.host)

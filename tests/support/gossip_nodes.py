@@ -215,7 +215,11 @@ class Cluster:
         return trio.current_time()
 
     def crash(self, node: GossipNode) -> None:
-        """Kill the process; its machine refuses connections."""
+        """Kill the process; its machine refuses connections.
+
+        A cancellation is as hard as a kill here. The sockets end in the same step, a gossiper has no disk, and its
+        ``finally`` blocks only clear its own tables.
+        """
         node.scope.cancel()
         self.network.crash(node.address.host)
 

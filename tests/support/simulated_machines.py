@@ -12,6 +12,8 @@ from swimring.node import Node, open_node
 from swimring.service import Request, Service
 from swimring.swim import Status
 from swimring.testing import SimulatedNetwork, open_simulated_network
+from swimring.testing.runtime.killed_tasks import kill_tasks, living_tasks
+from swimring.testing.runtime.task_gate import belonging_to, host_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
@@ -82,16 +84,17 @@ class Machines:
                 machine.running = None
                 machine.over.set()
 
-        self._nursery.start_soon(live, name=f"machine {host}")
+        with belonging_to(host):
+            self._nursery.start_soon(live, name=f"machine {host}")
         return machine
 
     async def kill(self, machine: Machine, *, silently: bool = False) -> None:
-        """End the process as SIGKILL does, or lose the machine; return when its tasks have ended."""
-        if machine.running is not None:
-            machine.running.hurry()
-        machine.scope.cancel()
+        """End the process as SIGKILL does, or lose the machine. No ``finally`` block of the node runs."""
         (self.network.freeze if silently else self.network.crash)(machine.host)
-        await machine.over.wait()
+        kill_tasks(lambda: [task for task in living_tasks() if host_of(task) == machine.host])
+        machine.running = None
+        machine.over.set()
+        await trio.lowlevel.checkpoint()
 
     async def wait_opened(self, machines: Iterable[Machine]) -> None:
         for machine in machines:

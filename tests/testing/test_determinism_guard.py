@@ -325,8 +325,7 @@ def test_warnings_tracebacks_and_time_zones_are_allowed() -> None:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             warnings.warn("careful", stacklevel=1)
-        zoneinfo.ZoneInfo.clear_cache()
-        zoneinfo.ZoneInfo("Europe/Berlin")
+        zoneinfo.ZoneInfo.no_cache("Europe/Berlin")  # other tests compare zones from the cache by identity
         try:
             raise ZeroDivisionError
         except ZeroDivisionError:

@@ -17,6 +17,7 @@ from swimring import (
     StorageError,
     upgrade,
 )
+from swimring.observe import metrics
 from swimring.ownership.durable import durable_keys
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.storage.database import SimulatedStorage
@@ -344,6 +345,23 @@ def test_the_records_of_an_expired_key_end_with_it(is_opened, monkeypatch):
         assert any(cluster.database.tables.entries.values()) == is_opened
 
     simulate(scenario, forget_after=20)
+
+
+def test_the_metrics_count_the_records_that_were_edited_and_those_that_were_swept():
+    async def scenario(cluster, chats, node):
+        def counted():
+            families = metrics._storage(node.ownership_statistics().storage)
+            values = {sample.name: sample.value for family in families for sample in family.samples}
+            return values["swimring_record_edits_total"], values["swimring_swept_records_total"]
+
+        for text in "abc":
+            await node.call(chats.say, "k", text)
+        assert counted() == (3, 0)
+        await node.call(chats.delete, "k")
+        await trio.sleep(70)
+        assert (counted(), stored_records(cluster)) == ((4, 4), 0)  # the fourth is the head, which ends the life
+
+    simulate(scenario)
 
 
 def test_a_life_that_a_node_without_records_has_ended_is_found_by_a_pass_and_no_other():
