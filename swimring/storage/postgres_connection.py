@@ -105,14 +105,14 @@ class Connection:
             self._connection.cancel_safe(timeout=1.0)
 
     async def run(
-        self, statement: str, values: Values, *, set_level: bool = False, prepare: bool = False, lock_wait: float = 0.0
+        self, statement: str, values: Values, *, set_level: bool = True, prepare: bool = False, lock_wait: float = 0.0
     ) -> Rows:
         """Run ``statement`` and return its rows. After a cancellation, `finish` has to precede the next statement.
 
         Args:
             statement: SQL with parameters of the form ``:name``.
             values: their values.
-            set_level: whether it has to run at read committed, whatever the default of the server is.
+            set_level: whether to set read committed first. Only reads at the primary work at every level.
             prepare: whether the server shall keep one plan for it, which has to find its rows through indexes.
             lock_wait: seconds after which a wait for a lock fails with `LOCK_NOT_AVAILABLE`; 0 for no limit.
 
@@ -152,6 +152,7 @@ class Connection:
 
     async def _prepare(self, statement: _Statement) -> None:
         self._check_open()
+        self._link.send_query_params(_READ_COMMITTED.encode(), None)  # preparing is a transaction, too
         self._link.send_prepare(statement.name, statement.text)
         try:
             await self._exchange()

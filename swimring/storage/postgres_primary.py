@@ -162,9 +162,7 @@ class Primary:
             Refused: a right or a table is missing.
         """
         wait = LOCK_WAIT if lock_wait is None else lock_wait
-        return await self._run(
-            _WRITER, lambda writer: writer.run(statement, values, set_level=True, prepare=prepare, lock_wait=wait)
-        )
+        return await self._run(_WRITER, lambda writer: writer.run(statement, values, prepare=prepare, lock_wait=wait))
 
     async def _run(self, role: int, send: Callable[[Connection], Awaitable[Rows]]) -> Rows:
         async with self._locks[role]:
