@@ -102,7 +102,8 @@ def test_a_key_without_records_replaces_those_of_the_key_that_exists(state):
 
 
 def test_check_tries_the_records_with_their_class(run, tmp_path):  # noqa: F811 - the fixture
-    assert run("state", "check", "tests.support.durable_chats:app", str(SAMPLE))[0] == 0
+    _, out, err = run("state", "check", "tests.support.durable_chats:app", str(SAMPLE))
+    assert (out, "does not declare its records undeclared" in err) == ("checked 2 keys, problems: 1\n", True)
     (file := tmp_path / "file").write_text(SAMPLE.read_text().replace('"there"', "5"))
     status, _, err = run("state", "check", "tests.support.durable_chats:app", str(file))
     assert (status, "key k, record 3 of messages" in err) == (1, True)
