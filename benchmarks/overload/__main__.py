@@ -24,7 +24,7 @@ from .sides import CAPACITY, FAULTS
 BEFORE = "4d231db5"
 """The last commit without load control."""
 SYSTEMS = ("swimring", BEFORE, "grpc", "uvicorn")
-LABELS = {BEFORE: f"swimring at {BEFORE}", "grpc": "grpcio, asyncio server"}
+LABELS = {BEFORE: "swimring 0.2", "grpc": "grpcio, asyncio server"}
 LOADS = (1, 3, 10)
 TARGET, MOST_FAILED = 85, 1
 PLOT = ROOT / "docs" / "images" / "overload.svg"
