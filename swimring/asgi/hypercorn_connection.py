@@ -121,7 +121,7 @@ async def serve_with_hypercorn(stream: trio.SocketStream, unread: bytes, site: S
 class _Server(TCPServer):
     """hypercorn's server of one connection, which ends as soon as the connection and its programs have.
 
-    By itself it would wait for its next ping or its idle timer, and for ever behind a pipelined request.
+    By itself it would wait for its next ping or its idle timer, and forever behind a pipelined request.
     """
 
     def __init__(self, stream: trio.SocketStream, unread: bytes, site: Site, nursery: trio.Nursery) -> None:
@@ -268,7 +268,7 @@ class _Exchange:
     def _set_body_aside(self) -> None:
         """Empty the queue of a body that the program has not read. A background task can still read a small one.
 
-        At the end of a response hypercorn puts a last message into that queue, and would wait for ever if it is full.
+        At the end of a response hypercorn puts a last message into that queue, and would wait forever if it is full.
         """
         if not self._is_body_open or self._receivers:
             return

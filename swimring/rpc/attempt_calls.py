@@ -113,7 +113,7 @@ class AttemptCalls(OuterCall):
         attempted.outer_age = self._age if is_repeated else self._age_in_doubt
         if is_repeated and note is not None and note.outcome is Outcome.FAILED and self._notes.are_complete:
             # It has surely had no effect, and has an age only for the calls of its handler. With its true age, a call
-            # that has failed for a week would be refused for ever.
+            # that has failed for a week would be refused forever.
             attempted.outer_age = lambda: min(self._age() or 0.0, RECEIPTS_LAST - KEPT_FOR)
         self._notes.put(name, Note(outcome=Outcome.IN_DOUBT, generation=generation))  # stays if the call is cancelled
         try:
@@ -204,7 +204,7 @@ class ReminderCalls(AttemptCalls):
     def _is_exact(self, call: OutgoingCall, note: Note | None) -> bool:
         # An attempt that has left no notes may have repeated the poll, and changed the receiver. The age finds the
         # receipt of that call. A poll that has changed nothing has no receipt, and still gets a new answer, unless
-        # it is older than receipts last: with an age, it would then be refused for ever.
+        # it is older than receipts last: with an age, it would then be refused forever.
         needs_age = not self._notes.are_complete and (self._age() or 0.0) < RECEIPTS_LAST - KEPT_FOR
         if self._had_changed or (note is not None and note.outcome is Outcome.UNCHANGED and not needs_age):
             if note is None or note.outcome is not Outcome.FAILED:  # a call that has failed cannot count twice

@@ -136,7 +136,7 @@ class Dissemination:
     def _take_prioritised(
         self, receiver: str, besides: tuple[str, ...], budget: int
     ) -> tuple[list[Rumour], list[_Batch]]:
-        """Take the rumour about the receiver. It counts as sent in any case, or two members would keep it for ever."""
+        """Take the rumour about the receiver. It counts as sent in any case, or two members would keep it forever."""
         chosen: list[Rumour] = []
         batches: list[_Batch] = []
         for name in dict.fromkeys((receiver, *besides)):

@@ -46,7 +46,7 @@ class Mallory:
         self.session.receive(bytes(await self.stream.receive_some()))
 
     async def dribble(self, data: bytes, seconds: float) -> None:
-        """One byte now and then, for ever after zeros."""
+        """One byte now and then, forever after zeros."""
         with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
             for byte in data:
                 await self.stream.send_all(bytes([byte]))

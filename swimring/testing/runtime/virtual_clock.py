@@ -60,7 +60,7 @@ class VirtualClock(trio.abc.Clock):
     """A clock that starts at zero and moves from deadline to deadline."""
 
     def __init__(self, stops: Callable[..., bool] | None = None) -> None:
-        """Create a clock that asks ``stops`` before it jumps, or waits for ever; see `Watchdog.stops`."""
+        """Create a clock that asks ``stops`` before it jumps, or waits forever; see `Watchdog.stops`."""
         self._stops = stops
         self.own_tasks: set[trio.lowlevel.Task | None] = set()
         """Tasks that only watch the test, so that their timers cannot end a deadlock."""

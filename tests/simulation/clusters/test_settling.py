@@ -111,7 +111,7 @@ def test_no_step_is_taken_while_another_member_drains_for_half_a_minute_at_most(
             await trio.sleep(DRAIN_PATIENCE - 5)
             assert share(late) == 0
             await trio.sleep(10)
-            assert share(late) > 0, "a drain that hangs does not block joins for ever"
+            assert share(late) > 0, "a drain that hangs does not block joins forever"
 
     run_simulation(scenario, seed=seed)
 
@@ -139,7 +139,7 @@ def test_an_uncordon_and_a_greater_weight_move_no_key_while_another_member_drain
             await trio.sleep(1)
             began = trio.current_time()
             await second.node.update(weight=2)
-            assert trio.current_time() - began <= DRAIN_PATIENCE + 1, "a drain that hangs does not block joins for ever"
+            assert trio.current_time() - began <= DRAIN_PATIENCE + 1, "a drain that hangs does not block joins forever"
 
     run_simulation(scenario, seed=seed)
 
