@@ -32,7 +32,7 @@ async def test_lookup_names_the_keepers_across_zones_and_none_for_durable_or_sta
         for name in "abcde":
             settings = {"cluster": "lookup", "listen": "127.0.0.1:0", "storage": str(tmp_path / "keys.sqlite")}
             opening = open_node(
-                app, name=name, zone="far" if name == "e" else "near", join=[seed], gradual=0, **settings
+                app, name=name, zone="far" if name == "e" else "near", join=[seed], gradual=False, **settings
             )
             nodes.append(await stack.enter_async_context(opening))
             seed = str(nodes[0].me.address)

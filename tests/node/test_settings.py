@@ -245,3 +245,10 @@ def test_the_error_for_too_many_services_names_them_as_the_cause() -> None:
     services = tuple(Service(f"service-{number}") for number in range(50))
     with pytest.raises(ConfigError, match=r"The names of 50 services take 54\d: shorten them, offer fewer"):
         check_settings(services)
+
+
+@pytest.mark.parametrize("gradual", [False, 0])
+def test_a_node_with_state_that_takes_no_steps_announces_its_full_share_at_once(gradual: Any) -> None:
+    (service := Service("kv")).own_keys(int)
+    settings = check(service, gradual=gradual)
+    assert settings.first_metadata == settings.metadata
