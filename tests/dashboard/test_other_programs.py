@@ -3,14 +3,13 @@
 import re
 import shlex
 import shutil
-import socket
 from pathlib import Path
 
 import trio
 
 from tests.support.hanging import HANGS
 from tests.support.processes import environment, running
-from tests.support.web_workers import serving_workers
+from tests.support.web_workers import free_port, serving_workers
 from tests.support.webdriver import open_browser
 
 GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
@@ -41,8 +40,8 @@ async def shell(command, folder):
 
 
 def with_free_ports(text):
-    with socket.create_server(("127.0.0.1", 0)) as http, socket.create_server(("127.0.0.1", 0)) as dns:
-        return text.replace("8000", str(http.getsockname()[1])).replace("8600", str(dns.getsockname()[1]))
+    ports = {"8000": str(free_port()), "8600": str(free_port())}
+    return re.sub("8000|8600", lambda found: ports[found[0]], text)
 
 
 async def test_the_files_and_commands_of_the_guide_work(tmp_path):

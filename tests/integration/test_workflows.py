@@ -22,6 +22,7 @@ from tests.support.fail_over import open_nodes, replicated, switch_over_under_lo
 from tests.support.hanging import HANGS
 from tests.support.processes import EXAMPLES, running, started, swimring, swimring_json
 from tests.support.pytest_process import run_pytest
+from tests.support.web_workers import free_port
 from tests.support.workflow_service import add, fragile, orders, pay, read_tries, services, transfer
 from tests.support.workflow_shop import wait_stuck
 
@@ -90,6 +91,10 @@ async def test_runs_outlast_kill_9_of_all_nodes(cluster, tmp_path, postgres):
             for _ in range(8):
                 nursery.start_soon(buy, mesh)
             await enough.wait()
+            # The buyers move in waves, so there are moments in which none of their runs is in its step.
+            await transfer.start(mesh, "cut", None)
+            while ("cut", 1) not in read_tries(tmp_path):  # noqa: ASYNC110 - another process has no event
+                await trio.sleep(0.02)
             nursery.cancel_scope.cancel()
             with trio.CancelScope(shield=True):
                 await fleet.kill_all()
@@ -97,7 +102,7 @@ async def test_runs_outlast_kill_9_of_all_nodes(cluster, tmp_path, postgres):
             await fleet.add()
         async with connect(fleet.address) as mesh:
             stored = await check_books(mesh, tmp_path, acknowledged)
-    assert max(attempt for attempt, _ in stored.values()) > 1, "the kill has cut no step"
+    assert stored["cut"][0] > 1
 
 
 async def test_long_steps_run_once_while_all_nodes_are_replaced(cluster, tmp_path, postgres):
@@ -175,9 +180,7 @@ async def test_the_commands_show_stuck_runs_and_get_them_going(cluster, tmp_path
 
 
 async def test_the_example_starts_its_bank_and_sells_a_ticket(tmp_path):
-    with trio.socket.socket() as probe:
-        await probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()  # the bank has the next one
     options = ("--port", str(port), "--admin", "off", "--storage", str(tmp_path / "shop.sqlite"))
     command = (sys.executable, "-m", "examples.shop")
     with trio.fail_after(HANGS):

@@ -26,15 +26,18 @@ async def add(request: Request, cents: int) -> int:
     return balances.of(request).state
 
 
-async def work(step: Step, seconds: float) -> tuple[int, int]:
+async def work(step: Step, seconds: float | None) -> tuple[int, int]:
+    """Without ``seconds`` the first try never ends, and the others end at once."""
     with Path("tries").open("a") as tries:  # noqa: ASYNC230 - one short line
         tries.write(f"{step.run_id} {step.attempt}\n")
-    await trio.sleep(seconds)
+    if seconds is None and step.attempt == 1:
+        await trio.sleep_forever()
+    await trio.sleep(seconds or 0)
     return step.attempt, os.getpid()
 
 
 @orders.workflow("transfer")
-async def transfer(run: WorkflowRun, seconds: float) -> tuple[int, int]:
+async def transfer(run: WorkflowRun, seconds: float | None) -> tuple[int, int]:
     """Return the attempt of the step whose outcome is stored, and its process."""
     await run.call(add, "payer", -1)
     stored = await run.step(work, seconds)
