@@ -34,7 +34,7 @@ async def test_no_token_is_lost_when_the_page_reloads_or_the_owner_is_killed_ami
             await browser.run(ASK, questions[0])
             await browser.until(IS_AMID, 1)
             assert await browser.complaints() == []
-            await browser.run("document.getElementById('log').replaceChildren(); location.reload()")
+            await browser.reload()
             await browser.until(IS_ANSWERED, 1)
 
             await browser.run(ASK, questions[1])

@@ -49,6 +49,10 @@ class Browser:
     async def go(self, url: str) -> None:
         await self._do("url", {"url": url})
 
+    async def reload(self) -> None:
+        """Return when the page has loaded again. After ``location.reload()``, a script may still run in the old one."""
+        await self._do("refresh", {})
+
     async def run(self, script: str, *arguments: object) -> Any:
         """The value that ``script`` returns in the page."""
         return await self._do("execute/sync", {"script": script, "args": list(arguments)})
