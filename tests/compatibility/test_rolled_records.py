@@ -13,7 +13,7 @@ from swimring.ownership.durable import durable_keys
 from swimring.storage import open_storage
 from tests.compatibility.conftest import RELEASES, extract
 from tests.support import notebooks
-from tests.support.fail_over import open_nodes
+from tests.support.fail_over import open_nodes, refusal_of
 from tests.support.processes import environment, started, swimring
 
 PROGRAM = Path(notebooks.__file__).read_text()
@@ -54,8 +54,8 @@ async def test_records_stay_or_end_with_their_keys_and_no_search_or_export_lacks
                 at_old = [key for key in KEYS if not await node.call(notebooks.give, key, "bob")]
             deleted, saved, *_ = at_old
             await node.call(notebooks.delete, deleted)
-            with trio.fail_after(2), pytest.raises(StateUnavailable, match="old does not declare this index"):
-                await node.find(notebooks.notebooks, {"user": "bob"})
+            why = await refusal_of(node, lambda one: one.find(notebooks.notebooks, {"user": "bob"}), StateUnavailable)
+            assert "old does not declare this index" in why
             status, out, err = await swimring("state", "export", "notebooks", "--prefix", saved, "--join", address)
             assert (status, "exported" in out, "has records" in err) == (1, False, True)
             old.signal(signal.SIGTERM)

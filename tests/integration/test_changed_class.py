@@ -31,8 +31,11 @@ async def test_neighbouring_deploys_take_turns_on_one_key_there_and_back(cluster
             for deploy in DEPLOYS:
                 opening = open_node(program(*deploy, durable=durable), **settings, join=[str(caller.me.address)])
                 nodes.append(await stack.enter_async_context(opening))
+                # Each change is awaited. The ring also has one node before the caller has seen the second join.
+                await caller.wait_ring("wallets", nodes=min(len(nodes), 2))
                 if len(nodes) > 1:
                     await nodes[-1].cordon()
+                    await caller.wait_ring("wallets", nodes=1)
             before = nodes[0]
             for turn, node in enumerate((nodes[deploy] for deploy in (0, 1, 0, 1, 2, 1, 2, 1, 0)), 1):
                 if node is not before:

@@ -17,6 +17,7 @@ import subprocess
 import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import pytest
 import trio
@@ -25,6 +26,9 @@ from swimring.builtin import describe
 from swimring.client import connect
 from tests.support.hanging import HANGS
 from tests.support.processes import environment, started
+
+if TYPE_CHECKING:
+    from swimring.identity import Address
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "tutorial").glob("*.md")), *sorted(ROOT.glob("docs/guide/*.md"))]
@@ -47,6 +51,8 @@ class Reader:
         self._first_terminal = None
         self._processes = {}
         """By the number of a process on the page, the real one."""
+        self._nodes = 0
+        """How many nodes `swimring dev` runs."""
         self.compared = 0
 
     def save(self, code: str) -> None:
@@ -80,10 +86,15 @@ class Reader:
                     self.folder /= name
                 case ["kill", "-9", number]:
                     os.kill(self._processes[number], signal.SIGKILL)
+                    self._nodes -= 1
+                case ["swimring", "lookup", *_]:
+                    await self._wait_until_keys_have_moved()  # it shows what any one node knows
+                    await self._run(command, shown)
                 case ["swimring", "dev", *arguments]:
                     dev = started("dev", *arguments, cwd=self.folder, environ=self._environment)
                     self._first_terminal = await self._stack.enter_async_context(dev)
                     self._stack.push_async_callback(self._stop, self._first_terminal)
+                    self._nodes = 3
                     await self._read_first_terminal(shown)
                 case _:
                     await self._run(command, shown)
@@ -104,9 +115,20 @@ class Reader:
             await self._wait_until_keys_have_moved()
 
     async def _wait_until_keys_have_moved(self) -> None:
-        """A node that starts takes its keys in steps of a second. A reader is slower than that, unlike this test."""
-        async with connect() as mesh:
-            while [describe(one)["takes"] for one in mesh.members if one.status.active] != ["all"] * 3:
+        """A node that starts takes its keys in steps of a second. A reader is slower than that, unlike this test.
+
+        The next command may ask any node, so all have to know the end of it.
+        """
+        for address in await self._wait_settled():
+            await self._wait_settled(address)
+
+    async def _wait_settled(self, *address: Address) -> list[Address]:
+        """Wait until one node sees each take all its keys; return their addresses."""
+        async with connect(*address) as mesh:
+            while True:
+                active = [one for one in mesh.members if one.status.active]
+                if [describe(one)["takes"] for one in active] == ["all"] * self._nodes:
+                    return [one.address for one in active]
                 await mesh.wait_changed(mesh.members)
 
     async def _run(self, command: str, shown: str) -> None:

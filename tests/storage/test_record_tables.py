@@ -93,7 +93,8 @@ async def behind_a_transaction(postgres, database, statements, write):
     async def run():
         results.append(await write())
 
-    with psycopg.connect(postgres.url(database)) as other:
+    with psycopg.connect(postgres.url(database)) as other, pytest.MonkeyPatch.context() as patch:
+        patch.setattr("swimring.storage.postgres_primary.LOCK_WAIT", 0)  # no limit, for a busy machine
         other.execute(statements)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run)
@@ -111,12 +112,10 @@ async def test_a_save_that_would_miss_the_record_of_an_earlier_one_in_its_delete
             INSERT INTO swimring_records VALUES ('c', 'chats', '{LIFE.decode()}', 'a', 'k', NULL, 'v')"""
         later = replace(SAVE, sequence=3, records=[RecordEdit(LIFE, b"a", None)])
         (is_saved,) = await behind_a_transaction(postgres, database, earlier, lambda: storage.save([later]))
-        # On a busy machine the save gives up its wait, and succeeds in a second statement.
-        assert is_saved == (not (await storage.read_records("chats", LIFE, ALL)).items)
+        assert (is_saved, len((await storage.read_records("chats", LIFE, ALL)).items)) == (False, 1)
 
 
-async def test_a_pass_does_not_replace_the_entry_of_a_save_that_is_committed_meanwhile(postgres, database, monkeypatch):
-    monkeypatch.setattr("swimring.storage.postgres_primary.LOCK_WAIT", 10.0)
+async def test_a_pass_does_not_replace_the_entry_of_a_save_that_is_committed_meanwhile(postgres, database):
     async with open_storage(postgres.url(database), cluster="c") as storage:
         await storage.prepare_records()
         await storage.save([replace(SAVE, entries={"i": b"1"})])

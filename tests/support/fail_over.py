@@ -66,11 +66,11 @@ async def open_nodes(count, *services, **settings):
             node.hurry()
 
 
-async def refusal_of(node, call):
-    """Return the text of the `CallError` with which ``await call(caller)`` ends after a second of repetitions."""
+async def refusal_of(node, call, kind=CallError):
+    """Return the text of the error with which ``await call(caller)`` ends after a second of repetitions."""
     while True:
         with suppress(trio.TooSlowError):  # the deadline has come during an attempt, and not between two
-            with pytest.raises(CallError) as caught:
+            with pytest.raises(kind) as caught:
                 await call(node.within(1))
             return str(caught.value)
 
