@@ -287,8 +287,8 @@ class StateCommands:
             _check_fits(owned, state, reminders)
         if staged is not None or not replace:
             copy, mark = await self._find(state_key)
-            if staged is not None and staged.life == mark.life:  # this command is a repetition
-                return replace
+            if staged is not None and (mark.life == staged.life or mark.receipts == receipts_of(staged.life)):
+                return replace  # this command is a repetition
             if not replace and _exists(owned, copy, replace=False):
                 return True
         if staged is not None:

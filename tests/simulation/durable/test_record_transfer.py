@@ -175,3 +175,22 @@ def test_receipts_and_answers_move_with_their_key_without_those_of_later_calls()
         assert copied[0].receipts == lines[0].receipts
 
     simulate(scenario)
+
+
+def test_a_repeated_switch_of_a_key_with_only_receipts_undoes_no_later_write():
+    async def add(own, mine):
+        own.state.user = "ada"
+        own.open_records()[0].add_receipt(b"call", b"answer")
+
+    async def user_of(own, mine):
+        return own.state.user
+
+    async def scenario(cluster, chats, node):
+        await chats.run(node, "k", add, "once")
+        lines = await export(asking(node))
+        message = await switch(node, await stage(node, lines, b"copy"), lines[-1])
+        await node.call(chats.name, "copy", "bob")
+        await asking(node)(message)
+        assert await chats.run(node, "copy", user_of) == "bob"
+
+    simulate(scenario)
