@@ -48,6 +48,22 @@ async def test_slow_reminders_delay_none_of_another_own_keys(cluster, one_servic
     assert await delay_beside_slow_reminders(cluster, one_service=one_service, **options) < 0.5
 
 
+async def test_a_backlog_in_the_storage_delays_the_scan_of_no_other_own_keys(cluster, monkeypatch):
+    monkeypatch.setattr("swimring.ownership.durable.due_keys.PAGE_ROWS", 3)
+    service = Service("timers", reminders_at_once=1)
+    slow, quick = Timers(service, "first", takes=20, durable=True), Timers(service, "last", durable=True)
+    (one,) = await cluster.start(1, service)
+    for number in range(20):
+        await one.node.call(slow.start, f"first{number}", 20)
+    await one.node.call(quick.start, "last", 100)
+    await one.drain()
+    await trio.sleep(25)
+    await one.restart()
+    await trio.sleep(500)
+    assert (len(slow.late), len(quick.late)) == (20, 1)
+    assert quick.late[0] < 0.5
+
+
 async def test_with_one_shared_bound_they_would(cluster, monkeypatch):
     monkeypatch.setattr(ReminderRunner, "declaration_of", lambda self, _: self._states["first"].find("slow"))
     assert await delay_beside_slow_reminders(cluster, one_service=False) > 50
