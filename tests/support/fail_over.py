@@ -78,8 +78,9 @@ async def refusal_of(node, call, kind=CallError):
 async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rounds=15):
     """Switch over while ``callers`` tasks repeat ``await work(node, number)``; each call has another number.
 
-    Each task makes ``rounds`` calls before the switch and as many after it. ``work`` catches the errors that it allows,
-    and returns False for such a call. This fails unless a call of each task succeeds within `GOES_ON_WITHIN`.
+    Each task makes ``rounds`` calls before the switch and as many in a row after it. ``work`` catches the errors that
+    it allows, and returns False for such a call. This fails unless a call of each task succeeds within
+    `GOES_ON_WITHIN`.
     """
     numbers, pauses = itertools.count(), []
     warm, switched = [trio.Event() for _ in range(callers)], trio.Event()
@@ -96,8 +97,12 @@ async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rou
         while not await succeeds(node):
             pass
         pauses.append(trio.current_time() - lost_at)
-        for _ in range(rounds):
-            assert await succeeds(node), "a call has failed after the switch-over"
+        in_a_row = 0
+        while in_a_row < rounds:
+            in_a_row = in_a_row + 1 if await succeeds(node) else 0
+            # Each node notices silence by itself, when a statement of its own times out, and after a failed save it
+            # opens no key for 2 s. So a success at one owner does not mean that the others go on yet.
+            assert in_a_row or way == "silent", "a call has failed after the switch-over"
 
     async with trio.open_nursery() as nursery:
         for node, is_warm in zip(itertools.cycle(nodes), warm):
