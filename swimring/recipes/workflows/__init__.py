@@ -94,7 +94,7 @@ class Workflow(Generic[P, R]):
             raise ConfigError(f"workflow {name}", str(odd[0]), "each parameter has a name: take a dict")
         self._start: Endpoint[..., RunInfo] = service.on(name, once=True)(self._make_start_handler())
 
-        @service.on(f"{name}.result", idempotent=True)
+        @service.on(f"{name}.result", idempotent=True, shared=True)
         @annotated(returns=self._signature.hints.get("return", Any) or type(None))
         async def result(request: Request, swimring_given: Given = None) -> Any:
             """Wait for the end of a run, and return its result."""
@@ -102,6 +102,7 @@ class Workflow(Generic[P, R]):
                 state = check_access(request, state, swimring_given, keys.functions, workflow=name)
                 if state.has_ended:
                     return self._read_result(state, with_problem=not swimring_given)
+                await keys.wait_executed(request)  # instead of decoding the checkpoint of each step
             raise NoSuchRun(f"the run {request.key!r} has not ended")  # only in a unit test
 
         self._result = result

@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -66,6 +66,7 @@ class Execution:
 
     Attributes:
         is_woken: whether another handler has changed the state since the execution last looked at it.
+        ended: set when the execution has ended, and its last checkpoint has been made or has failed.
     """
 
     def __init__(
@@ -75,11 +76,13 @@ class Execution:
         self._nursery: trio.Nursery
         self._wakeup = run.node.event_loop.wakeup()
         self._invocation = self._new_invocation()
-        self.is_woken = False
+        self.is_woken, self.ended = False, trio.Event()
         self._queue = deque[Effect]()
         """Steps and calls that the workflow has asked for, and that are not stored yet."""
         self._draws = deque[Draw]()
         self._trying: set[str] = set()
+        self._watched: dict[str, Callable[[], None]] = {}
+        """By operation, what stops waiting for a step that this execution has begun."""
         self._results = deque[tuple[str, TryResult]]()
         self._collected: list[str] = []
         """The names of the tries whose results are in the state, and not stored yet."""
@@ -120,6 +123,8 @@ class Execution:
             finally:
                 self._invocation.close()
                 self._nursery.cancel_scope.cancel()
+                for unwatch in self._watched.values():
+                    unwatch()
         raise failure
 
     async def _run_until_stuck(self, *, only_replay: bool) -> float | None:
@@ -223,7 +228,7 @@ class Execution:
             for begin in tries:
                 begin()
             if not self._results:
-                with trio.move_on_after(pause):
+                with nullcontext() if pause == math.inf else trio.move_on_after(pause):  # a scope costs much
                     await self._wakeup.wait()
 
     async def _checkpoint(self) -> None:
@@ -412,8 +417,8 @@ class Execution:
         name, planned_at = self._name_of_try(operation_id), self._node.host.boot_time()
 
         def begin() -> None:
-            self._steps.begin(name, effect, attempt, planned_at=planned_at)
-            self._collect(operation_id)
+            on_end = partial(self._take_result, operation_id)
+            self._watched[operation_id] = self._steps.begin(name, effect, attempt, on_end, planned_at=planned_at)
 
         return begin
 
@@ -433,7 +438,11 @@ class Execution:
         self._nursery.start_soon(self._await_result, operation_id, wait)
 
     async def _await_result(self, operation_id: str, wait: Callable[[], Awaitable[TryResult]]) -> None:
-        self._results.append((operation_id, await wait()))
+        self._take_result(operation_id, await wait())
+
+    def _take_result(self, operation_id: str, result: TryResult) -> None:
+        self._watched.pop(operation_id, None)
+        self._results.append((operation_id, result))
         self._wakeup.wake()
 
     def _name_of_try(self, operation_id: str) -> str:

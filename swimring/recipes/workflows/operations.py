@@ -68,7 +68,7 @@ class Rules:
         return isinstance(error, self.service.errors.declared) or type(error) in self.built_in_errors
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Try:
     """One try of a step or call, as its checkpoint has stored it."""
 
@@ -80,7 +80,7 @@ class Try:
     has_all_notes: bool
     trace: str
     is_sole: Callable[[], bool] = lambda: True
-    """Returns whether no later try can have begun."""
+    """Returns whether no later try can have begun. `StepTasks` sets it."""
 
 
 class Operation:

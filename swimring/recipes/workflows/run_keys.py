@@ -85,6 +85,11 @@ class RunKeys:
         """
         return check_access(request, self.states.of(request).state, given, self.functions)
 
+    async def wait_executed(self, request: Request) -> None:
+        """Wait while this node executes the run of ``request``."""
+        if (execution := self.runner.of(request).executions.get(read_run_id(request.key))) is not None:
+            await execution.ended.wait()
+
     async def wake(self, request: Request) -> None:
         """Let the run go on, because the handler of ``request`` has changed its state."""
         execution = self.runner.of(request).executions.get(read_run_id(request.key))

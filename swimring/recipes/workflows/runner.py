@@ -52,14 +52,21 @@ class Runner:
         state = run.own.state
         if state.has_ended or not state.workflow:
             await self._forget(run)
-        elif state.status == "running":
-            await (self._postpone(run) if function is None else self._execute(run, function, is_repeated=is_repeated))
+        elif state.status != "running":
+            return
+        elif function is None:
+            await self._postpone(run)
+        else:
+            execution = Execution(run, function, rules=self._rules, steps=self.steps)
+            try:
+                await self._execute(run, execution, is_repeated=is_repeated)
+            finally:
+                execution.ended.set()
 
-    async def _execute(self, run: OpenRun, function: Callable[..., Awaitable[Any]], *, is_repeated: bool) -> None:
+    async def _execute(self, run: OpenRun, execution: Execution, *, is_repeated: bool) -> None:
         own = run.own
         if own.state.postponed:
             own.state.postponed, own.state.problem = 0, ""
-        execution = Execution(run, function, rules=self._rules, steps=self.steps)
         self.executions[run.id] = execution
         try:
             # Three attempts that end with their node park a reminder, although the run made progress in each. So a

@@ -34,6 +34,8 @@ class Signature:
         self._signature = inspect.signature(function)
         self.parameters: Final = list(self._signature.parameters.values())[1:]
         self.hints: Final = hints
+        is_plain = all(one.kind is one.POSITIONAL_OR_KEYWORD for one in self._signature.parameters.values())
+        self._in_order = [one.name for one in self.parameters] if is_plain else None
         self._defaults = {one.name: one.default for one in self.parameters if one.default is not one.empty}
         self._serializers = {one.name: Serializer(_whole(one, hints.get(one.name, Any))) for one in self.parameters}
         self.result: Final[Serializer[Any]] = Serializer(hints.get("return", Any))
@@ -45,6 +47,8 @@ class Signature:
         Raises:
             TypeError: they do not fit the parameters.
         """
+        if self._in_order is not None and len(args) == len(self._in_order) and not kwargs:  # the fast path
+            return dict(zip(self._in_order, args, strict=True))
         bound = self._signature.bind(None, *args, **kwargs)
         if with_defaults:
             bound.apply_defaults()

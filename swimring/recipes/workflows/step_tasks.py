@@ -7,7 +7,7 @@ goes on where it began. The next owner finds the name of that node in the state,
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -32,15 +32,19 @@ _KEEP_FOR: Final = 300.0
 
 
 class _StepTask:
-    """One try of a step."""
+    """One try of a step.
+
+    Attributes:
+        watchers: the owners of its run that wait for it. Each is called with the result.
+    """
 
     def __init__(self, now: Callable[[], float], planned_at: float) -> None:
         self._now = now
         self._awaited_at = planned_at
         self._is_sole = True
+        self.watchers: Final[list[Callable[[TryResult], None]]] = []
         self.result: TryResult | None = None
-        self.ended, self.collected = trio.Event(), trio.Event()
-        self.lifetime = trio.CancelScope()
+        self.collected, self.released = trio.Event(), trio.Event()
 
     def is_sole(self) -> bool:
         """Return whether the run has waited for this try all the time, and so cannot have begun another one.
@@ -51,14 +55,38 @@ class _StepTask:
         self._is_sole = self._is_sole and self._now() < self._awaited_at + _UNAWAITED_FOR
         return self._is_sole
 
+    def note_awaited(self) -> None:
+        """Note that an owner of the run waits for the try at this moment."""
+        self.is_sole()  # a gap counts, also if it is over
+        self._awaited_at = self._now()
+
+    def watch(self, on_end: Callable[[TryResult], None]) -> None:
+        """Add a watcher to a try that has no result yet."""
+        self.note_awaited()
+        self.watchers.append(on_end)
+
     async def wait(self) -> TryResult:
         """Wait for the end of the try, on behalf of the owner of its run."""
-        while self.result is None:
-            self.is_sole()  # a gap counts, also if it is over
-            self._awaited_at = self._now()
-            with trio.move_on_after(_UNAWAITED_FOR / 3):
-                await self.ended.wait()
+        if self.result is None:
+            ended = trio.Event()
+            self.watch(on_end := lambda _result: ended.set())
+            try:
+                await ended.wait()
+            finally:
+                self.unwatch(on_end)
+        assert self.result is not None
         return self.result
+
+    def unwatch(self, on_end: Callable[[TryResult], None]) -> None:
+        """Remove a watcher, unless it has had the result."""
+        if self.result is None:
+            self.watchers.remove(on_end)
+
+    def end(self, result: TryResult) -> None:
+        """Give ``result`` to the watchers."""
+        self.result = result
+        while self.watchers:
+            self.watchers.pop()(result)
 
 
 class StepTasks:
@@ -77,28 +105,49 @@ class StepTasks:
         self.process: Final = node.host.entropy(6).hex()
         self.running = 0
         self._tasks: dict[str, _StepTask] = {}
+        self._is_noting = False
 
-    def begin(self, name: str, step: Effect, attempt: Try, *, planned_at: float) -> None:
-        """Begin the try ``name``, whose checkpoint began at the boot time ``planned_at``."""
+    def begin(
+        self, name: str, step: Effect, attempt: Try, on_end: Callable[[TryResult], None], *, planned_at: float
+    ) -> Callable[[], None]:
+        """Begin the try ``name``, whose checkpoint began at the boot time ``planned_at``.
+
+        ``on_end`` gets its result. Return the function that the run has to call if it stops waiting before that.
+        """
         task = self._tasks[name] = _StepTask(self._node.host.boot_time, planned_at)
+        task.watch(on_end)
+        attempt.is_sole = task.is_sole
         self._nursery.start_soon(self._run, name, task, step, attempt, name=f"swimring {step.title}")
+        if not self._is_noting:
+            self._is_noting = True
+            self._nursery.start_soon(self._note_awaited)
+        return partial(task.unwatch, on_end)
+
+    async def _note_awaited(self) -> None:
+        """Renew the time of each try that has a watcher. A pause of this process then shows as a gap."""
+        while self._tasks:
+            await trio.sleep(_UNAWAITED_FOR / 3)
+            for task in self._tasks.values():
+                if task.watchers:
+                    task.note_awaited()
+        self._is_noting = False
 
     async def _run(self, name: str, task: _StepTask, step: Effect, attempt: Try) -> None:
-        with task.lifetime:
-            with self._node.delay_leaving():
-                self.running += 1
-                try:
-                    result = await step.run(replace(attempt, is_sole=task.is_sole))
-                finally:
-                    self.running -= 1
-                # What a step raises while this node cancels it is no outcome: it must not start a compensation.
-                await trio.lowlevel.checkpoint_if_cancelled()
-                task.result = result
-                task.ended.set()
-                if self._has_owner(attempt):
-                    with trio.move_on_after(_STAY_FOR):
-                        await task.collected.wait()
-            await trio.sleep(_KEEP_FOR)  # a next owner that dies before its checkpoint has a successor
+        with self._node.delay_leaving():
+            self.running += 1
+            try:
+                result = await step.run(attempt)
+            finally:
+                self.running -= 1
+            # What a step raises while this node cancels it is no outcome: it must not start a compensation.
+            await trio.lowlevel.checkpoint_if_cancelled()
+            task.end(result)
+            if self._has_owner(attempt):
+                with trio.move_on_after(_STAY_FOR):
+                    await task.collected.wait()
+        if not task.released.is_set():
+            with trio.move_on_after(_KEEP_FOR):  # a next owner that dies before its checkpoint has a successor
+                await task.released.wait()
         del self._tasks[name]
 
     def _has_owner(self, attempt: Try) -> bool:
@@ -111,7 +160,8 @@ class StepTasks:
     def release(self, name: str) -> None:
         """Forget a try of this node, whose result is stored."""
         if (task := self._tasks.get(name)) is not None and task.result is not None:
-            task.lifetime.cancel()
+            task.collected.set()
+            task.released.set()
 
     async def collect(self, name: str, *, node: str, process: str) -> TryResult:
         """Wait for the end of a try that has begun on ``node``, which may be this one."""
