@@ -299,11 +299,12 @@ def _encode(value: object) -> bytes:
         return _ENCODERS[type(value)][1](value)
     if not value:
         return b"{}"  # as text, which needs no type
-    oid, encode = _ENCODERS[type(value[0])]
-    # Most arrays of a batch repeat one value, such as the service or the owner.
-    items, times = (value[:1], len(value)) if value.count(value[0]) == len(value) else (value, 1)
-    parts = [_NULL if item is None else _INT4.pack(len(raw := encode(item))) + raw for item in items]
-    return _ARRAY.pack(1, 1, oid, len(value), 1) + b"".join(parts) * times
+    first, count = value[0], len(value)
+    oid, encode = _ENCODERS[type(first)]
+    head = _ARRAY.pack(1, 1, oid, count, 1)
+    if count == 1 or value.count(first) == count:  # most arrays repeat one value, such as the service or the owner
+        return head + (_NULL if first is None else _INT4.pack(len(raw := encode(first))) + raw) * count
+    return head + b"".join([_NULL if item is None else _INT4.pack(len(raw := encode(item))) + raw for item in value])
 
 
 def _decode(result: PGresult) -> Rows:

@@ -81,6 +81,23 @@ class _Search:
     failure: StorageError | None = None
 
 
+@dataclass(eq=False, slots=True)
+class _Holding:
+    """Holds a lock. Trio's own block lets all other tasks run before a statement is sent, even if the lock is free."""
+
+    lock: trio.StrictFIFOLock
+
+    async def __aenter__(self) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self.lock.acquire_nowait()
+        except trio.WouldBlock:
+            await self.lock.acquire()
+
+    async def __aexit__(self, *_error: object) -> None:
+        self.lock.release()
+
+
 class Primary:
     """Runs statements at whichever host is the primary. Each method raises `StorageError` if that fails.
 
@@ -165,7 +182,7 @@ class Primary:
         return await self._run(_WRITER, lambda writer: writer.run(statement, values, prepare=prepare, lock_wait=wait))
 
     async def _run(self, role: int, send: Callable[[Connection], Awaitable[Rows]]) -> Rows:
-        async with self._locks[role]:
+        async with _Holding(self._locks[role]):
             server = await self._find_server(role)
             connection = server.connections[role]
             try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import TYPE_CHECKING, Final
 
 from swimring.errors import ConfigError
@@ -78,14 +79,13 @@ _IS_SAVED: Final = "((service, key) IN (SELECT service, key FROM saved)) IS TRUE
 # DELETE would miss them, so such a save is refused: the row has changed since the statement began.
 _SEES_EARLIER_SAVES: Final = """(old.key <> ALL (:deleting::bytea[]) OR old.sequence IN (excluded.sequence,
     (SELECT sequence FROM swimring_states s WHERE (s.cluster, s.service, s.key) = (:cluster, old.service, old.key))))"""
-_WITH_SAVED: Final = f"""edits AS (SELECT * FROM {_EDITS} WHERE {_IS_SAVED}),
+_SAVE_EDITS: Final = f"""edits AS (SELECT * FROM {_EDITS} WHERE {_IS_SAVED}),
     put AS ({_PUT_RECORDS.format("edits")}),
     deleted AS (DELETE FROM swimring_records WHERE ctid = ANY (ARRAY (
         SELECT (SELECT ctid FROM swimring_records r
             WHERE (r.cluster, r.service, r.life, r.place) = (:cluster, b.service, b.life, b.place))
-        FROM edits b WHERE deletes))),
-    indexed AS ({_PUT_ENTRIES.format(used="now() - age * interval '1 s'", source=f"{_ENTRIES} WHERE {_IS_SAVED}")})
-    SELECT service, key FROM saved"""
+        FROM edits b WHERE deletes)))"""
+_INDEXED: Final = _PUT_ENTRIES.format(used="now() - age * interval '1 s'", source=f"{_ENTRIES} WHERE {_IS_SAVED}")
 
 # A pass locks no row, so it delays no take. It replaces only the entry that it has seen: any other is that of a later
 # save, and putting an older one in its place would hide the key.
@@ -115,18 +115,25 @@ _SWEEP: Final = f"""DELETE FROM swimring_records WHERE ctid = ANY (ARRAY (
     || ARRAY (SELECT id FROM {_ENDED} WHERE ({_BEHIND_HEAD} LIMIT 1) IS NULL)) RETURNING true"""
 
 
-def with_records(save: str) -> str:
+def with_records(save: str, values: Values, saves: Sequence[Save]) -> tuple[str, Values]:
     """Return the upsert ``save`` as a statement that also writes the records and entries of the rows that it writes."""
-    return f"WITH saved AS ({save.replace('RETURNING', f'AND {_SEES_EARLIER_SAVES} RETURNING')}), {_WITH_SAVED}"
+    has_edits, has_entries = any(one.records for one in saves), any(one.entries for one in saves)
+    values = dict(values)
+    if has_edits:
+        values |= _values_of_edits((one.key, edit) for one in saves for edit in one.records)
+        values["deleting"] = [one.key[1] for one in saves if any(edit.value is None for edit in one.records)]
+    if has_entries:
+        values |= _values_of_entries((one.key, one.sequence, one.age, one.entries or {}) for one in saves)
+    return _extend(save, has_edits=has_edits, has_entries=has_entries), values
 
 
-def values_of_records(saves: Sequence[Save]) -> Values:
-    """Return the parameters that `with_records` adds."""
-    return {
-        **_values_of_edits((save.key, edit) for save in saves for edit in save.records),
-        **_values_of_entries((save.key, save.sequence, save.age, save.entries or {}) for save in saves),
-        "deleting": [save.key[1] for save in saves if any(edit.value is None for edit in save.records)],
-    }
+@cache
+def _extend(save: str, *, has_edits: bool, has_entries: bool) -> str:
+    """Add only the parts that have rows: an empty one still takes a fifth of the time of a save."""
+    parts = [f"indexed AS ({_INDEXED})"] if has_entries else []
+    if has_edits:
+        save, parts = save.replace("RETURNING", f"AND {_SEES_EARLIER_SAVES} RETURNING"), [_SAVE_EDITS, *parts]
+    return f"WITH saved AS ({save}), {', '.join(parts)} SELECT service, key FROM saved" if parts else save
 
 
 def _values_of_edits(edits: Iterable[tuple[StateKey, RecordEdit]]) -> Values:
@@ -144,7 +151,9 @@ def _values_of_entries(writes: Iterable[tuple[StateKey, int, float, Mapping[str,
 
 
 def _columns(rows: Sequence[Sequence[object]], *names: str) -> Values:
-    return {name: [row[at] for row in rows] for at, name in enumerate(names)}
+    if not rows:
+        return {name: [] for name in names}
+    return dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
 
 
 class PostgresRecords(SqlRecords):
