@@ -35,6 +35,8 @@ VIEW: Final = ""
 """The name of the entry that has all fields as JSON, for the view ``swimring_fields``."""
 _SORTED_BYTES: Final = 128
 _SHOWN_CHARACTERS: Final = 1_024
+_UNSHOWN: Final = re.compile("[\0\ud800-\udfff]")
+_quote: Final = json.JSONEncoder(ensure_ascii=False).encode
 _NONE, _NEGATIVE, _ZERO, _POSITIVE, _TEXT, _BYTES = (bytes([tag]) for tag in range(1, 7))
 _KINDS: Final = (
     "None, a bool, a finite number, str, bytes, UUID, date, time, timedelta, a datetime with a time zone, or an enum "
@@ -74,6 +76,7 @@ class Indexes:
         self.fields: Final = {
             hashlib.blake2b(f"{one} {meaning}".encode(), digest_size=8).hexdigest(): one for one in indexes
         }
+        self._names: Final = dict.fromkeys(name for fields in indexes for name in fields)
 
     def entries(self, state: object, key: bytes) -> dict[str, bytes | None]:
         """Return the entry of each index, and that of the view.
@@ -82,8 +85,7 @@ class Indexes:
             ConfigError: a field has a type that cannot be sorted.
             Exception: a property raised it.
         """
-        names = dict.fromkeys(name for fields in self.fields.values() for name in fields)
-        values = {name: _plain(self._read_field(state, name), name) for name in names}
+        values = {name: _plain(self._read_field(state, name), name) for name in self._names}
         parts = {name: _to_sorted(value) for name, value in values.items()}
         entries: dict[str, bytes | None] = {
             index: b"".join([*(parts[name] for name in fields), b"\0", key]) for index, fields in self.fields.items()
@@ -260,4 +262,4 @@ def _to_json(value: bool | Decimal | str | bytes | None) -> str:  # noqa: FBT001
     if value is None or isinstance(value, bool):
         return json.dumps(value)
     text = value.hex() if isinstance(value, bytes) else str.__str__(value) if isinstance(value, str) else str(value)
-    return json.dumps(re.sub("[\0\ud800-\udfff]", "\ufffd", text[:_SHOWN_CHARACTERS]), ensure_ascii=False)
+    return _quote(_UNSHOWN.sub("\ufffd", text[:_SHOWN_CHARACTERS]))
