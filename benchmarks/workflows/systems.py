@@ -9,8 +9,6 @@ import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-WARM_UP = 1.0
-
 
 class Runs:
     """Hands out run ids until the time is over, and checks each result."""
@@ -35,7 +33,7 @@ class Runs:
 
 def phases(seconds):
     """Yield the runs of the warm-up and then those of the measurement, and report the end of each."""
-    yield Runs(WARM_UP)
+    yield Runs(2 * seconds)  # swimring closes the key of a run 5 s after its end, and that work has to count
     print("warm", flush=True)
     yield (runs := Runs(seconds))
     print(runs.report(), flush=True)
