@@ -295,6 +295,9 @@ MEASURED = {"pause of calls in a fail-over": "tests/support/fail_over.py"}
 # Where the explanation on another page needs a figure: the page, its words, and the row whose first figure they give.
 REPEATED = [
     ("changes", "database for eight days", "time for which the receipt"),
+    ("guide/services", "up to a second old", "age of an answer"),
+    ("guide/state", "at most 512 KiB", "size of a state"),
+    ("guide/durable", "at most 512 KiB", "size of a state"),
     ("recipes/key-value", "may be a second old", "age of an answer"),
     ("recipes/locks", "`lan` | 15, the default", "locks: lease"),
     ("recipes/topics", "over 256 keys", "topics: keys among which"),
