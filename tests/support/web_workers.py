@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from tests.support.processes import Running
 
 _HYPERCORN = (sys.executable, "-m", "hypercorn", "-k", "trio", "-b", "127.0.0.1:0", "--error-logfile", "-")
-_FIRST_PORT = 10_000 + 200 * (int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 100)
+_FIRST_PORT = 12_000 + 200 * (int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 100)
 _PORTS = itertools.cycle(range(_FIRST_PORT, _FIRST_PORT + 200, 2))
 """Each worker of pytest has its own, because workers may share a network."""
 _WORKER = re.compile(r"\[(\d+)\] \[INFO\] Running on http://127\.0\.0\.1:(\d+)")
