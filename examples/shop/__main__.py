@@ -11,7 +11,7 @@ from typing import Any
 import hypercorn.trio
 import trio
 
-from swimring import CallError, NotJoined
+from swimring import CallError, ConfigError, NotJoined
 from swimring.client import connect
 
 from .bank import Bank
@@ -20,7 +20,8 @@ from .services import create
 
 async def put_on_sale() -> None:
     while True:
-        with suppress(CallError, NotJoined):  # the nodes are still starting
+        # The nodes are still starting. Until then only those of another cluster may answer, which is a ConfigError.
+        with suppress(CallError, ConfigError, NotJoined):
             async with connect(cluster="shop") as mesh:
                 return await mesh.call(create, "concert", cents=2_000, rows=6, columns=10)
         await trio.sleep(0.5)

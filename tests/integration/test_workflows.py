@@ -15,7 +15,7 @@ import httpx
 import pytest
 import trio
 
-from swimring import CallError
+from swimring import CallError, open_node
 from swimring.client import connect
 from tests.support import workflow_service
 from tests.support.fail_over import open_nodes, replicated, switch_over_under_load  # noqa: F401
@@ -179,12 +179,13 @@ async def test_the_commands_show_stuck_runs_and_get_them_going(cluster, tmp_path
             assert (status, out, len(err.splitlines())) == (1, "", 1), err
 
 
-async def test_the_example_starts_its_bank_and_sells_a_ticket(tmp_path):
+async def test_the_example_starts_its_bank_and_sells_a_ticket(cluster, tmp_path):
     port = free_port()  # the bank has the next one
     options = ("--port", str(port), "--admin", "off", "--storage", str(tmp_path / "shop.sqlite"))
     command = (sys.executable, "-m", "examples.shop")
     with trio.fail_after(HANGS):
         async with (
+            open_node(cluster=cluster),  # it answers on a default port before the nodes of the shop do
             started(*options, command=command, cwd=EXAMPLES.parent) as shop,
             httpx.AsyncClient(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=None) as browser,
         ):
