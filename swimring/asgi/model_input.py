@@ -47,9 +47,9 @@ class InputCheck:
                 if not reserved.isdisjoint(sent):
                     name = min(reserved.intersection(sent))
                     raise ShapeError("a name that only the server may set", f"a field of {found.name}", (name,))
-                self._check_each(
-                    (name, item, found.get(made, found.aliases.get(name, name), None)) for name, item in sent.items()
-                )
+                for name, item in sent.items():
+                    if type(field := found.get(made, found.aliases.get(name, name), None)) not in _PLAIN:
+                        self._check_each([(name, item, field)])
         elif isinstance(made, dict) and isinstance(sent, dict):
             if not _is_plain(made.values()):
                 # The keys of a TypedDict change their order, and those of other maps their type.

@@ -207,6 +207,8 @@ SOURCES = {
     "latest calls that the breaker": ["node.service_limits._BREAKER_WINDOW"],
     "time of a call through": ["asgi.routes(within)"],
     "size of a JSON": ["asgi.router.MAX_BODY"],
+    "input that is converted": ["asgi.heavy_input._LARGE", "asgi.heavy_input._SLOW"],
+    "messages that wait for that thread": ["node.request_handler._MOST_WAITING"],
     "size of a message of a WebSocket": ["asgi.channels.MAX_MESSAGE", "asgi.channels.MAX_AHEAD"],
     "keys in the URL of one event": ["asgi.event_streams.MOST_KEYS"],
     "requests with an `Idempotency-Key`": ["state.call_ids.MAX_DIGESTS", "state.call_ids.KEPT_FOR"],
