@@ -129,7 +129,7 @@ def test_a_thread_that_waits_for_a_task_is_refused_and_within_allow_it_runs_besi
                 finally:
                     event.set()
 
-    monkeypatch.setattr(threads, "BLOCKED_AFTER", 0.05)
+    monkeypatch.setattr(threads, "BLOCKED_AFTER", 0.5)  # a busy machine may not start the thread sooner
     monkeypatch.setattr(threads, "FREED_AFTER", 0.05)
     assert f":{wait.__code__.co_firstlineno + 1}, in {wait.__qualname__}, calls threading.Event.wait" in told(main)
     run_simulation(main, lambda: allow("the thread waits for a task"), seed=1)
