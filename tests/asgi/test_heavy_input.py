@@ -20,7 +20,8 @@ from pydantic import BaseModel
 
 from swimring import Channel, Rate, Request, Service, asgi
 from swimring.asgi import heavy_input
-from swimring.codec import cbor, containers
+from swimring.calls import outgoing_call
+from swimring.codec import containers
 from swimring.node import request_handler
 from tests.support.asgi_program import running_program
 from tests.support.simulated_nodes import simulated
@@ -110,14 +111,14 @@ def stages(monkeypatch):
 
     def noting(stage, function):
         def note(value, *more):
-            if len(value) == len(POINTS):
+            if len(value.get("value", ()) if stage == "encode" else value) == len(POINTS):
                 found[stage].append(threading.current_thread() is not loop)
             return function(value, *more)
 
         return note
 
     monkeypatch.setattr(containers, "_convert_items", noting("convert", containers._convert_items))
-    monkeypatch.setitem(cbor._CHECKS, list, noting("encode", cbor._check_array))
+    monkeypatch.setattr(outgoing_call, "encode_fields", noting("encode", outgoing_call.encode_fields))
     return found
 
 
@@ -131,7 +132,7 @@ async def test_each_stage_of_a_heavy_body_runs_in_a_thread(weigh, stages):
             stages.clear()
             assert (await web.post("/shop/points", {"value": POINTS})).json == POINTS
             # The route reads and writes, and the node of the handler reads. Those of the result follow.
-            assert [*stages["convert"][:3], stages["encode"][0]] == [in_thread] * 4
+            assert [*stages["convert"][:3], *stages["encode"]] == [in_thread] * 4
 
 
 async def test_a_heavy_message_of_a_websocket_is_read_in_a_thread(weigh, stages):
@@ -150,7 +151,7 @@ async def test_code_of_the_program_stays_on_the_event_loop(weigh, stages):
         stages.clear()
         assert (await web.post("/shop/noting", {"value": POINTS})).json == POINTS
     assert Noting.threads == {threading.current_thread()}
-    assert (any(stages["convert"]), stages["encode"][0]) == (False, True)
+    assert (any(stages["convert"]), stages["encode"]) == (False, [True])
 
 
 REQUESTS = [
