@@ -12,16 +12,19 @@ Without it, a race could have another winner in the replay:
 
 Trio has no way to wait until some tasks are blocked, so `Invocation.settle` uses two of its details, which a test pins:
 it clears `Task.custom_sleep_data` when it wakes a task, and it numbers tasks in the order of their creation.
+`Invocation.close` uses a third, `Task._attempt_abort`, to end a shielded wait.
 """
 
 from __future__ import annotations
 
+import gc
 import math
 import sys
 import zlib
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import trio
 
@@ -38,7 +41,8 @@ if TYPE_CHECKING:
 
 _MOST_ITERATIONS: Final = 100_000
 """Iterations of the event loop after which a workflow that still runs counts as polling."""
-_REPEATABLE_WAITS: Final = frozenset({"__aexit__", "start", "wait", "sleep_forever"})
+_WAITS_FOR_SIBLINGS: Final = frozenset({"wait", "sleep_forever"})
+_REPEATABLE_WAITS: Final = _WAITS_FOR_SIBLINGS | {"__aexit__", "start"}
 """The functions of Trio in which a task waits only for other tasks of the workflow: nurseries and events."""
 
 
@@ -130,8 +134,9 @@ class Invocation:
         if not self._may_move:
             operation.refusal = "a task went on after something that is not stored: put that into a step"
             self._on_stray()
-        if isinstance(operation, Effect) and (handled := sys.exception()) is not None:
-            self._handled.update((id(one), one) for one in leaves_of(handled))
+        if isinstance(operation, Effect):
+            for handled in _errors_in_hand(task, self._root):
+                self._handled.update((id(one), one) for one in leaves_of(handled))
         self._new.append(operation)
         self._parked.add(task)
         if not task.child_nurseries:
@@ -178,10 +183,22 @@ class Invocation:
 
     def close(self) -> None:
         """Unwind the function. From here on each operation raises, so its ``finally`` blocks compensate nothing."""
+        root = self._root
+        if not self._is_closed and root is not None and root.child_nurseries and root.parent_nursery is not None:
+            root.parent_nursery.start_soon(self._end_shielded_waits)
         self._is_closed = self._may_move = True
         self._scope.cancel()
         for operation in list(self._tasks):
             trio.lowlevel.reschedule(self._forget(operation))
+
+    async def _end_shielded_waits(self) -> None:
+        """Unwind the tasks that wait under a shield for an event. The sibling that would set it has been unwound."""
+        with trio.CancelScope(shield=True), suppress(Stuck):
+            while tasks := [one for one in await self._wait_blocked() if _trio_wait_of(one) in _WAITS_FOR_SIBLINGS]:
+                for task in tasks:
+                    task._attempt_abort(_abandon)  # noqa: SLF001 - see the top of this file
+                if any(task.custom_sleep_data is self for task in tasks):
+                    return  # it has not woken, and would not the next time
 
     async def settle(self) -> list[Operation]:
         """Wait until all tasks wait, or the function has ended; return the operations that are new.
@@ -233,11 +250,8 @@ class Invocation:
     def _check_repeatable(self, task: Task) -> None:
         if task.custom_sleep_data is not self:
             raise self._stuck("a task waits for a lock, a limiter or a channel, whose order is not stored", task)
-        for frame, _ in task.iter_await_frames():
-            if str(frame.f_globals.get("__name__")).startswith("trio."):
-                if frame.f_code.co_name not in _REPEATABLE_WAITS:
-                    raise self._stuck("a task waits for something that is not stored: put it into a step", task)
-                return
+        if (name := _trio_wait_of(task)) and name not in _REPEATABLE_WAITS:
+            raise self._stuck("a task waits for something that is not stored: put it into a step", task)
 
     def _identify(self, operation: Operation) -> None:
         identity = operation.identity
@@ -270,12 +284,40 @@ class Invocation:
         is_of_nursery = isinstance(error, BaseExceptionGroup)
         if is_of_nursery and any(isinstance(one, trio.Cancelled) for one in self._handled.values()):
             return True  # the error has cancelled a sibling, which has cleaned up
-        found, seen = list(leaves_of(error)), set[int]()
+        found, seen = [error], set[int]()
         for one in found:
-            if id(one) not in seen and one.__cause__ is not None:
-                found += leaves_of(one.__cause__)
-            seen.add(id(one))
+            # An error that the program was handling when it called `trio.run` is the context of all others.
+            if id(one) not in seen and one is not sys.exception():
+                seen.add(id(one))
+                found += one.exceptions if isinstance(one, BaseExceptionGroup) else ()
+                found += [earlier for earlier in (one.__cause__, one.__context__) if earlier is not None]
         return not seen.isdisjoint(self._handled)
+
+
+def _abandon() -> NoReturn:
+    raise _Abandoned
+
+
+def _trio_wait_of(task: Task) -> str:
+    """Return the name of the function of Trio that ``task`` has called and waits in; else an empty text."""
+    for frame, _ in task.iter_await_frames():
+        if str(frame.f_globals.get("__name__")).startswith("trio."):
+            return frame.f_code.co_name
+    return ""
+
+
+def _errors_in_hand(task: Task, root: Task | None) -> Iterator[BaseException]:
+    """Yield the error that the current ``task`` handles, and those that the tasks above it hold."""
+    if (handled := sys.exception()) is not None:
+        yield handled
+    while task is not root and (nursery := task.parent_nursery) is not None:
+        task = nursery.parent_task
+        # A failing nursery holds its error too, but its children only go on with their work.
+        coroutine = None if nursery.cancel_scope.cancel_called else task.coro
+        while coroutine is not None:
+            # Python shows the error of an `except` block in a suspended coroutine only to the garbage collector.
+            yield from (one for one in gc.get_referents(coroutine) if issubclass(type(one), BaseException))
+            coroutine = getattr(coroutine, "cr_await", None)
 
 
 def _place_of(task: Task, root: Task | None) -> list[int]:

@@ -6,7 +6,7 @@ import random
 import re
 import uuid
 from collections import Counter
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import partial
@@ -17,7 +17,7 @@ from pydantic import PositiveInt
 
 import swimring
 from swimring import Request, Service
-from swimring.recipes import RunCancelled, Step, WorkflowRun, Workflows
+from swimring.recipes import RunCancelled, RunFailed, Step, WorkflowRun, Workflows
 from swimring.recipes.workflows import execution
 from swimring.recipes.workflows.signatures import signature_of
 from swimring.testing import SimulatedHost, current_seed
@@ -192,6 +192,66 @@ async def test_a_nursery_skips_no_refund(cluster):
     assert [await one.node.call(add, wallet, 0) for wallet in ("quick", "slow")] == [5, 5]
     with pytest.raises(ValueError, match="compensated"):
         await flows.retry(one.node, "a")
+
+
+@pytest.mark.parametrize("how", ["another error", "from None", "in a nursery", "not at all"])
+async def test_retry_refuses_a_run_that_has_refunded_in_an_except_block(cluster, how):
+    flows = Workflows("flows")
+
+    async def pay(step: Step, cents: int) -> None: ...
+
+    @flows.workflow("book")
+    async def book(run: WorkflowRun) -> None:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(run.step, pay, 5)  # it begins while the error is on its way out, and is no refund
+                raise KeyError("a mistake")
+        except ExceptionGroup:
+            if how == "in a nursery":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(run.step, pay, -5)
+            elif how == "another error":
+                await run.step(pay, -5)
+                raise RuntimeError("refunded")  # noqa: B904
+            elif how == "from None":
+                await run.step(pay, -5)
+                raise RuntimeError("refunded") from None
+            raise
+
+    [one] = await cluster.start(1, flows)
+    await book.start(one.node, "a")
+    with pytest.raises(RunFailed):
+        await book.result(one.node, "a")
+    with nullcontext() if how == "not at all" else pytest.raises(ValueError, match="compensated"):
+        await flows.retry(one.node, "a")
+
+
+@pytest.mark.parametrize("when", ["before", "while it is unwound"])
+async def test_a_shielded_wait_for_a_sibling_does_not_hold_up_a_suspension(cluster, when):
+    flows = Workflows("flows")
+
+    @flows.workflow("pair")
+    async def pair(run: WorkflowRun) -> str:
+        slept = trio.Event()
+
+        async def follow():
+            try:
+                if when != "before":
+                    await slept.wait()
+            finally:
+                with trio.CancelScope(shield=True):
+                    await slept.wait()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follow)
+            await run.sleep(30)
+            slept.set()
+        return "both"
+
+    [one] = await cluster.start(1, flows)
+    await pair.start(one.node, "a")
+    with trio.fail_after(100):
+        assert await pair.result(one.node, "a") == "both"
 
 
 async def test_a_suspension_compensates_nothing_even_in_code_that_shields_and_swallows(cluster):
