@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 from fastapi import Depends
 
 from swimring.codec import compile_validator
+from swimring.errors import ConfigError
 from swimring.service import Service
 
 from .handler_fields import parameter
@@ -38,13 +39,23 @@ def given_for(
 ) -> Mapping[str, Callable[..., Any]]:
     """Return ``given``, with a dependency for `ALL_GIVEN` if ``endpoint`` has that parameter.
 
-    It returns wire values by name: those that handlers of the same service take, or all if these take none. So a
-    dependency that admits only administrators to another service does not run for this one.
+    It returns the wire values by name.
+
+    Raises:
+        ConfigError: only another service takes a name of ``given``.
     """
     if ALL_GIVEN not in endpoint.signature.fields:
         return given
     of_service = [one for one in offered if one.service == endpoint.service]
-    hints = _hints_of(given, of_service) or _hints_of(given, offered)
+    hints = {name: hint for one in of_service for name, hint in one.signature.fields.items() if name in given}
+    if foreign := given.keys() - hints.keys() - {"key"}:
+        # It may be the user, without whom all users of a tenant would share their runs. Or it may admit only
+        # administrators to the other service, and would lock everybody else out of this one.
+        allowed = (
+            f"make it a parameter of a workflow of {endpoint.service}, so that it restricts who reaches a run; "
+            "if it is meant only for other services, pass those to a routes() of their own"
+        )
+        raise ConfigError("given", min(foreign), allowed)
     dumps = {name: compile_validator(hint, setting=f"given {name}").dump for name, hint in hints.items()}
 
     async def all_given(**values: Any) -> dict[str, Any] | None:
@@ -53,7 +64,3 @@ def given_for(
     parameters = [parameter(f"given_{name}", Annotated[Any, Depends(given[name])]) for name in hints]
     vars(all_given)["__signature__"] = inspect.Signature(parameters)
     return {**given, ALL_GIVEN: all_given}
-
-
-def _hints_of(given: Mapping[str, object], endpoints: Sequence[BaseEndpoint[...]]) -> dict[str, Any]:
-    return {name: hint for one in endpoints for name, hint in one.signature.fields.items() if name in given}

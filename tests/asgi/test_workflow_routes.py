@@ -2,12 +2,13 @@
 
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated
 
 import pytest
 from fastapi import FastAPI, Header, HTTPException
 
-from swimring import Request, Service, asgi
+from swimring import ConfigError, Request, Service, asgi, upgrade
 from swimring.asgi.program_state import publish
 from swimring.recipes import WorkflowRun, Workflows
 from tests.support.asgi_program import RunningProgram
@@ -49,12 +50,13 @@ async def only_admins() -> str:
 @asynccontextmanager
 async def serving(cluster, **options):
     [one], web = await cluster.start(1, orders, office), FastAPI()
-    web.include_router(asgi.routes(orders, office, **options))
+    web.include_router(asgi.routes(orders, **options))
+    web.include_router(asgi.routes(office, given={"admin": only_admins}))
     async with publish(None, one.node) as state:
         yield one.node, RunningProgram(web, state)
 
 
-GIVEN = {"customer": signed_in, "admin": only_admins}
+GIVEN = {"customer": signed_in}
 
 
 def test_operators_commands_and_signals_that_are_not_public_have_no_route():
@@ -121,6 +123,47 @@ async def test_a_run_that_takes_only_the_tenant_belongs_to_its_starter(cluster):
         await web.post("/flows/export?key=e1", user="ada")
         assert (await web.post("/flows/export.result?key=e1", user="ada")).json == "acme"
         assert (await web.post("/flows/export.result?key=e1", user="eve")).json["title"] == "NoSuchRun"
+
+
+@pytest.mark.parametrize("of_workflows", [{}, {"customer": signed_in}])
+def test_a_name_of_given_that_cannot_restrict_the_runs_is_refused(of_workflows):
+    with pytest.raises(ConfigError, match=r"admin.*a workflow of orders"):
+        asgi.routes(orders, office, given={**of_workflows, "admin": only_admins})
+
+
+async def test_a_user_keeps_a_run_when_the_class_of_users_is_upgraded(cluster):
+    @upgrade(2, lambda old: {"login": old["name"]})
+    @dataclass
+    class Account:
+        login: str
+
+    def program(kind):
+        flows, web = Workflows("flows"), FastAPI()
+
+        @flows.workflow("count")
+        async def count(run: WorkflowRun) -> int:
+            return 7
+
+        @flows.workflow("invite")
+        async def invite(run: WorkflowRun, customer: kind) -> None: ...
+
+        async def customer(user: Annotated[str, Header()]):
+            return kind(user)
+
+        web.include_router(asgi.routes(flows, given={"customer": customer}))
+        return flows, web
+
+    flows, web = program(User)
+    [old] = await cluster.start(1, flows)
+    async with publish(None, old.node) as state:
+        await RunningProgram(web, state).post("/flows/count?key=c1", user="ada")
+    flows, web = program(Account)
+    [new] = await cluster.start(1, flows)
+    await old.drain()
+    async with publish(None, new.node) as state:
+        result = partial(RunningProgram(web, state).post, "/flows/count.result?key=c1")
+        assert (await result(user="ada")).json == 7
+        assert (await result(user="eve")).json["title"] == "NoSuchRun"
 
 
 async def test_a_user_does_not_see_the_text_of_an_undeclared_error(cluster):

@@ -30,7 +30,7 @@ from swimring import (
 )
 from swimring.recipes._shared.late_annotations import annotated
 
-from .access import Given, check_access, digest_given
+from .access import Given, check_access, dump_given
 from .errors import NoSuchRun, RunCancelled, RunExists, RunFailed, rebuild_error
 from .operations import Rules
 from .operator_commands import OperatorCommands, encode_decision
@@ -132,7 +132,7 @@ class Workflow(Generic[P, R]):
                 version=self.version,
                 token=host.entropy(16).hex(),
                 arguments=raw,
-                starter=digest_given(given),
+                starter=dump_given(given),
                 trace="" if trace is None else trace.context,
                 started=host.wall_ms() / 1000,
             )

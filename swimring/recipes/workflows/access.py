@@ -14,7 +14,7 @@ from .errors import NoSuchRun
 from .signatures import signature_of
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Iterable, Mapping
 
     from swimring import Request
 
@@ -24,11 +24,12 @@ Given: TypeAlias = dict[str, Any] | None
 """The values of ``given`` as wire values; None for nodes, clients, and routes without ``given``."""
 
 _ANY: Final = Serializer[Any](Any)
+_BY_NAME: Final = Serializer(dict[str, bytes])
 
 
-def digest_given(given: Given) -> bytes:
-    """Return what a run stores about the web client that starts it."""
-    return _ANY.digest(given) if given else b""
+def dump_given(given: Given) -> bytes:
+    """Return what a run stores about the web client that starts it. A digest would not survive an upgrade."""
+    return _BY_NAME.dump({name: _ANY.dump(value) for name, value in given.items()}) if given else b""
 
 
 def check_access(
@@ -52,12 +53,22 @@ def check_access(
 
 def _belongs_to(state: RunState, given: dict[str, Any], functions: Mapping[str, Callable[..., Any]]) -> bool:
     names = given.keys() & state.arguments.keys()
-    # A workflow that takes only the tenant must not open a user's run to the other users of that tenant.
-    if not names or (state.starter and names != given.keys()):
-        return state.starter == digest_given(given)
     try:
-        signature = signature_of(functions[state.workflow])
-        stored = signature.load({name: state.arguments[name] for name in names})
-        return stored == signature.load({name: _ANY.dump(given[name]) for name in names})
+        # A workflow that takes only the tenant must not open a user's run to the other users of that tenant.
+        if names and not (state.starter and names != given.keys()):
+            return all(
+                _is_same(name, state.arguments[name], given[name], [functions[state.workflow]]) for name in names
+            )
+        starter = _BY_NAME.load(state.starter) if state.starter else {}
+        return starter.keys() == given.keys() and all(
+            raw == _ANY.dump(given[name]) or _is_same(name, raw, given[name], functions.values())
+            for name, raw in starter.items()
+        )
     except (KeyError, SwimringError):  # this program lacks the workflow, or cannot read the argument
         return False
+
+
+def _is_same(name: str, stored: bytes, value: Any, functions: Iterable[Callable[..., Any]]) -> bool:
+    """Return whether ``stored`` and the wire ``value`` are equal for each of the ``functions`` that takes ``name``."""
+    takers = [one for one in map(signature_of, functions) if name in one.hints]
+    return bool(takers) and all(one.load({name: stored}) == one.load({name: _ANY.dump(value)}) for one in takers)

@@ -227,7 +227,7 @@ class RunState:
     """Random. Without it, a run that reuses the id of a forgotten one would get that run's answers, and pay nothing."""
     arguments: dict[str, bytes] = field(default_factory=dict)
     starter: bytes = b""
-    """A digest of the values of ``given`` with which a web client has started the run."""
+    """The encoded values of ``given`` with which a web client has started the run."""
     trace: str = ""
     status: RunStatusName = "running"
     started: float = 0.0
