@@ -16,6 +16,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.rpc.installation import ROOT, default_folder
+from swimring.cli.garbage_collector import THRESHOLD
 from tests.support.postgres_server import run_postgres
 
 DBOS = "dbos==3.9.0"
@@ -36,11 +37,11 @@ def processor_time_of(server):
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def measure(server, system, *, callers, seconds, path):
+def measure(server, system, *, callers, seconds, path, threshold):
     """Return the runs a second, and the milliseconds of Python and of PostgreSQL for each run."""
     command = [sys.executable, "-m", "benchmarks.workflows.systems", system, server.url(server.new_database())]
     options = {"stdout": subprocess.PIPE, "text": True, "cwd": ROOT, "env": os.environ | {"PYTHONPATH": path}}
-    with subprocess.Popen([*command, str(callers), str(seconds)], **options) as process:
+    with subprocess.Popen([*command, str(callers), str(seconds), str(threshold)], **options) as process:
         assert process.stdout.readline() == "warm\n"
         before = processor_time_of(server)
         found = json.loads(process.stdout.readline())
@@ -56,12 +57,12 @@ def install_dbos():
     return str(folder)
 
 
-def compare(server, *, rounds, seconds):
+def compare(server, *, rounds, **options):
     path, found = install_dbos(), defaultdict(list)
     for _ in range(rounds):
         for callers in AT_A_TIME:
             for name, system in SYSTEMS.items():
-                found[callers, name].append(measure(server, system, callers=callers, seconds=seconds, path=path))
+                found[callers, name].append(measure(server, system, callers=callers, path=path, **options))
     print(f"medians of {rounds} rounds; {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}\n")
     print("| | at a time | runs a second | Python, ms a run | PostgreSQL, ms a run |\n|---|---:|---:|---:|---:|")
     for (callers, name), measured in found.items():
@@ -75,6 +76,7 @@ def main():
     parser.add_argument("--seconds", type=float, default=3.0, help="of each measurement")
     parser.add_argument("--quick", action="store_true", help="one short round; with --scale, a hundredth of the sizes")
     parser.add_argument("--scale", action="store_true", help="a run of 5,000 steps, and 100,000 sleeping runs")
+    parser.add_argument("--collect-less", action="store_true", help="all systems collect garbage as swimring run does")
     given = parser.parse_args()
     with run_postgres() as server:
         if given.scale:
@@ -82,7 +84,8 @@ def main():
 
             measure_scale(server, lambda: processor_time_of(server), share=0.01 if given.quick else 1.0)
         else:
-            compare(server, rounds=1 if given.quick else given.rounds, seconds=1.0 if given.quick else given.seconds)
+            rounds, seconds = (1, 1.0) if given.quick else (given.rounds, given.seconds)
+            compare(server, rounds=rounds, seconds=seconds, threshold=THRESHOLD if given.collect_less else 0)
 
 
 if __name__ == "__main__":

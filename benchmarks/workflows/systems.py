@@ -1,7 +1,11 @@
-"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS``."""
+"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS THRESHOLD``.
+
+``THRESHOLD`` is that of the garbage collector, or 0 for the defaults of Python.
+"""
 
 # ruff: noqa: T201, TID251 - a program that measures time, prints, and imports only the system that it measures
 import asyncio
+import gc
 import json
 import os
 import sys
@@ -33,6 +37,9 @@ class Runs:
 
 def phases(seconds):
     """Yield the runs of the warm-up and then those of the measurement, and report the end of each."""
+    if threshold := int(sys.argv[5]):
+        gc.freeze()
+        gc.set_threshold(threshold)
     yield Runs(2 * seconds)  # swimring closes the key of a run 5 s after its end, and that work has to count
     print("warm", flush=True)
     yield (runs := Runs(seconds))
