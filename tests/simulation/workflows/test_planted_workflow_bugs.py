@@ -7,6 +7,7 @@ import textwrap
 import pytest
 
 from swimring.node import Node
+from swimring.ownership.key_reminders import KeyReminders
 from swimring.recipes.workflows import Workflow
 from swimring.recipes.workflows.execution import Execution
 from swimring.recipes.workflows.invocation import Invocation
@@ -85,6 +86,14 @@ BUGS = {
     "a replaced step sends no age": (
         (_StepTask.is_sole, "return self._is_sole", "return True"),
         tries.test_a_step_that_wakes_from_a_long_pause_repeats_no_call_of_the_next_try,
+    ),
+    "a step counts as awaited after its execution has ended": (
+        (_StepTask.unwatch, "if self.result is None", "if False"),
+        tries.test_a_step_whose_node_was_cut_off_for_long_repeats_no_call_of_the_next_try,
+    ),
+    "an attempt that no checkpoint has counted is not lost": (
+        (KeyReminders._attempt, "lost=1", "lost=0"),
+        tries.test_a_workflow_that_ends_its_node_before_its_first_step_is_parked_after_three_nodes,
     ),
     "ids have no token": (
         (RunState.id_of_tries, "{self.token} ", ""),

@@ -248,6 +248,34 @@ async def test_a_step_that_wakes_from_a_long_pause_repeats_no_call_of_the_next_t
     assert (await bank.node.call(add, "shop", 0), len(began)) == (1, 2)
 
 
+@pytest.mark.slow
+async def test_a_step_whose_node_was_cut_off_for_long_repeats_no_call_of_the_next_try(cluster):
+    (wallets, add), flows, began, is_back = make_wallets(), Workflows("flows"), [], trio.Event()
+
+    async def pay(step: Step) -> int:
+        began.append(step.node.name)
+        if step.attempt == 1:
+            await is_back.wait()
+        return await step.node.call(add, "shop", 1)
+
+    @flows.workflow("job")
+    async def job(run: WorkflowRun) -> int:
+        return await run.step(pay)
+
+    [bank], nodes = await start(cluster, 1, wallets), await start(cluster, 2, flows)
+    await job.start(bank.node, "a")
+    await trio.sleep(1)
+    cut, other = sorted(nodes, key=lambda one: one.name != began[0])
+    with cluster.partition([cut], [bank, other]), cluster.storage_away([cut]):
+        await trio.sleep(60)
+        assert await job.result(bank.node, "a") == 1
+        await make_forget(bank.node, add, ["shop"])
+    await cluster.settled()
+    is_back.set()
+    await trio.sleep(5)
+    assert (await bank.node.call(add, "shop", 0), len(began)) == (1, 2)
+
+
 @pytest.mark.parametrize("delay", [0.0005, 0.001, 0.0015])
 async def test_a_node_that_is_paused_during_the_checkpoint_of_a_try_does_not_begin_the_stored_step(cluster, delay):
     (wallets, add), flows, began, asked = make_wallets(), Workflows("flows"), [], trio.Event()
@@ -371,7 +399,7 @@ async def test_a_step_that_ends_five_nodes_is_stuck_but_crashes_between_progress
     assert "5 tries of step work in a row have ended with their node" in await wait_stuck(flows, one.node, "a")
 
 
-async def test_a_workflow_that_ends_its_node_before_its_first_step_is_parked_after_three_nodes(cluster, caplog):
+async def test_a_workflow_that_ends_its_node_before_its_first_step_is_parked_after_three_nodes(cluster):
     flows, ended = Workflows("flows"), []
 
     @flows.workflow("job")
@@ -387,7 +415,8 @@ async def test_a_workflow_that_ends_its_node_before_its_first_step_is_parked_aft
         if not one.running:
             await one.restart()
         await trio.sleep(45)
-    assert (len(ended), "is parked" in caplog.text) == (3, True)
+    assert len(ended) == 3
+    assert (await flows.status(client.node, "a")).status == "running"
 
 
 async def test_a_run_makes_one_commit_for_its_start_one_for_each_step_and_one_for_its_end(cluster):
