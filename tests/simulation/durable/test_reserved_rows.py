@@ -9,19 +9,19 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from swimring import Reminder, Request, Service
+from swimring import InvalidRequest, Reminder, Request, Service
 from swimring.recipes import Run, Schedule
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.quick_profile import QUICK
 
 
 @asynccontextmanager
-async def two_nodes(service, key):
+async def two_nodes(service, key, *others):
     """Yield a cluster, the owner of ``key`` and the other node."""
     async with open_sim_cluster(rules=()) as cluster:
-        nodes = await cluster.start(2, service, profile=QUICK, points=8, gradual=False)
+        nodes = await cluster.start(2, service, *others, profile=QUICK, points=8, gradual=False)
         await cluster.settled()
-        yield cluster, *sorted(nodes, key=lambda one: one is not cluster.owner_of(key))
+        yield cluster, *sorted(nodes, key=lambda one: one is not cluster.owner_of(key, service=service.name))
 
 
 @pytest.mark.invariant
@@ -107,6 +107,31 @@ def test_reads_leave_a_running_reminder_alone_and_an_idempotent_write_takes_its_
                 await trio.sleep(10)
                 assert attempts[0][1] < math.inf
                 assert await owner.node.call(peek, "k") == 7
+
+    run_simulation(main, seed=0)
+
+
+def test_a_cycle_of_calls_through_a_reserved_row_is_refused_at_once():
+    app, start, *_, attempts = ticker(again=3600, work=500)
+    desk = Service("desk")
+    desk.own_keys(int)
+
+    @desk.on("enter")
+    async def enter(request: Request) -> None:
+        await request.node.call(call_back, "k", request.key)
+
+    @app.on("call_back", idempotent=True)
+    async def call_back(request: Request, caller: str) -> None:
+        await request.node.call(enter, caller)
+
+    async def main():
+        async with two_nodes(app, "k", desk) as (cluster, owner, other):
+            await owner.node.call(start, "k")
+            with cluster.partition(owner, other):
+                await trio.sleep(40)
+                with trio.fail_after(5), pytest.raises(InvalidRequest, match="calls its own key"):
+                    await other.node.call(enter, "d")
+                assert [end for _, end in attempts] == [math.inf]  # so the handler has run without a lease
 
     run_simulation(main, seed=0)
 
