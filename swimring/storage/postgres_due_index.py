@@ -1,13 +1,14 @@
 """The index by which a node finds the rows that are due, for tables that an earlier release has created without it.
 
 A plain ``CREATE INDEX`` would stop all writes while it reads the table. ``CONCURRENTLY`` does not, but it may take
-long, cannot run in a pipeline, and leaves an invalid index if it is interrupted. So it has a connection of its own.
+long, cannot run in a pipeline, and leaves an invalid index if it is interrupted. So it has connections of its own.
 """
 
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 import psycopg
 
@@ -29,19 +30,20 @@ _log = logging.getLogger("swimring.storage")
 def build_due_index(name: str, options: Options) -> None:
     """Create the index in the storage ``name``, unless another node does; or log how to. This blocks."""
     steps = [_CREATE]
+    connect = partial(psycopg.connect, autocommit=True, prepare_threshold=None, **options)
     try:
-        connection: psycopg.Connection[Any]
-        with psycopg.connect(autocommit=True, prepare_threshold=None, **options) as connection:
-            if connection.execute(f"SELECT pg_try_advisory_lock({_BUILDING})").fetchall() != [(True,)]:
+        with connect() as holder:
+            # A pooler gives each statement outside a transaction another session, so a session's lock would never be
+            # released. Under a stricter isolation this transaction would keep a snapshot, for which the build waits.
+            holder.execute("BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = 0")
+            if holder.execute(f"SELECT pg_try_advisory_xact_lock({_BUILDING})").fetchall() != [(True,)]:
                 return
-            try:
+            with connect() as connection:
                 if (found := connection.execute(IS_VALID).fetchall()) != [(True,)]:
                     steps = [_DROP, _CREATE] if found else [_CREATE]
                     for step in steps:
                         connection.execute(step)
                     _log.info("created the index of due rows in %s", name, extra={"event": "storage.indexed"})
-            finally:
-                connection.execute(f"SELECT pg_advisory_unlock({_BUILDING})")  # a pooler keeps the session
     except (psycopg.Error, OSError) as error:
         text = "%s lacks an index, so each node reads all rows with a reminder every 10 s (%s). As its owner, run: %s;"
         _log.warning(text, name, " ".join(str(error).split()), "; ".join(steps), extra={"event": "storage.unindexed"})

@@ -2,16 +2,18 @@
 
 import logging
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 
+import psycopg
 import pytest
 import trio
 
 from swimring.storage import Due, open_storage
+from swimring.storage.postgres_due_index import build_due_index
 from swimring.storage.sqlite import SqliteStorage
 from tests.support.durable_counters import DurableCounters
 from tests.support.fail_over import open_nodes
-from tests.support.postgres_server import PASSWORD
+from tests.support.postgres_server import PASSWORD, find_pooler
 from tests.support.schema_samples import SAMPLES
 
 DUE = Due(within=30, in_any_order=True)
@@ -102,6 +104,22 @@ async def test_postgresql_gets_the_index_from_one_of_its_nodes_and_then_reads_fe
     async with open_storage(postgres.url(old_database), cluster="c") as storage:
         assert await due_keys(storage) == [1, 2, 3, 4, 5]
     assert postgres.rows_read(old_database) - before < 50
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(find_pooler() is None, reason="PgBouncer is not installed: apt-get install pgbouncer")
+def test_a_build_behind_pgbouncer_leaves_no_lock_that_would_silence_later_ones(postgres, old_database, caplog):
+    caplog.set_level(logging.INFO, "swimring.storage")
+    postgres.execute(f"ALTER DATABASE {old_database} SET default_transaction_isolation = 'repeatable read'")
+    with postgres.pooled(old_database) as url:
+        with ExitStack() as stack:
+            for _ in range(5):  # fills the pool, so that each statement of the build gets another session
+                stack.enter_context(psycopg.connect(url)).execute("SELECT 1")
+        build_due_index("pooled", {"conninfo": url})
+        assert [record.event for record in caplog.records] == ["storage.indexed"]
+        with psycopg.connect(postgres.url(old_database)) as direct:
+            ours = "database = (SELECT oid FROM pg_database WHERE datname = current_database())"
+            assert direct.execute(f"SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND {ours}").fetchall() == []
 
 
 async def test_without_the_right_to_add_the_index_the_node_names_it_and_scans_without_it(
