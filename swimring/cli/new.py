@@ -27,9 +27,17 @@ _EXAMPLES: Final = {
     "    swimring call $name say --key lobby who=me text=hi  # in another terminal",
     "web": "curl --json '{\"choice\": \"tea\"}' 'localhost:8000/api/$name/vote?key=drinks'  # or open localhost:8000",
 }
-_PROJECT: Final = {"extras": "cli", "files": "app.py", "settings": "", "variables": "", "container": ""}
+_PROJECT: Final = {
+    "extras": "cli",
+    "for_tests": "pytest pytest-trio",
+    "files": "app.py",
+    "settings": "",
+    "variables": "",
+    "container": "",
+}
 _WEB_PROJECT: Final = {
     "extras": "cli,web",
+    "for_tests": "pytest pytest-trio httpx trio-websocket",
     "files": "app.py index.html",
     "settings": '\nhttp = "127.0.0.1:8000"\nweb = "app:web"',
     "variables": " SWIMRING_HTTP=0.0.0.0:8000",
@@ -66,6 +74,7 @@ def new(
     values = {
         **project,
         "include": json.dumps(project["files"].split()),
+        "test": json.dumps(project["for_tests"].split()),
         "name": folder.name,
         "example": example,
         "source": source or "swimring",
