@@ -109,7 +109,8 @@ class Searches:
             try:
                 index, span = indexes.plan_texts(where, order=order, start=start, stop=stop)
             except ConfigError as error:
-                refusal = str(error)
+                # Not its whole text: the command line begins with what it has found, too.
+                refusal = f"{error.allowed} ({error.setting}: {'not set' if error.found is None else error.found})"
             else:
                 return [index, span.first, span.end]
         fields = {name: value for name, value in request.message.items() if name not in {"ns", "cmd"}}

@@ -8,6 +8,7 @@ import anyio
 import pytest
 
 from swimring import Record
+from swimring.cli import state_find
 from swimring.client import connect, connect_blocking
 from tests.support.command_runner import run  # noqa: F401 - a fixture
 from tests.support.durable_chats import Chat, served
@@ -129,7 +130,14 @@ def test_find_prints_the_keys_with_their_states(state):
 )
 def test_a_wrong_search_ends_with_status_2(state, argument, reason):
     status, _, err = state("find", "chats", argument)
-    assert (status, reason in err) == (2, True)
+    assert (status, reason in err, err.count("found")) == (2, True, 1)
+
+
+def test_a_search_without_an_answer_in_time_ends_with_status_1(state, monkeypatch):
+    bounded = state_find.bounded
+    monkeypatch.setattr(state_find, "bounded", lambda _within: bounded(0))  # for the search, and not for joining
+    status, out, err = state("find", "chats", "user=ada")
+    assert (status, out, "no answer within" in err) == (1, "", True)
 
 
 @pytest.mark.parametrize("backend", ["asyncio", "trio", "blocking"])

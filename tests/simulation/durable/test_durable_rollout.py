@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 import trio
 
-from swimring import StorageError
+from swimring import Request, Service, StorageError
 from swimring.ownership.durable.rollout import Rollout
 from swimring.ownership.replicated.replication import Replication
 from swimring.testing import Outcome, current_seed, dice, open_sim_cluster, run_simulation
@@ -251,3 +251,20 @@ def test_a_drain_counts_the_durable_keys_that_it_closes(caplog):
     caplog.set_level(logging.INFO, "swimring.node")
     run_simulation(main, seed=0)
     assert "5 keys with state were handed over" in caplog.text
+
+
+async def test_the_log_counts_a_single_key_in_the_singular(cluster, caplog):
+    app = Service("single")
+    app.own_keys(int)
+
+    @app.on("add", once=True)
+    async def add(request: Request) -> None:
+        request.own.state += 1
+
+    caplog.set_level("INFO", "swimring.node")
+    [one] = await cluster.start(1, app)
+    await one.node.call(add, "k")
+    await cluster.start(1, app)
+    await cluster.settled()
+    await cluster.owner_of("k").drain()
+    assert "1 key with state was handed over" in caplog.text
