@@ -79,7 +79,7 @@ async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rou
     """Switch over while ``callers`` tasks repeat ``await work(node, number)``; each call has another number.
 
     Each task makes ``rounds`` calls before the switch and as many in a row after it. ``work`` catches the errors that
-    it allows, and returns False for such a call. This fails unless a call of each task succeeds within
+    it allows, and returns False for such a call. This fails unless each task's unbroken row of successes begins within
     `GOES_ON_WITHIN`.
     """
     numbers, pauses = itertools.count(), []
@@ -94,15 +94,16 @@ async def switch_over_under_load(replicated, way, nodes, work, *, callers=9, rou
         while not switched.is_set():
             if (done := done + await succeeds(node)) >= rounds:
                 is_warm.set()
-        while not await succeeds(node):
-            pass
-        pauses.append(trio.current_time() - lost_at)
-        in_a_row = 0
-        while in_a_row < rounds:
-            in_a_row = in_a_row + 1 if await succeeds(node) else 0
+        successes = []
+        while len(successes) <= rounds:
+            if await succeeds(node):
+                successes.append(trio.current_time())
+                continue
             # Each node notices silence by itself, when a statement of its own times out, and after a failed save it
             # opens no key for 2 s. So a success at one owner does not mean that the others go on yet.
-            assert in_a_row or way == "silent", "a call has failed after the switch-over"
+            assert not successes or way == "silent", "a call has failed after the switch-over"
+            successes.clear()
+        pauses.append(successes[0] - lost_at)
 
     async with trio.open_nursery() as nursery:
         for node, is_warm in zip(itertools.cycle(nodes), warm):
