@@ -18,11 +18,12 @@ import trio
 from fastapi import FastAPI
 from pydantic import BaseModel
 
-from swimring import Channel, Rate, Request, Service, asgi
+from swimring import Channel, Rate, Request, Service, asgi, open_node
 from swimring.asgi import heavy_input
 from swimring.calls import outgoing_call
 from swimring.codec import containers
 from swimring.node import request_handler
+from swimring.rpc import inbound_calls
 from tests.support.asgi_program import running_program
 from tests.support.simulated_nodes import simulated
 
@@ -219,6 +220,58 @@ async def test_a_node_reads_heavy_messages_itself_while_too_many_wait_for_the_th
     async with served(make_service()) as web:
         assert (await web.post("/shop/points", {"value": POINTS})).json == POINTS
     assert stages["convert"][:3] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("kind", "module", "stage"), [(Noting, inbound_calls, "decode_fields"), (Point, containers, "_convert_items")]
+)
+async def test_a_call_that_is_cancelled_while_the_thread_reads_it_does_not_begin(
+    weigh, monkeypatch, kind, module, stage
+):
+    service, begun = Service("shop"), []
+    caller, has_arrived = trio.CancelScope(), threading.Event()
+    read, cancel, loop = getattr(module, stage), inbound_calls.IncomingCall.cancel, threading.current_thread()
+
+    @service.on("put")
+    async def put(request: Request, name: str, value: list[kind], padding: bytes) -> None:
+        begun.append(name)
+
+    def read_until_cancelled(*arguments):
+        if threading.current_thread() is not loop and not has_arrived.is_set():
+            trio.from_thread.run_sync(caller.cancel)
+            has_arrived.wait()
+        return read(*arguments)
+
+    def note_cancel(call, **options):
+        cancel(call, **options)
+        has_arrived.set()
+
+    weigh(-1)
+    monkeypatch.setattr(module, stage, read_until_cancelled)
+    monkeypatch.setattr(inbound_calls.IncomingCall, "cancel", note_cancel)
+    fields = {"value": [kind(1)], "padding": bytes(100_000)}  # a small message is decoded on its arrival
+    async with open_node(service, listen="127.0.0.1:0", expect=1) as node:
+        with caller:
+            await node.call(put, "key", "given up", **fields)
+        await node.call(put, "key", "later", **fields)
+    assert begun == ["later"]
+
+
+async def test_a_predicate_of_a_pattern_stays_on_the_event_loop(weigh):
+    service, threads = Service("shop"), set()
+
+    def is_wanted(value):
+        threads.add(threading.current_thread())
+        return True
+
+    @service.on({"cmd": "count", "value": is_wanted})
+    async def count(request: Request, value: list[Point]) -> int:
+        return len(value)
+
+    weigh(-1)
+    async with open_node(service, listen="127.0.0.1:0", expect=1) as node:
+        assert await node.request({"ns": "shop", "cmd": "count", "value": POINTS}) == len(POINTS)
+    assert threads == {threading.current_thread()}
 
 
 def test_the_thread_works_under_asyncio(weigh):
