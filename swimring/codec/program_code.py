@@ -46,7 +46,7 @@ def runs_program_code(annotation: object) -> bool:
         except ConfigError:  # the type of a hidden field that is not stored
             return True
         if found is None:
-            if not (kind.__module__ in sys.stdlib_module_names or issubclass(kind, Enum)):
+            if not (kind.__module__.partition(".")[0] in sys.stdlib_module_names or issubclass(kind, Enum)):
                 return True
         elif found.runs_code or any(_is_computed(kind, one.name, one.factory) for one in found.fields):
             return True

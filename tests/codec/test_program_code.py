@@ -2,6 +2,7 @@
 
 import enum
 from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
@@ -87,6 +88,7 @@ PLAIN = [
     defaultdict[str, list[int]], Literal["a", 1], Annotated[int, Ge(0)], Annotated[str, Field(pattern="a")], Pair, Keys,
     Tree, Annotated[Tree, Stored], Attributes, data("Method", total=kept), model("Model"),
     model("Bounded", int, Field(0, ge=0)), model("Nested", list[Tree], Field(default_factory=list)),
+    Sequence[Tree], Mapping[str, int],
 ]  # fmt: skip
 WITH_CODE = [
     Checked, data("Nested", dict[str, Checked | None], None), data("Factory", UUID, field(default_factory=uuid4)),
