@@ -267,3 +267,19 @@ def test_an_opening_without_an_epoch_of_its_own_is_found(monkeypatch: pytest.Mon
 def test_a_hub_without_a_gap_after_a_partition_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Node, "partition_ended", None)
     assert any(run_simulation(lambda: run(cut_off), seed=seed).wrong() for seed in range(200))
+
+
+async def test_a_subscriber_that_waits_in_short_scopes_gets_no_error_when_the_owner_crashes(cluster, seed):
+    news = Topics("news", int, durable=True)
+    nodes = await cluster.start(3, news)
+    await cluster.settled()
+    owner = cluster.owner_of(str(partition_of("c", levels=2)))
+    node = next(one for one in nodes if one is not owner).node
+    await news.publish(node, "c", 1)
+    got = []
+    async with news.subscribe(node, "c", last=1) as messages:
+        owner.crash()
+        while not got:
+            with trio.move_on_after(0.03):
+                got.append(await anext(messages))
+    assert got == [Message("c", 1)]
