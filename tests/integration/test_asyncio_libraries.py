@@ -84,7 +84,7 @@ async def test_the_page_reads_from_postgres_and_a_cancelled_call_cancels_its_que
 
 @pytest.fixture
 def idle_loop():
-    """The loop that ``asyncio.get_event_loop`` returns. Without it, that function makes one that nobody closes."""
+    """Give ``asyncio.get_event_loop`` a loop to return. Otherwise it creates a loop that is never closed."""
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         asyncio.set_event_loop(loop)
         yield loop
