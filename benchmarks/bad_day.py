@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from swimring.testing import dice, run_simulation
-from tests.support.gossip_crowd import Crowd, collect_rarely, open_crowd
+from tests.support.membership.gossip_crowd import Crowd, collect_rarely, open_crowd
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,7 +11,7 @@ import argparse
 import resource
 
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.idle_cluster import YEAR, every_recipe, steps_of_sleep
+from tests.support.simulation.idle_cluster import YEAR, every_recipe, steps_of_sleep
 
 UNSKIPPED = 600
 

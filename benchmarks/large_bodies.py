@@ -20,7 +20,7 @@ from fastapi import Body, FastAPI
 
 from swimring import Request, Service, asgi
 from swimring.cli.garbage_collector import collect_less_often
-from tests.support.asgi_program import running_program
+from tests.support.web.asgi_program import running_program
 
 
 @dataclass

@@ -34,7 +34,7 @@ from swimring.swim import (
     tag_key,
 )
 from swimring.testing import PASS, Packet, Verdict, dice, run_simulation
-from tests.support.gossip_crowd import RESOLUTION, Crowd, CrowdMember, collect_rarely, host_of, open_crowd
+from tests.support.membership.gossip_crowd import RESOLUTION, Crowd, CrowdMember, collect_rarely, host_of, open_crowd
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence

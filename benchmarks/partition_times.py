@@ -13,7 +13,7 @@ import trio
 
 from swimring import Service
 from swimring.testing import SimNode, run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 SEEDS = range(20)
 

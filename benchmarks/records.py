@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring import Node, Request, Service, open_node
-from tests.support.postgres_server import run_postgres
+from tests.support.databases.postgres_server import run_postgres
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -24,7 +24,7 @@ import trio
 
 from swimring import Node, Request, Service
 from swimring.testing import SimulatedNetwork, open_sim_cluster, run_simulation
-from tests.support.gossip_crowd import open_crowd
+from tests.support.membership.gossip_crowd import open_crowd
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

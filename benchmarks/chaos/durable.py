@@ -19,8 +19,8 @@ from swimring.client import connect
 from swimring.identity import Fence
 from swimring.storage import Existing, Save, open_storage
 from swimring.testing import CounterModel, NotDecided, NotLinearizable, Operation, RecordedCall, check_linearizable
-from tests.support.network_namespaces import open_wires, why_not
-from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
+from tests.support.databases.postgres_server import NO_SERVER, find_programs, run_postgres
+from tests.support.system.network_namespaces import open_wires, why_not
 
 from .durable_service import put, size
 from .fleet import Broken, environment, free_addresses, open_fleet

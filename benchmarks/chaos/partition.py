@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring.swim import PROFILES
-from tests.support.network_namespaces import open_wires, why_not
+from tests.support.system.network_namespaces import open_wires, why_not
 
 from .fleet import Broken, open_fleet
 from .load_client import Asker, open_asker
@@ -18,7 +18,7 @@ from .scenarios import NODES, Found, Plan, failures
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tests.support.network_namespaces import Wires
+    from tests.support.system.network_namespaces import Wires
 
     from .fleet import Fleet
 

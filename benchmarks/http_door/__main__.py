@@ -26,7 +26,7 @@ from benchmarks.chaos.fleet import free_addresses
 from benchmarks.http_door.login import COOKIE
 from benchmarks.rpc.installation import ROOT, pip_install, versions
 from swimring.net import raise_descriptor_limit
-from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
+from tests.support.databases.postgres_server import NO_SERVER, find_programs, run_postgres
 
 HERE = Path(__file__).parent
 OURS, PEER = "swimring", "FastAPI on uvicorn"

@@ -16,7 +16,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from benchmarks.rpc.installation import ROOT, last_release_in, pip_install, versions
-from tests.support.postgres_server import run_postgres
+from tests.support.databases.postgres_server import run_postgres
 
 DBOS = "dbos==3.9.0"
 AT_A_TIME = (1, 32)

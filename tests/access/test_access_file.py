@@ -6,7 +6,7 @@ import pytest
 
 from swimring import ConfigError
 from swimring.access import read_access_file
-from tests.support.access_teams import ACCESS
+from tests.support.access.access_teams import ACCESS
 
 IDS = '[identities]\na = "spiffe://t/a"\n'
 

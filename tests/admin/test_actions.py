@@ -9,7 +9,7 @@ import pytest
 
 from swimring.admin.http import AdminActions, AdminRoutes, HttpRequest, create_routes, read_token
 from swimring.errors import ConfigError
-from tests.support.simulated_nodes import Shop, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, nodes_at, simulated
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from swimring.admin.config import ConfigFile, Kind, Option, Origin, find_file, parse_value, read_file, resolve
 from swimring.admin.options.config_sources import OPTIONS
 from swimring.errors import ConfigError
-from tests.support.command_runner import Run, run
+from tests.support.system.command_runner import Run, run
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -243,7 +243,7 @@ def test_a_port_or_a_name_may_be_a_number_in_the_file(folder: Path, run: Run) ->
     (folder / "swimring.toml").write_text("http = 8000\ndns = 8600\nzone = 1\n")
     shown = json.loads(run("config", "show", "--json")[1])
     assert (shown["http"], shown["dns"], shown["zone"]) == ("8000", "8600", "1")
-    assert run("config", "check", "tests.support.order_service:app")[0] == 0
+    assert run("config", "check", "tests.support.state.order_service:app")[0] == 0
 
 
 @pytest.mark.parametrize(

@@ -15,7 +15,7 @@ from swimring.admin.dns_server import _Server, open_dns_server
 from swimring.admin.dns_zone import MOST_RECORDS, DnsZone
 from swimring.recipes import Registry
 from swimring.testing import allow
-from tests.support.simulated_nodes import node_at, simulated
+from tests.support.simulation.simulated_nodes import node_at, simulated
 
 clock = time.process_time  # taken before a simulation replaces it
 SHOP, OTHER, REGISTRY = Service("Shop"), Service("eu.billing"), Registry("registry")

@@ -15,8 +15,8 @@ import trio.testing
 from swimring.admin.http import AdminRoutes, HttpRequest
 from swimring.admin.http.routes import MOST_PAGES
 from swimring.admin.http.server import SENT_WITHIN, HttpServer
-from tests.support.http_connection import Talk
-from tests.support.simulated_nodes import CheckedShop, Shop, hold, key_of, node_at, simulated
+from tests.support.simulation.simulated_nodes import CheckedShop, Shop, hold, key_of, node_at, simulated
+from tests.support.web.http_connection import Talk
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -21,7 +21,7 @@ from swimring.admin.http.server import (
     HttpServer,
     open_http,
 )
-from tests.support.http_connection import Talk, answer, talking
+from tests.support.web.http_connection import Talk, answer, talking
 
 
 async def test_requests_are_answered_one_after_the_other_on_one_connection() -> None:

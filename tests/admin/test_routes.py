@@ -12,8 +12,8 @@ from swimring import NodeView, Request, Service
 from swimring.admin.http import AdminRoutes, HttpRequest, Stage, open_admin
 from swimring.observe.metrics import Metrics
 from swimring.recipes import Run, Schedule
-from tests.support.free_ports import free_port
-from tests.support.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
+from tests.support.system.free_ports import free_port
 
 if TYPE_CHECKING:
     from swimring.admin.http import HttpResponse

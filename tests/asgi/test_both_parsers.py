@@ -15,7 +15,7 @@ import trio.testing
 
 from swimring.asgi import http_connection, request_head
 from swimring.asgi.request_head import read_head
-from tests.support.http_server import open_server
+from tests.support.web.http_server import open_server
 
 METHODS = [b"GET", b"POST", b"POST", b"PUT", b"DELETE", b"HEAD", b"OPTIONS", b"PATCH"]
 ODD_METHODS = [b"get", b"CONNECT", b"PRI", b"QUERY", b"M-SEARCH", b"BREW", b"SOURCE", b"DESCRIBE", b"\r\nGET", b"GET "]

@@ -24,8 +24,8 @@ from swimring.calls import outgoing_call
 from swimring.codec import containers
 from swimring.node import request_handler
 from swimring.rpc import inbound_calls
-from tests.support.asgi_program import running_program
-from tests.support.simulated_nodes import simulated
+from tests.support.simulation.simulated_nodes import simulated
+from tests.support.web.asgi_program import running_program
 
 
 @dataclass

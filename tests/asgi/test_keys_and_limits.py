@@ -11,9 +11,9 @@ from fastapi import Request as WebRequest
 from swimring import Channel, ConfigError, Reminder, Request, Service, asgi
 from swimring.recipes import KeyValue
 from swimring.testing import SimulatedDatabase
-from tests.support.asgi_program import running_program
-from tests.support.simulated_nodes import simulated
-from tests.support.web_shop import offered, program_of, shop, signed_in
+from tests.support.simulation.simulated_nodes import simulated
+from tests.support.web.asgi_program import running_program
+from tests.support.web.web_shop import offered, program_of, shop, signed_in
 
 notes = Service("notes")
 pages = notes.own_keys(list[str])

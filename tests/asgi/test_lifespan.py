@@ -24,10 +24,10 @@ from swimring.client import Mesh
 from swimring.errors import ConfigError
 from swimring.node import Node, open_node
 from swimring.service import NodeView, Service, TypedCaller
-from tests.support.asgi_program import ProgramFailed, RunningProgram, running_program
-from tests.support.hanging import HANGS
-from tests.support.simulated_nodes import Shop, simulated
-from tests.support.trio_thread import open_in_thread
+from tests.support.simulation.simulated_nodes import Shop, simulated
+from tests.support.suite.hanging import HANGS
+from tests.support.system.trio_thread import open_in_thread
+from tests.support.web.asgi_program import ProgramFailed, RunningProgram, running_program
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

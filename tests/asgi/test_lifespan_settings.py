@@ -8,8 +8,8 @@ from fastapi import FastAPI
 
 from swimring import asgi
 from swimring.builtin import NAMESPACE
-from tests.support.asgi_program import ProgramFailed, running_program
-from tests.support.simulated_nodes import Shop, node_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, node_at, simulated
+from tests.support.web.asgi_program import ProgramFailed, running_program
 
 SHOP = Shop()
 SECRET = "ab" * 32

@@ -13,8 +13,8 @@ from swimring import Request, Service, asgi
 from swimring.asgi import program_state
 from swimring.testing import open_simulated_network
 from tests.asgi.test_http_connection import both_ways, statuses
-from tests.support.http_server import open_server, read_all
-from tests.support.simulated_nodes import node_at
+from tests.support.simulation.simulated_nodes import node_at
+from tests.support.web.http_server import open_server, read_all
 
 app, cancelled = Service("notes"), []
 

@@ -29,11 +29,11 @@ from swimring.recipes import Cache, KeyValue, Locks, Schedule
 from swimring.state import call_ids
 from swimring.testing import allow
 from swimring.tracing import current_trace
-from tests.support import web_shop
-from tests.support.asgi_program import Event, running_program
-from tests.support.simulated_nodes import nodes_at, simulated
-from tests.support.trio_thread import open_in_thread
-from tests.support.web_shop import news, offered, people, prices, program_of, ran, shop, signed_in
+from tests.support.simulation.simulated_nodes import nodes_at, simulated
+from tests.support.system.trio_thread import open_in_thread
+from tests.support.web import web_shop
+from tests.support.web.asgi_program import Event, running_program
+from tests.support.web.web_shop import news, offered, people, prices, program_of, ran, shop, signed_in
 
 RECEIPT = {
     "id": str(UUID(int=7)), "item": "té\n", "price": "1.50", "at": "2020-01-01T00:00:00+01:00", "colour": "blue",

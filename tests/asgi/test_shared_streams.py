@@ -11,9 +11,9 @@ import trio
 from swimring import Channel, ConfigError, Request, Service, asgi
 from swimring.asgi import shared_streams
 from swimring.recipes import KeyValue
-from tests.support.asgi_program import Event, running_program
-from tests.support.simulated_nodes import simulated
-from tests.support.web_shop import program_of, signed_in
+from tests.support.simulation.simulated_nodes import simulated
+from tests.support.web.asgi_program import Event, running_program
+from tests.support.web.web_shop import program_of, signed_in
 
 
 class Board:

@@ -13,9 +13,9 @@ from swimring import CallError, Request, Service
 from swimring.asgi import shared_streams
 from swimring.asgi.program_state import publish
 from swimring.testing import current_seed, open_sim_cluster, run_simulation
-from tests.support.asgi_program import RunningProgram
-from tests.support.quick_profile import QUICK
-from tests.support.web_shop import program_of
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.web.asgi_program import RunningProgram
+from tests.support.web.web_shop import program_of
 
 
 class Scene:

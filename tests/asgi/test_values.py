@@ -24,11 +24,11 @@ from typing_extensions import TypedDict
 from swimring import Channel, Converted, Request, Service, Stored, asgi, upgrade
 from swimring.asgi import handler_fields
 from swimring.codec import json_values
-from tests.support.asgi_program import running_program
-from tests.support.changed_wallets import to_cents, to_euros
-from tests.support.drawn_types import ZONES, Drawn, draw_type
-from tests.support.simulated_nodes import simulated
-from tests.support.stored_values import Hashed, digest
+from tests.support.simulation.simulated_nodes import simulated
+from tests.support.values.changed_wallets import to_cents, to_euros
+from tests.support.values.drawn_types import ZONES, Drawn, draw_type
+from tests.support.values.stored_values import Hashed, digest
+from tests.support.web.asgi_program import running_program
 
 
 class Echo:

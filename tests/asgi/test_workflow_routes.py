@@ -11,7 +11,7 @@ from fastapi import FastAPI, Header, HTTPException
 from swimring import ConfigError, Request, Service, asgi, upgrade
 from swimring.asgi.program_state import publish
 from swimring.recipes import WorkflowRun, Workflows
-from tests.support.asgi_program import RunningProgram
+from tests.support.web.asgi_program import RunningProgram
 
 
 @dataclass

@@ -13,9 +13,9 @@ import trio
 from swimring.instrument import Instrument, Span
 from swimring.service import Service
 from swimring.testing import run_simulation
-from tests.support.quiescence import check_nothing_left
-from tests.support.settled_cluster import settled_cluster
-from tests.support.simulated_nodes import key_of, node_at, nodes_at, simulated
+from tests.support.simulation.quiescence import check_nothing_left
+from tests.support.simulation.settled_cluster import settled_cluster
+from tests.support.simulation.simulated_nodes import key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

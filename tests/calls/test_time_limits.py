@@ -10,7 +10,7 @@ import trio
 
 from swimring.errors import DeadlineExceeded, HandlerFailed
 from swimring.service import Service
-from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import serialization
 
 from swimring.certificates import Certificates, TlsMode
 from swimring.errors import ConfigError
-from tests.support.certificate_authority import LONG_AGO, Authority
+from tests.support.access.certificate_authority import LONG_AGO, Authority
 
 
 def serial(certificates: Certificates) -> int:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from swimring.cli.bench import CallStats, Load, LoadResult, Plan
 from swimring.errors import ConfigError, HandlerFailed, Unreachable
-from tests.support.command_runner import Run, run
+from tests.support.system.command_runner import Run, run
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

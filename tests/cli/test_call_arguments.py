@@ -13,7 +13,7 @@ import pytest
 from swimring import ConfigError
 from swimring.cli.call import parse_arguments
 from swimring.codec import Schemas, compile_validator
-from tests.support.value_types import Card, Cash, Rank, User
+from tests.support.values.value_types import Card, Cash, Rank, User
 
 
 def read(hint, text):

@@ -27,7 +27,7 @@ from swimring.errors import (
     SwimringError,
     Unreachable,
 )
-from tests.support.command_runner import Run, run
+from tests.support.system.command_runner import Run, run
 
 if TYPE_CHECKING:
     from pathlib import Path

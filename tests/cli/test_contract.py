@@ -8,8 +8,8 @@ import pytest
 
 from swimring import NotJoined, Request, Service
 from swimring.cli import contract
-from tests.support.command_runner import run
-from tests.support.processes import environment
+from tests.support.system.command_runner import run
+from tests.support.system.processes import environment
 
 __all__ = ["run"]
 

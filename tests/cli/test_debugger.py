@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring.cli.debugger import open_debugger_socket
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.slow
 

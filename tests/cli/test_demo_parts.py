@@ -17,7 +17,7 @@ from swimring.cli.demo.display import Display, Result, print_next, print_result
 from swimring.cli.demo.driver import read_secrets
 from swimring.errors import ConfigError
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.simulated_nodes import Shop
+from tests.support.simulation.simulated_nodes import Shop
 
 if TYPE_CHECKING:
     from pathlib import Path

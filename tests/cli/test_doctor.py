@@ -10,7 +10,7 @@ from swimring.cli.doctor_checks import clock_finding, mtu_findings, reach_findin
 from swimring.cli.gossip_ping import GossipPinger, PingReply
 from swimring.identity import Address
 from swimring.swim import Member, Metadata, Status
-from tests.support.command_runner import Run, run
+from tests.support.system.command_runner import Run, run
 
 __all__ = ["run"]
 

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from swimring.cli.app import app
-from tests.support.command_runner import Run, run
-from tests.support.command_table import ASKING, COMMANDS, NEEDED, options_of
+from tests.support.system.command_runner import Run, run
+from tests.support.system.command_table import ASKING, COMMANDS, NEEDED, options_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

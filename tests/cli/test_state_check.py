@@ -11,7 +11,7 @@ from swimring.codec import encode
 from swimring.mux import encode_failure
 from swimring.recipes.workflows.signatures import signature_of
 from swimring.state import LINK, STORED_ERROR
-from tests.support.command_runner import run
+from tests.support.system.command_runner import run
 
 __all__ = ["run"]
 

@@ -18,7 +18,7 @@ from swimring.recipes._shared.topic_log import MAX_ROWS, TopicLog
 from swimring.recipes.sets import SetRecord
 from swimring.recipes.workflows.run_state import RunState
 from swimring.state import StoredReminder
-from tests.support.planted_source import plant
+from tests.support.suite.planted_source import plant
 
 SAMPLE = Path(__file__).parents[1] / "storage/samples/export-1.jsonl"
 NAMES = st.text(max_size=4) | st.binary(max_size=4) | st.sampled_from(["$bytes", "$map", "$other"])

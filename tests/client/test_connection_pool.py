@@ -16,8 +16,8 @@ from swimring.client.connection_pool import ConnectionPool
 from swimring.errors import ConnectionLost, Unreachable
 from swimring.identity import Address, NodeId
 from swimring.mux import GoAwayCode, Limits
-from tests.support.hanging import HANGS
-from tests.support.minimal_nodes import Heard, tiny_cluster
+from tests.support.calls.minimal_nodes import Heard, tiny_cluster
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -16,7 +16,7 @@ from swimring.errors import ConfigError, MissingExtra, NotJoined
 from swimring.identity import Address
 from swimring.mux import TLS_MARK
 from swimring.net import SocketNetwork
-from tests.support.relay import CALLS, TLS, open_relay
+from tests.support.system.relay import CALLS, TLS, open_relay
 
 KEY, OTHER = bytes(range(32)), bytes([3]) * 32
 vault = Service("vault")

@@ -11,8 +11,8 @@ import pytest
 
 from swimring import Blocked, CircuitOpen, ConfigError, HandlerFailed, Instrument, Overloaded
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.minimal_nodes import ASK, tiny_cluster
+from tests.support.calls.minimal_nodes import ASK, tiny_cluster
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.anyio
 

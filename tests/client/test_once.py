@@ -10,10 +10,10 @@ from swimring.client import connect
 from swimring.errors import ConnectionLost
 from swimring.identity import CallId
 from swimring.swim import STATE_LEVEL
-from tests.support.minimal_nodes import ASK, key_of, never, tiny_cluster
+from tests.support.calls.minimal_nodes import ASK, key_of, never, tiny_cluster
 
 if TYPE_CHECKING:
-    from tests.support.minimal_nodes import Heard, TinyCluster, TinyNode
+    from tests.support.calls.minimal_nodes import Heard, TinyCluster, TinyNode
 
 pytestmark = pytest.mark.anyio
 

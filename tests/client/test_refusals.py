@@ -19,12 +19,12 @@ from swimring.errors import (
 from swimring.policies import RetryPolicy
 from swimring.service import Request, Service
 from swimring.swim import Status
-from tests.support.minimal_nodes import ASK, Heard, again, key_of, never, tiny_cluster, who
+from tests.support.calls.minimal_nodes import ASK, Heard, again, key_of, never, tiny_cluster, who
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
-    from tests.support.minimal_nodes import TinyNode
+    from tests.support.calls.minimal_nodes import TinyNode
 
 pytestmark = pytest.mark.anyio
 

@@ -18,8 +18,8 @@ from swimring.errors import NoSuchHandler, Overloaded
 from swimring.instrument import Instrument
 from swimring.observe.tracing import Tracing
 from swimring.tracing import Trace, current_trace
-from tests.support.hanging import HANGS
-from tests.support.minimal_nodes import ASK, Heard, greet, key_of, tiny_cluster, who
+from tests.support.calls.minimal_nodes import ASK, Heard, greet, key_of, tiny_cluster, who
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.anyio
 

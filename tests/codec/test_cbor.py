@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 
 from swimring.codec import MAX_DEPTH, decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-from tests.support.parameter_ids import parameter_id
+from tests.support.suite.parameter_ids import parameter_id
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

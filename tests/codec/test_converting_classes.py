@@ -21,7 +21,7 @@ from pydantic import (
 from swimring import Converted, LocalProtocolError
 from swimring.codec import RESULT, ShapeError, collecting_warnings, compile_validator
 from swimring.service import StateForm
-from tests.support.stored_values import Cents, Hashed, digest, read, received, sent, warnings, written
+from tests.support.values.stored_values import Cents, Hashed, digest, read, received, sent, warnings, written
 
 HASH = digest("tulip")
 

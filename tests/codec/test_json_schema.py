@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
 from swimring.codec import DIALECT, Schemas, ShapeError, compile_validator, decode, encode, json_form, register
-from tests.support.parameter_ids import parameter_id
+from tests.support.suite.parameter_ids import parameter_id
 
 from .test_compiler import MALFORMED, MISFITS, ROUND_TRIPS, Colour, Draft, Level, Line, Movie, Point, Tree
 

@@ -39,7 +39,7 @@ from swimring.codec import (
 )
 from swimring.recipes import Sets, SortedSets
 from swimring.service import StateForm
-from tests.support.stored_values import Cents, Hashed, digest, read, received, sent, warnings, written
+from tests.support.values.stored_values import Cents, Hashed, digest, read, received, sent, warnings, written
 
 T = TypeVar("T")
 MAKERS = {

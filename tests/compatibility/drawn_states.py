@@ -8,7 +8,7 @@ import random
 import sys
 
 from swimring.service import StateForm
-from tests.support.drawn_types import described, draw_class
+from tests.support.values.drawn_types import described, draw_class
 
 
 def report(seeds, stored):

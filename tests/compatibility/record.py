@@ -125,7 +125,7 @@ def describe_release(modules: dict[str, Any]) -> dict[str, Any]:
 def main() -> None:
     """Write a line for each name, with each of its distinct descriptions, the oldest first."""
     from tests.compatibility.conftest import RELEASES, extract
-    from tests.support.public_api import public_names
+    from tests.support.releases.public_api import public_names
 
     entries: dict[str, list[Any]] = {}
     for commit in RELEASES:

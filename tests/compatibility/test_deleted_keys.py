@@ -12,8 +12,8 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
-from tests.support.hanging import HANGS
-from tests.support.processes import environment
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["90218719"], indirect=True)]
 

@@ -11,9 +11,9 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT, extract
-from tests.support import stalled_transfers as program
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started
+from tests.support.releases import stalled_transfers as program
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment, started
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from swimring import Address, Instrument
 from swimring.discovery import StaticSeeds
 from swimring.instrument import Instruments
 from swimring.net import SocketNetwork
-from tests.support.public_api import breaking_changes, load, public_names
+from tests.support.releases.public_api import breaking_changes, load, public_names
 
 from .record import LIST, describe, describe_commands, describe_modules, describe_settings
 

@@ -15,8 +15,8 @@ import trio
 from swimring import HandlerFailed, Overloaded
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
-from tests.support import late_orders
-from tests.support.hanging import HANGS
+from tests.support.releases import late_orders
+from tests.support.suite.hanging import HANGS
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["9f41d487"], indirect=True)]
 

@@ -10,8 +10,8 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT, extract
-from tests.support.access_teams import ACCESS, SECRET, teams  # noqa: F401 - a fixture
-from tests.support.processes import Running, environment, started
+from tests.support.access.access_teams import ACCESS, SECRET, teams  # noqa: F401 - a fixture
+from tests.support.system.processes import Running, environment, started
 
 pytestmark = pytest.mark.slow
 

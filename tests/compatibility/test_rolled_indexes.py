@@ -9,9 +9,9 @@ import trio
 from swimring import Service, open_node
 from swimring.client import connect
 from tests.compatibility.conftest import extract
-from tests.support.fail_over import open_nodes
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started
+from tests.support.databases.fail_over import open_nodes
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment, started
 
 PROGRAM = """
 from dataclasses import dataclass

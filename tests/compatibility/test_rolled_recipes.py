@@ -15,7 +15,7 @@ import trio
 from swimring import open_node
 from tests.compatibility import recipe_load
 from tests.compatibility.conftest import RELEASES, ROOT, extract
-from tests.support.processes import Running, environment
+from tests.support.system.processes import Running, environment
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -12,9 +12,9 @@ from swimring import StateUnavailable
 from swimring.ownership.durable import clean_up
 from swimring.storage import open_storage
 from tests.compatibility.conftest import RELEASES, extract
-from tests.support import notebooks
-from tests.support.fail_over import open_nodes, refusal_of
-from tests.support.processes import environment, started, swimring
+from tests.support.databases.fail_over import open_nodes, refusal_of
+from tests.support.releases import notebooks
+from tests.support.system.processes import environment, started, swimring
 
 PROGRAM = Path(notebooks.__file__).read_text()
 KEYS = [f"k{number:02}" for number in range(20)]

@@ -12,7 +12,7 @@ import trio
 from swimring import open_node
 from swimring.client import connect
 from tests.compatibility.conftest import RELEASES, ROOT, extract
-from tests.support.processes import Running, environment
+from tests.support.system.processes import Running, environment
 
 KEY = "07" * 32
 NODE = """

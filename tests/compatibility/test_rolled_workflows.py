@@ -11,10 +11,10 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.conftest import extract
-from tests.support import rolled_runs
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started
-from tests.support.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent
+from tests.support.releases import rolled_runs
+from tests.support.releases.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment, started
 
 PROGRAM = Path(rolled_runs.__file__).read_text()
 BEFORE_WINTER = Meeting(datetime(2030, 10, 24, 9, tzinfo=ZoneInfo("Europe/Berlin")))

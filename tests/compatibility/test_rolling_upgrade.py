@@ -14,14 +14,14 @@ import trio
 from examples.ticker import prices
 from swimring.client import connect
 from swimring.errors import InvalidRequest
-from tests.support.hanging import HANGS
-from tests.support.processes import Running, environment, started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import Running, environment, started
 
 if TYPE_CHECKING:
     from swimring.client import Mesh
 
 ROOT = Path(__file__).parents[2]
-COUNTER = ROOT / "tests/support/memory_counter.py"
+COUNTER = ROOT / "tests/support/releases/memory_counter.py"
 KEYS = 24
 
 

@@ -10,7 +10,7 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["90218719"], indirect=True)]
 

@@ -9,8 +9,8 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
-from tests.support.hanging import HANGS
-from tests.support.processes import started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import started
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -23,7 +23,8 @@ async def test_a_second_node_of_today_stops_and_the_released_one_goes_on(release
         living = await start(stack, release, "two", await first.wait_address())
         second = await stack.enter_async_context(
             started(
-                "run", str(ROOT / "tests/support/memory_counter.py:app"), "--name", "two", "--cluster", "rolled",
+                "run", str(ROOT / "tests/support/releases/memory_counter.py:app"), "--name", "two",
+                "--cluster", "rolled",
                 "--listen", "127.0.0.1:0", "--join", await first.wait_address(), "--admin", "off",
             )
         )  # fmt: skip

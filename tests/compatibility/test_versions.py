@@ -9,8 +9,8 @@ import trio
 import swimring
 from swimring.builtin import version_in
 from tests.compatibility.test_rolling_upgrade import ROOT, start
-from tests.support import processes
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
+from tests.support.system import processes
 
 
 def test_the_changelog_names_the_version_of_the_package():

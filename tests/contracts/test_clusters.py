@@ -13,7 +13,7 @@ import trio
 from swimring import Node, Request, Service
 from swimring.errors import ConfigError
 from swimring.testing import Cluster, Outcome, RealNode, open_real_cluster, open_sim_cluster, run_simulation
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from swimring.service import NodeView

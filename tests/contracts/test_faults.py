@@ -35,9 +35,9 @@ from swimring.testing import (
 from swimring.testing.clusters.cluster_faults import Faults
 from swimring.testing.clusters.relayed_machine import RelayedNetwork
 from swimring.testing.clusters.skips import ONLY_SIMULATED
-from tests.support.hanging import HANGS
-from tests.support.pytest_process import ROOT
-from tests.support.tcp_postgres import tcp_postgres
+from tests.support.databases.tcp_postgres import tcp_postgres
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import ROOT
 
 __all__ = ["tcp_postgres"]
 SEED = 3

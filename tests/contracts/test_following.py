@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from swimring.errors import InvalidRequest
-from tests.support.contract_service import TooMuch, breaking, count, echo, forever, raise_level, watch
+from tests.support.calls.contract_service import TooMuch, breaking, count, echo, forever, raise_level, watch
 
 from .test_calling import anyio_backend, cluster, entered, side
 

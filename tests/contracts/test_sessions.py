@@ -18,8 +18,8 @@ from swimring.mux import Limits, Secret
 from swimring.net import SocketNetwork, TlsStream, accept_tls
 from swimring.rpc import DirectPeer, IncomingCall, OutgoingCall, open_connection
 from swimring.rpc.loopback import pipe
-from tests.support.certificate_authority import Authority
-from tests.support.hanging import HANGS
+from tests.support.access.certificate_authority import Authority
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from swimring.testing import open_simulated_network, run_simulation
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the simulation follows Linux")
 

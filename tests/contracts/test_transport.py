@@ -20,7 +20,7 @@ from trio.testing import (
 from swimring.identity import Address
 from swimring.net import Binding, Network, SocketNetwork
 from swimring.testing import open_simulated_network, run_simulation
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 Pair: TypeAlias = tuple[trio.abc.HalfCloseableStream, trio.abc.HalfCloseableStream]
 

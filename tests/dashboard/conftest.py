@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.webdriver import MISSING
+from tests.support.web.webdriver import MISSING
 
 
 @pytest.fixture(autouse=True, scope="session")

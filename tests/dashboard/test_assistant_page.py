@@ -7,10 +7,10 @@ import trio
 
 from examples.assistant import chats, model
 from swimring.client import connect
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.web_workers import serving_workers, wait_members
-from tests.support.webdriver import open_browser
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.web.web_workers import serving_workers, wait_members
+from tests.support.web.webdriver import open_browser
 
 ASK = "document.getElementById('text').value = arguments[0]; document.getElementById('form').requestSubmit()"
 ANSWERS = "[...document.querySelectorAll('.answer')].map((one) => one.textContent)"

@@ -12,17 +12,17 @@ import pytest
 import trio
 
 from swimring import Blocked
-from tests.support.dashboard_cluster import TOKEN, customers, shops
-from tests.support.dashboard_service import closed, read
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, running, swimring_json
-from tests.support.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
+from tests.support.monitoring.dashboard_cluster import TOKEN, customers, shops
+from tests.support.monitoring.dashboard_service import closed, read
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import EXAMPLES, running, swimring_json
+from tests.support.web.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from swimring.node import Node
-    from tests.support.dashboard_cluster import Cluster
+    from tests.support.monitoring.dashboard_cluster import Cluster
 
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 READY = """

@@ -2,9 +2,9 @@
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.pytest_process import run_pytest
-from tests.support.webdriver import RIGHT, open_browser
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import run_pytest
+from tests.support.web.webdriver import RIGHT, open_browser
 
 FAILS = """
 import trio

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import trio
 
-from tests.support import calling_services
-from tests.support.hanging import HANGS
-from tests.support.processes import running
-from tests.support.webdriver import open_browser
+from tests.support.calls import calling_services
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import running
+from tests.support.web.webdriver import open_browser
 
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 ARROWS = """

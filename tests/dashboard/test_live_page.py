@@ -9,14 +9,14 @@ from pathlib import Path
 import trio
 
 from swimring.client import connect
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import started, swimring
-from tests.support.web_shop import news, prices
-from tests.support.web_workers import serving_workers, wait_members
-from tests.support.webdriver import open_browser
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import started, swimring
+from tests.support.web.web_shop import news, prices
+from tests.support.web.web_workers import serving_workers, wait_members
+from tests.support.web.webdriver import open_browser
 
-SHOP = "tests.support.web_shop"
+SHOP = "tests.support.web.web_shop"
 EXACT = """
 const done = arguments[0];
 import("/api/live.js").then(async ({ call }) => {

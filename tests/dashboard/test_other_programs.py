@@ -7,11 +7,11 @@ from pathlib import Path
 
 import trio
 
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, running
-from tests.support.web_workers import serving_workers
-from tests.support.webdriver import open_browser
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import environment, running
+from tests.support.web.web_workers import serving_workers
+from tests.support.web.webdriver import open_browser
 
 GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
 CHECKS = """
@@ -100,7 +100,7 @@ from fastapi.middleware.cors import CORSMiddleware
 from fastapi.responses import HTMLResponse
 
 from swimring import asgi
-from tests.support.web_shop import prices, shop
+from tests.support.web.web_shop import prices, shop
 
 services = shop, prices
 
@@ -165,9 +165,9 @@ async def test_a_page_of_an_allowed_origin_sends_its_cookie_if_it_asks_for_that(
 
 
 async def test_schemathesis_gets_no_server_error_and_only_documented_answers(tmp_path):
-    options = "--cluster", "fuzzed", "--join", "127.0.0.1:1", "--http", "0", "--web", "tests.support.web_shop:web"
+    options = "--cluster", "fuzzed", "--join", "127.0.0.1:1", "--http", "0", "--web", "tests.support.web.web_shop:web"
     with trio.fail_after(HANGS):
-        async with running("tests.support.web_shop:offered", *options) as node:
+        async with running("tests.support.web.web_shop:offered", *options) as node:
             url = re.search(r"http://127\.0\.0\.1:\d+", await node.wait_said("answers HTTP"))[0]
             (tmp_path / "schemathesis.toml").write_text(CHECKS)
             command = f"schemathesis run {url}/openapi.json --phases fuzzing --max-examples 15 --seed 1"

@@ -9,10 +9,10 @@ import trio
 
 from examples.shared_board import Person, lines, people
 from swimring.client import connect
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.web_workers import serving_workers, wait_members
-from tests.support.webdriver import open_browser
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.web.web_workers import serving_workers, wait_members
+from tests.support.web.webdriver import open_browser
 
 DRAW = """
 const canvas = document.getElementById("canvas"), edge = canvas.getBoundingClientRect();

@@ -8,12 +8,12 @@ from pathlib import Path
 import trio
 
 from swimring.client import connect
-from tests.support import workflow_service
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, running, started
-from tests.support.webdriver import open_browser
-from tests.support.workflow_shop import wait_stuck
+from tests.support.recipes import workflow_service
+from tests.support.recipes.workflow_shop import wait_stuck
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import EXAMPLES, running, started
+from tests.support.web.webdriver import open_browser
 
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 SHOWS = "const found = document.querySelector(arguments[0]); return found?.innerText.includes(arguments[1])"

@@ -21,7 +21,7 @@ from swimring.identity import Address
 from swimring.net import SocketNetwork, SystemHost
 from swimring.node import open_node
 from swimring.swim import MemberJoined, Profile
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -13,7 +13,7 @@ from tempfile import mkdtemp
 import atheris
 
 with atheris.instrument_imports(include=["swimring"]):
-    from tests.support.fuzz_targets import GREETING, TARGETS
+    from tests.support.wire.fuzz_targets import GREETING, TARGETS
 
 
 def main() -> None:

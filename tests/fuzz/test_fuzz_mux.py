@@ -13,7 +13,7 @@ from swimring.identity import NodeId
 from swimring.mux import CallHeader, Hello, Limits, Phase, Session, cluster_digest, decode_failure, decode_fields
 from swimring.mux.call_header import split_request
 from swimring.service import BUILT_IN, UNDECLARED
-from tests.support.frame_strategies import bodies, frames, values
+from tests.support.wire.frame_strategies import bodies, frames, values
 
 LIMITS = Limits(streams=50)
 HELLO = Hello(node=NodeId("b", 1), cluster=cluster_digest("test"), limits=LIMITS).to_bytes()

@@ -22,7 +22,7 @@ from swimring.net import SocketNetwork
 from swimring.node import Node, open_node
 from swimring.swim import Envelope, Ping, State, decode_datagram, encode_datagram, encode_frame, tag_key
 from swimring.testing import open_simulated_network, run_simulation
-from tests.support.simulated_nodes import PORT, Shop, key_of, living_tasks, node_at
+from tests.support.simulation.simulated_nodes import PORT, Shop, key_of, living_tasks, node_at
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable

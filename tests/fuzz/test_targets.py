@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.frame_strategies import frames
-from tests.support.fuzz_targets import GREETING, TARGETS
-from tests.support.hypothesis_profiles import examples
+from tests.support.suite.hypothesis_profiles import examples
+from tests.support.wire.frame_strategies import frames
+from tests.support.wire.fuzz_targets import GREETING, TARGETS
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,11 +23,11 @@ from swimring.instrument import Instruments
 from swimring.mux.frames import MAGIC
 from swimring.net import StreamListener
 from swimring.node.protocol_switch import IDENTIFY_WITHIN, ProtocolHandler, ProtocolSwitch
-from tests.support.certificate_authority import Authority
-from tests.support.frame_strategies import frames
-from tests.support.fuzz_targets import GREETING
-from tests.support.hypothesis_profiles import examples
-from tests.support.rpc_endpoints import PATIENT, Witness, open_end, open_wires
+from tests.support.access.certificate_authority import Authority
+from tests.support.calls.rpc_endpoints import PATIENT, Witness, open_end, open_wires
+from tests.support.suite.hypothesis_profiles import examples
+from tests.support.wire.frame_strategies import frames
+from tests.support.wire.fuzz_targets import GREETING
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

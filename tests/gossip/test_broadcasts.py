@@ -12,7 +12,7 @@ from swimring.gossip import Missed
 from swimring.security import Keyring
 from swimring.swim import REMEMBERED, Broadcast, Metadata, Profile, Status
 from swimring.testing import PASS, Packet, PacketKind, Verdict
-from tests.support.gossip_nodes import ears_of, open_cluster, queued, simulated
+from tests.support.membership.gossip_nodes import ears_of, open_cluster, queued, simulated
 
 LAN = Profile.lan()
 RARELY = dataclasses.replace(LAN, push_pull_interval=3600)

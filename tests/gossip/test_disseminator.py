@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring.swim import Metadata, Profile, Status
-from tests.support.gossip_nodes import open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import open_cluster, record_of, simulated
 
 LAN = Profile.lan()
 

@@ -25,7 +25,7 @@ from swimring.swim import (
     Status,
 )
 from swimring.testing import PacketKind, Verdict
-from tests.support.gossip_nodes import PORT, Rule, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, Rule, open_cluster, record_of, simulated
 
 LOCAL, LAN = Profile.local(), Profile.lan()
 

@@ -28,12 +28,12 @@ from swimring.swim import (
     tag_key,
 )
 from swimring.testing import Latency, PacketKind, Verdict
-from tests.support.gossip_nodes import PORT, Rule, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, Rule, open_cluster, record_of, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from tests.support.gossip_nodes import Cluster, GossipNode
+    from tests.support.membership.gossip_nodes import Cluster, GossipNode
 
 LAN = Profile.lan()
 KEY = tag_key("test")

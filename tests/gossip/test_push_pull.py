@@ -29,7 +29,7 @@ from swimring.swim import (
     tag_key,
 )
 from swimring.testing import PacketKind, Verdict
-from tests.support.gossip_nodes import PORT, Cluster, GossipNode, Rule, open_cluster, simulated
+from tests.support.membership.gossip_nodes import PORT, Cluster, GossipNode, Rule, open_cluster, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring.swim import Profile, Status
-from tests.support.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
+from tests.support.membership.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
 
 LAN = Profile.lan()
 RARELY = replace(LAN, push_pull_interval=3600)

@@ -28,7 +28,7 @@ from swimring.swim import (
     encode_frame,
     tag_key,
 )
-from tests.support.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
 
 LAN = Profile.lan()
 KEY = tag_key("test")

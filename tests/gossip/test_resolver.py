@@ -16,7 +16,7 @@ from swimring.net import SocketNetwork
 from swimring.security import Keyring
 from swimring.swim import Envelope, Gossip, Ping, Profile, Rumour, Status, encode_datagram, tag_key
 from swimring.testing import HostNetwork
-from tests.support.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
 
 LOCAL = Profile.local()
 STUCK = "stuck.example"

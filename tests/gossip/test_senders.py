@@ -24,10 +24,10 @@ from swimring.swim import (
     encode_datagram,
     tag_key,
 )
-from tests.support.gossip_nodes import PORT, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, open_cluster, record_of, simulated
 
 if TYPE_CHECKING:
-    from tests.support.gossip_nodes import Cluster, GossipNode
+    from tests.support.membership.gossip_nodes import Cluster, GossipNode
 
 RARELY = replace(Profile.lan(), push_pull_interval=3600, heal_interval=3600)
 KEY = tag_key("test")

@@ -24,7 +24,7 @@ from swimring.swim import (
     tag_key,
 )
 from swimring.testing import PacketKind, Verdict
-from tests.support.gossip_nodes import PORT, Cluster, Rule, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, Cluster, Rule, open_cluster, record_of, simulated
 
 LAN = Profile.lan()
 KEY = tag_key("test")

@@ -8,7 +8,7 @@ import trio
 from swimring.errors import NameConflict
 from swimring.gossip.gossiper import supervise
 from swimring.instrument import Instruments
-from tests.support.gossip_nodes import Recorder, simulated
+from tests.support.membership.gossip_nodes import Recorder, simulated
 
 
 @simulated

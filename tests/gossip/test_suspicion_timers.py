@@ -12,8 +12,8 @@ from swimring.gossip.observed_membership import ObservedMembership
 from swimring.gossip.suspicion_timers import SuspicionTimers
 from swimring.instrument import Instruments
 from swimring.swim import Profile, Rumour, Status
-from tests.support.gossip_nodes import Recorder, simulated
-from tests.support.members import member, membership
+from tests.support.membership.gossip_nodes import Recorder, simulated
+from tests.support.membership.members import member, membership
 
 
 @simulated

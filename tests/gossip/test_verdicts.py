@@ -21,7 +21,7 @@ from swimring.swim import (
     encode_datagram,
     tag_key,
 )
-from tests.support.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
+from tests.support.membership.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
 
 LOCAL = Profile.local()
 KEY = tag_key("test")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pytest_process import run_pytest
+from tests.support.suite.pytest_process import run_pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(page for page in (ROOT / "docs" / "howto").glob("*.md") if "```python" in page.read_text())

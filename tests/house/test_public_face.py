@@ -16,7 +16,7 @@ import trio
 import swimring
 from examples.hello import app as hello
 from examples.hello import greet
-from tests.support.pytest_process import run_pytest
+from tests.support.suite.pytest_process import run_pytest
 
 ROOT = Path(__file__).parents[2]
 

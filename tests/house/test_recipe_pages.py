@@ -12,7 +12,7 @@ import trio
 
 import swimring
 from swimring.testing import SimulatedDatabase, open_simulated_network, run_simulation
-from tests.support.simulated_nodes import node_at
+from tests.support.simulation.simulated_nodes import node_at
 
 PAGES = Path(__file__).parents[2] / "docs" / "recipes"
 PRINTED = {

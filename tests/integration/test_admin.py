@@ -13,8 +13,8 @@ import trio
 from hatchling.builders.wheel import WheelBuilder
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, running
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, running
 
 
 async def get(url: str, path: str) -> tuple[int, bytes]:

@@ -13,9 +13,9 @@ import trio
 import trustme
 from trio_websocket import open_websocket
 
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import running, started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import running, started
 
 GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.lab_service import LAB
-from tests.support.processes import HELLO, in_terminal, running, swimring
+from tests.support.calls.lab_service import LAB
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, in_terminal, running, swimring
 
 if TYPE_CHECKING:
     from pathlib import Path

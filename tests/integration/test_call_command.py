@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import Running, environment, running, swimring
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import Running, environment, running, swimring
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

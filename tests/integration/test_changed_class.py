@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from swimring import open_node
-from tests.support.changed_wallets import DEPLOYS, program
-from tests.support.hanging import HANGS
-from tests.support.processes import swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import swimring_json
+from tests.support.values.changed_wallets import DEPLOYS, program
 
 ADD = {"ns": "wallets", "cmd": "add", "key": "ada"}
 

@@ -11,8 +11,8 @@ import pytest
 import trio
 
 from benchmarks.chaos.durable import find_violations
-from tests.support.hanging import HANGS
-from tests.support.processes import environment
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment
 
 ROOT = Path(__file__).parents[2]
 

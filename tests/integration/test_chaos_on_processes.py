@@ -13,8 +13,8 @@ import sys
 
 import pytest
 
-from tests.support.pytest_process import ENVIRONMENT, PYTEST, ROOT
-from tests.support.tcp_postgres import tcp_postgres
+from tests.support.databases.tcp_postgres import tcp_postgres
+from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, ROOT
 
 __all__ = ["tcp_postgres"]
 pytestmark = pytest.mark.slow

@@ -9,8 +9,7 @@ import pytest
 
 from swimring.client import connect
 from swimring.errors import ConfigError, HandlerFailed
-from tests.support.hanging import HANGS
-from tests.support.lab_service import (
+from tests.support.calls.lab_service import (
     LAB,
     TooMuch,
     divide,
@@ -22,7 +21,8 @@ from tests.support.lab_service import (
     wait_until,
     where,
 )
-from tests.support.processes import address_in, ring_of
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import address_in, ring_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

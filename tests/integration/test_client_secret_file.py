@@ -7,7 +7,7 @@ import trio
 
 from swimring import ConfigError, Request, Service
 from swimring.client import connect
-from tests.support.fail_over import open_nodes
+from tests.support.databases.fail_over import open_nodes
 
 app = Service("hello")
 

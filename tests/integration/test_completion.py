@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, Serving, Terminal, environment, in_terminal, nodes_of
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, Serving, Terminal, environment, in_terminal, nodes_of
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -24,8 +24,8 @@ import trio
 
 from swimring.builtin import describe
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment, started
 
 if TYPE_CHECKING:
     from swimring.identity import Address

@@ -13,8 +13,8 @@ import trio
 from swimring import Request, Service, issue_certificate
 from swimring.client import connect
 from tests.compatibility.conftest import ROOT, extract
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started, swimring
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import environment, started, swimring
 
 pytestmark = pytest.mark.slow
 

@@ -10,9 +10,9 @@ import trio
 
 from swimring import Node, open_node
 from swimring.client import Mesh, connect
-from tests.support.hanging import HANGS
-from tests.support.memory_counter import add, read
-from tests.support.processes import Running, running
+from tests.support.releases.memory_counter import add, read
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import Running, running
 
 COUNTER = Path(__file__).parents[2] / "examples" / "counter.py"
 KEYS = [f"c{number}" for number in range(30)]
@@ -20,7 +20,7 @@ KEYS = [f"c{number}" for number in range(30)]
 
 async def start(stack: AsyncExitStack, cluster: str, name: str, join: str) -> Running:
     options = ("--cluster", cluster, "--name", name, "--join", join)
-    node = await stack.enter_async_context(running("tests.support.memory_counter:app", *options))
+    node = await stack.enter_async_context(running("tests.support.releases.memory_counter:app", *options))
     await node.wait_address()
     return node
 

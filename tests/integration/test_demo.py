@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import started, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import started, swimring_json
 
 ROOT = Path(__file__).parents[2]
 

@@ -14,11 +14,11 @@ import pytest
 import trio
 
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, STUCK, environment, in_terminal, started, swimring, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, STUCK, environment, in_terminal, started, swimring, swimring_json
 
 if TYPE_CHECKING:
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 
 COUNTER = """

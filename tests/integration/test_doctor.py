@@ -16,10 +16,10 @@ import trio
 from swimring import Service
 from swimring.net import SystemHost
 from swimring.node import open_node
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.network_namespaces import Wires, open_tunnel, open_wires, why_not
-from tests.support.processes import HELLO, running, started, swimring
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.network_namespaces import Wires, open_tunnel, open_wires, why_not
+from tests.support.system.processes import HELLO, running, started, swimring
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence

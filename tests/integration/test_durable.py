@@ -9,8 +9,8 @@ from contextlib import closing
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, environment, running, started, swimring, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import EXAMPLES, environment, running, started, swimring, swimring_json
 
 COUNTER = f"{EXAMPLES / 'counter.py'}:app"
 ALONE = ("--admin", "off", "--join", "127.0.0.1:1")

@@ -11,7 +11,7 @@ from typing import Any
 
 from opentelemetry.proto.trace.v1.trace_pb2 import Span
 
-from tests.support.span_collector import receiving
+from tests.support.monitoring.span_collector import receiving
 
 ROOT = Path(__file__).parents[2]
 

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from tests.simulation.workflows.test_starts import Meters
-from tests.support.command_runner import run
-from tests.support.fail_over import open_nodes
+from tests.support.databases.fail_over import open_nodes
+from tests.support.system.command_runner import run
 
 __all__ = ["run"]
 

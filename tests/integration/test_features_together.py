@@ -20,10 +20,10 @@ import pytest
 
 from swimring import Service, recipes
 from tests.compatibility.conftest import RELEASES, ROOT, extract
-from tests.support import crossed_features
-from tests.support.crossed_features import CASES, FEATURES, IN_LAST_RELEASE, digest, services
-from tests.support.processes import environment
-from tests.support.ways_to_call import WAYS, WITHIN, open_ways
+from tests.support.calls.ways_to_call import WAYS, WITHIN, open_ways
+from tests.support.recipes import crossed_features
+from tests.support.recipes.crossed_features import CASES, FEATURES, IN_LAST_RELEASE, digest, services
+from tests.support.system.processes import environment
 
 pytestmark = pytest.mark.slow
 

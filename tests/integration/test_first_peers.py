@@ -7,8 +7,8 @@ from pathlib import Path
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import running
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import running
 
 HELLO = f"{Path(__file__).parents[2] / 'examples' / 'hello.py'}:app"
 

@@ -5,8 +5,8 @@ import trio
 
 from swimring.cli.garbage_collector import THRESHOLD
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import running
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import running
 
 PROGRAM = """
 import gc

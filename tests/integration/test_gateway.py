@@ -16,9 +16,9 @@ from examples.ticker import app as ticker
 from swimring.asgi import event_streams
 from swimring.instrument import Instrument
 from swimring.node import open_node
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES
-from tests.support.trio_thread import open_in_thread
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import EXAMPLES
+from tests.support.system.trio_thread import open_in_thread
 
 uvicorn = pytest.importorskip("uvicorn", reason="the FastAPI example needs uvicorn")
 pytest.importorskip("fastapi", reason="the FastAPI example needs FastAPI")

@@ -18,15 +18,15 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.network_namespaces import Wires, open_wires, why_not
-from tests.support.processes import environment, started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.network_namespaces import Wires, open_wires, why_not
+from tests.support.system.processes import environment, started
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from contextlib import AbstractAsyncContextManager
 
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs" / "howto"

@@ -12,9 +12,9 @@ import trio
 
 from swimring.client import connect
 from swimring.recipes import Schedule
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, Running, address_in, started
-from tests.support.web_workers import wait_members
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import EXAMPLES, Running, address_in, started
+from tests.support.web.web_workers import wait_members
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

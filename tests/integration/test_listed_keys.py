@@ -9,9 +9,9 @@ import pytest
 from swimring.cli.app import app
 from swimring.client import Mesh, connect_blocking
 from swimring.identity import key_bytes
-from tests.support.command_runner import run  # noqa: F401 - a fixture
-from tests.support.listed_keys import count, flows, nap
-from tests.support.processes import nodes_of
+from tests.support.state.listed_keys import count, flows, nap
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
+from tests.support.system.processes import nodes_of
 
 ORDINARY = ["-100123", "-1.5", "می\u200cخورم", "👩\u200d💻", '"ada"', "42", "null"]
 PIECES = [*'"\\- \n\të\u2028\u200c1e@=', "\\n", "\\x41", "--json", "[red]"]
@@ -20,7 +20,7 @@ PIECES = [*'"\\- \n\të\u2028\u200c1e@=', "\\n", "\\x41", "--json", "[red]"]
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
     options = ["--storage", str(tmp_path_factory.mktemp("listed") / "keys.sqlite")]
-    with nodes_of("tests.support.listed_keys:services", {"a": options}, cluster=f"listed-{os.getpid()}") as nodes:
+    with nodes_of("tests.support.state.listed_keys:services", {"a": options}, cluster=f"listed-{os.getpid()}") as nodes:
         yield nodes["a"].address
 
 

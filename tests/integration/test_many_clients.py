@@ -8,8 +8,8 @@ import trio
 
 from swimring.identity import Address, NodeId
 from swimring.mux import Limits, Session
-from tests.support.hanging import HANGS
-from tests.support.processes import started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import started
 
 CLIENTS = 1_100
 
@@ -18,7 +18,7 @@ async def test_a_node_serves_more_clients_than_the_usual_limit_of_descriptors() 
     own, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 4 * CLIENTS), hard))
     usual = ("sh", "-c", 'ulimit -S -n 1024; exec "$@"', "sh")
-    arguments = ("run", "tests.support.contract_service:app", "--listen", "127.0.0.1:0", "--admin", "off")
+    arguments = ("run", "tests.support.calls.contract_service:app", "--listen", "127.0.0.1:0", "--admin", "off")
     greeted = 0
 
     async def greet(number: int, address: Address, *, task_status: trio.TaskStatus[None]) -> None:

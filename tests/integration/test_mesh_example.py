@@ -13,10 +13,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started
-from tests.support.pytest_process import run_pytest
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import run_pytest
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import environment, started
 
 pytestmark = pytest.mark.slow
 

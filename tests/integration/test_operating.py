@@ -15,14 +15,14 @@ import trio
 from swimring import Service, open_node
 from swimring.builtin import describe
 from swimring.swim import Profile
-from tests.support.hanging import HANGS
-from tests.support.processes import in_terminal, swimring, swimring_json, three
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import in_terminal, swimring, swimring_json, three
 
 if TYPE_CHECKING:
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 
-COUNTER = "tests.support.memory_counter:app"
+COUNTER = "tests.support.releases.memory_counter:app"
 
 
 async def takes(node: Running) -> dict[str, tuple[str, str]]:

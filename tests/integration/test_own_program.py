@@ -7,8 +7,8 @@ import sys
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import started
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import started
 
 PROGRAM = """
 import trio, trio.testing

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import open_node
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 PAGE = (Path(__file__).parents[2] / "docs" / "howto" / "work-beside-your-tables.md").read_text()
 

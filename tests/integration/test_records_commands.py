@@ -10,9 +10,9 @@ import pytest
 from swimring import Record
 from swimring.cli import state_find
 from swimring.client import connect, connect_blocking
-from tests.support.command_runner import run  # noqa: F401 - a fixture
-from tests.support.durable_chats import Chat, served
-from tests.support.processes import nodes_of
+from tests.support.state.durable_chats import Chat, served
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
+from tests.support.system.processes import nodes_of
 
 SAMPLE = Path(__file__).parents[1] / "storage/samples/export-2.jsonl"
 HEADER, EMPTY, MESSAGES, UNDECLARED, KEY, END = SAMPLE.read_text().splitlines()
@@ -22,7 +22,7 @@ CLUSTER = f"records-{os.getpid()}"
 @pytest.fixture(scope="module")
 def address(tmp_path_factory):
     storage = ["--storage", str(tmp_path_factory.mktemp("records") / "chats.sqlite")]
-    with nodes_of("tests.support.durable_chats:app", {"a": storage, "b": storage}, cluster=CLUSTER) as nodes:
+    with nodes_of("tests.support.state.durable_chats:app", {"a": storage, "b": storage}, cluster=CLUSTER) as nodes:
         yield nodes["a"].address
 
 
@@ -103,10 +103,10 @@ def test_a_key_without_records_replaces_those_of_the_key_that_exists(state):
 
 
 def test_check_tries_the_records_with_their_class(run, tmp_path):  # noqa: F811 - the fixture
-    _, out, err = run("state", "check", "tests.support.durable_chats:app", str(SAMPLE))
+    _, out, err = run("state", "check", "tests.support.state.durable_chats:app", str(SAMPLE))
     assert (out, "does not declare its records undeclared" in err) == ("checked 2 keys, problems: 1\n", True)
     (file := tmp_path / "file").write_text(SAMPLE.read_text().replace('"there"', "5"))
-    status, _, err = run("state", "check", "tests.support.durable_chats:app", str(file))
+    status, _, err = run("state", "check", "tests.support.state.durable_chats:app", str(file))
     assert (status, "key k, record 3 of messages" in err) == (1, True)
 
 

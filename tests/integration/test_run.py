@@ -12,8 +12,8 @@ import trio
 from examples.hello import greet
 from swimring.client import connect
 from swimring.security import key_id
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, HELLO, STUCK, running, started, swimring, swimring_json, three
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import EXAMPLES, HELLO, STUCK, running, started, swimring, swimring_json, three
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

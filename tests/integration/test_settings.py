@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, running, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, running, swimring_json
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.web_workers import wait_members, wait_workers, web_server
+from tests.support.suite.hanging import HANGS
+from tests.support.web.web_workers import wait_members, wait_workers, web_server
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -9,7 +9,7 @@ from anyio.from_thread import start_blocking_portal
 
 from swimring import Request, Service, open_node
 from swimring.recipes import RunFailed, Step, WorkflowRun, Workflows
-from tests.support.command_runner import run
+from tests.support.system.command_runner import run
 
 __all__ = ["run"]
 

@@ -12,8 +12,8 @@ import pytest
 
 from swimring.cli.state_file import MAX_LINE
 from swimring.client import Mesh
-from tests.support.command_runner import run  # noqa: F401 - a fixture
-from tests.support.processes import nodes_of
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
+from tests.support.system.processes import nodes_of
 
 SAMPLE = Path(__file__).parents[1] / "storage/samples/export-1.jsonl"
 HEADER, *ENTRIES, END = SAMPLE.read_text().splitlines()
@@ -21,7 +21,7 @@ HEADER, *ENTRIES, END = SAMPLE.read_text().splitlines()
 
 @pytest.fixture(scope="module")
 def address():
-    target = "tests.support.order_service:with_prices"
+    target = "tests.support.state.order_service:with_prices"
     with nodes_of(target, {"a": [], "b": []}, cluster=f"state-{os.getpid()}") as nodes:
         yield nodes["a"].address
 

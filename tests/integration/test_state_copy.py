@@ -11,9 +11,9 @@ import trio
 from swimring import Reminder, Request, Service
 from swimring.recipes import RunCancelled, WorkflowRun, Workflows
 from swimring.storage import database_copy, open_storage
-from tests.support.command_runner import run
-from tests.support.fail_over import open_nodes
-from tests.support.hanging import HANGS
+from tests.support.databases.fail_over import open_nodes
+from tests.support.suite.hanging import HANGS
+from tests.support.system.command_runner import run
 
 __all__ = ["run"]
 

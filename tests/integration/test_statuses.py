@@ -20,8 +20,8 @@ from swimring.client import connect
 from swimring.security import key_id
 from tests.access import test_identities
 from tests.cli import test_contract, test_state_check
-from tests.support.command_table import COMMANDS
-from tests.support.processes import HELLO, Serving, environment, nodes_of
+from tests.support.system.command_table import COMMANDS
+from tests.support.system.processes import HELLO, Serving, environment, nodes_of
 
 from . import test_demo, test_new, test_records_commands, test_state_command, test_state_copy, test_workflows
 

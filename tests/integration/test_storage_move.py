@@ -5,9 +5,9 @@ import json
 import pytest
 import trio
 
-from tests.support.command_runner import run  # noqa: F401 - a fixture
-from tests.support.durable_recipes import app, jobs, locks, news, prices, scores, tags
-from tests.support.fail_over import open_nodes
+from tests.support.databases.fail_over import open_nodes
+from tests.support.recipes.durable_recipes import app, jobs, locks, news, prices, scores, tags
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 
 
 async def wait_for_job(node, name, condition):

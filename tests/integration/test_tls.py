@@ -12,10 +12,10 @@ import trio
 
 from swimring.client import connect
 from swimring.errors import NotJoined
-from tests.support.certificate_authority import Authority
-from tests.support.hanging import HANGS
-from tests.support.lab_service import LAB, echo, where
-from tests.support.processes import address_in, ring_of, running, swimring, swimring_json
+from tests.support.access.certificate_authority import Authority
+from tests.support.calls.lab_service import LAB, echo, where
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import address_in, ring_of, running, swimring, swimring_json
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,11 +11,11 @@ import trio
 
 from examples.hello import visit
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import running, started, swimring
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import running, started, swimring
 
 if TYPE_CHECKING:
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 HELLO = f"{Path(__file__).parents[2] / 'examples' / 'hello.py'}:app"
 

@@ -10,10 +10,10 @@ import trio
 from swimring import Service
 from swimring.cli.trace_export import tracing_for
 from swimring.errors import ConfigError, MissingExtra
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, environment, started, swimring_json
-from tests.support.span_collector import receiving
+from tests.support.monitoring.span_collector import receiving
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import EXAMPLES, environment, started, swimring_json
 
 PROGRAM = """
 from opentelemetry import trace

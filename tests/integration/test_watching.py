@@ -11,11 +11,11 @@ import trio
 
 from swimring import Blocked
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, in_terminal, running, started, swimring, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, in_terminal, running, started, swimring, swimring_json
 
 if TYPE_CHECKING:
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 
 def lines_of(command: Running) -> list[dict[str, object]]:
@@ -99,7 +99,7 @@ async def test_ring_and_top_show_what_a_node_does(cluster: str) -> None:
 async def test_top_shows_why_calls_are_refused(cluster: str) -> None:
     with trio.fail_after(HANGS):
         async with running(
-            "tests.support.dashboard_service:app",
+            "tests.support.monitoring.dashboard_service:app",
             "--cluster",
             cluster,
             "--name",
@@ -120,7 +120,7 @@ async def test_top_shows_why_calls_are_refused(cluster: str) -> None:
 async def test_top_shows_the_keys_with_state_and_the_memory_of_the_fullest_node(cluster: str) -> None:
     options = ("--cluster", cluster, "--name", "a", "--join", "127.0.0.1:1", "--state-memory", "2000")
     with trio.fail_after(HANGS):
-        async with running("tests.support.memory_counter:app", *options) as a:
+        async with running("tests.support.releases.memory_counter:app", *options) as a:
             via = ("--join", await a.wait_address())
             assert (await swimring("call", "counter", "add", "--key", "k1", *via))[0] == 0
             state = (await swimring_json("top", "--once", *via))["state"]["a"]

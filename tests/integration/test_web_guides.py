@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import environment, started, swimring
-from tests.support.web_workers import wait_workers, web_server
+from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import environment, started, swimring
+from tests.support.web.web_workers import wait_workers, web_server
 
 PAGES = Path(__file__).parents[2] / "docs" / "howto"
 

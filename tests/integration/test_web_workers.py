@@ -9,8 +9,8 @@ from contextlib import suppress
 import trio
 
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.web_workers import wait_members, wait_workers, web_server
+from tests.support.suite.hanging import HANGS
+from tests.support.web.web_workers import wait_members, wait_workers, web_server
 
 
 async def post(port: int, path: str) -> bytes:

@@ -12,8 +12,8 @@ import trio
 
 from swimring.cli.workers import worker_addresses, worker_flags
 from swimring.client import connect
-from tests.support.hanging import HANGS
-from tests.support.processes import HELLO, running, started, swimring_json
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import HELLO, running, started, swimring_json
 
 
 def test_each_worker_has_its_own_name_ports_and_paths() -> None:

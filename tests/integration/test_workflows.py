@@ -18,14 +18,14 @@ import trio
 
 from swimring import CallError, open_node
 from swimring.client import connect
-from tests.support import workflow_service
-from tests.support.fail_over import open_nodes, replicated, switch_over_under_load  # noqa: F401
-from tests.support.free_ports import free_port
-from tests.support.hanging import HANGS
-from tests.support.processes import EXAMPLES, running, started, swimring, swimring_json
-from tests.support.pytest_process import run_pytest
-from tests.support.workflow_service import add, fragile, noted, orders, pay, read_tries, services, transfer
-from tests.support.workflow_shop import wait_stuck
+from tests.support.databases.fail_over import open_nodes, replicated, switch_over_under_load  # noqa: F401
+from tests.support.recipes import workflow_service
+from tests.support.recipes.workflow_service import add, fragile, noted, orders, pay, read_tries, services, transfer
+from tests.support.recipes.workflow_shop import wait_stuck
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import run_pytest
+from tests.support.system.free_ports import free_port
+from tests.support.system.processes import EXAMPLES, running, started, swimring, swimring_json
 
 TARGET = f"{workflow_service.__file__}:services"
 STEP_SECONDS = float(os.environ.get("WORKFLOW_STEP_SECONDS", "6"))

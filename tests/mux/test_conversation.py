@@ -16,8 +16,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from swimring.mux import CallHeader, CallKind, GoAwayCode, Phase
-from tests.support.hypothesis_profiles import examples
-from tests.support.session_model import NARROW, NOISE, Side, connected
+from tests.support.suite.hypothesis_profiles import examples
+from tests.support.wire.session_model import NARROW, NOISE, Side, connected
 
 if TYPE_CHECKING:
     from collections.abc import Callable

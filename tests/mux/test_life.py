@@ -17,7 +17,7 @@ from swimring.mux import (
     StreamEvent,
     StreamState,
 )
-from tests.support.session_link import BODY, Link, raw
+from tests.support.wire.session_link import BODY, Link, raw
 
 ARRIVING = (StreamEvent.DATA, StreamEvent.DATA_END, StreamEvent.RESET)
 

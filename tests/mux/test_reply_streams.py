@@ -19,7 +19,7 @@ from swimring.mux import (
     StreamsOffered,
     StreamState,
 )
-from tests.support.session_link import ASK, Link, raw
+from tests.support.wire.session_link import ASK, Link, raw
 
 
 def offered(*names: str) -> tuple[Link, int, range]:

@@ -36,7 +36,7 @@ from swimring.mux import (
     encode_fields,
     pack_item,
 )
-from tests.support.session_link import ASK, BODY, Link, raw
+from tests.support.wire.session_link import ASK, BODY, Link, raw
 
 MIB = 1024 * 1024
 TIGHT = Limits(message=16384, message_window=32768, stream_window=16384, connection_window=32768, streams=6)

@@ -12,8 +12,8 @@ from trio.testing import memory_stream_pair
 from swimring.certificates import Certificates
 from swimring.identity import Address
 from swimring.net import SocketNetwork, TlsNetwork, TlsStream, accept_tls
-from tests.support.certificate_authority import Authority
-from tests.support.hanging import HANGS
+from tests.support.access.certificate_authority import Authority
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from pathlib import Path

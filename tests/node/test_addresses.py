@@ -9,8 +9,8 @@ import trio
 from swimring.node import Node, open_node
 from swimring.service import Request, Service
 from swimring.swim import MemberFailed, MemberSuspected, Status
-from tests.support.hanging import HANGS
-from tests.support.simulated_nodes import PORT, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, node_at, simulated
+from tests.support.suite.hanging import HANGS
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

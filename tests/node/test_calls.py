@@ -23,7 +23,7 @@ from swimring.placement import RangesLost
 from swimring.service import Request, Service
 from swimring.swim import MemberJoined, MemberLeft, Status
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.simulated_nodes import PORT, Recorder, Shop, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, Recorder, Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimNode, SimulatedNetwork

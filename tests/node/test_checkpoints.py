@@ -13,8 +13,8 @@ import pytest
 import trio
 from trio.testing import assert_checkpoints
 
-from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
-from tests.support.streaming_services import Studio, Update
+from tests.support.calls.streaming_services import Studio, Update
+from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping

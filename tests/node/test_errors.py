@@ -9,7 +9,7 @@ import trio
 
 from swimring.errors import CallError, HandlerFailed
 from swimring.service import Request, Service
-from tests.support.simulated_nodes import key_of, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from tests.support.simulated_nodes import key_of, nodes_at, simulated
-from tests.support.streaming_services import Library, Studio, Update
+from tests.support.calls.streaming_services import Library, Studio, Update
+from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

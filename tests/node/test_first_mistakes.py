@@ -15,7 +15,7 @@ from swimring.errors import ConfigError, HandlerFailed, InvalidRequest, StoreErr
 from swimring.instrument import Instruments
 from swimring.node.settings import check_settings
 from swimring.service import Request, Service
-from tests.support.simulated_nodes import node_at, simulated
+from tests.support.simulation.simulated_nodes import node_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine

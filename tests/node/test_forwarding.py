@@ -16,8 +16,8 @@ from swimring.mux import (
     CallKind,
     encode_fields,
 )
-from tests.support.direct_client import outsider_at
-from tests.support.simulated_nodes import Recorder, Shop, key_of, node_at, nodes_at, simulated
+from tests.support.calls.direct_client import outsider_at
+from tests.support.simulation.simulated_nodes import Recorder, Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

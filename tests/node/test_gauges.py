@@ -10,7 +10,7 @@ import pytest
 
 from swimring import ConfigError, NodeView, Request, Service
 from swimring.observe.metrics import Metrics
-from tests.support.simulated_nodes import key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -16,7 +16,7 @@ from swimring.instrument import Instrument
 from swimring.node.failure_log import LINES, WINDOW, FailureLog
 from swimring.recipes import KeyValue, NoSuchJob, Schedule, Topics
 from swimring.service import Channel, Reply, Request, Service
-from tests.support.simulated_nodes import node_at, simulated
+from tests.support.simulation.simulated_nodes import node_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -14,7 +14,7 @@ from swimring.errors import ConfigError
 from swimring.policies import OfferStatus
 from swimring.service import NodeView, Service
 from swimring.swim import UNWELL_TAG
-from tests.support.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.node import Node

@@ -9,7 +9,7 @@ import trio
 
 from swimring import Blocked, CallNext, ConfigError, NodeView, Rate, Reminder, Request, Service, open_node
 from swimring.testing import run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 
 def test_handlers_state_reminders_and_middleware_of_a_running_service_take_effect() -> None:

@@ -18,7 +18,7 @@ from swimring.node import Node, open_node
 from swimring.service import Request, Service
 from swimring.swim import Profile, Status
 from swimring.testing import SimulatedHost, open_sim_cluster, run_simulation
-from tests.support.simulated_nodes import PORT, Shop, hold, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, Shop, hold, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

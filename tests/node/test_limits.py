@@ -10,7 +10,7 @@ import pytest
 from swimring.errors import LocalProtocolError
 from swimring.mux import Limits
 from swimring.service import Request, Service
-from tests.support.simulated_nodes import key_of, node_at, simulated
+from tests.support.simulation.simulated_nodes import key_of, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -11,8 +11,8 @@ import trio
 from swimring.errors import ConfigError, NodeClosed, Unreachable
 from swimring.node.metadata_details import KEPT, MetadataCache
 from swimring.swim import Details, MemberUpdated
-from tests.support.members import member
-from tests.support.simulated_nodes import Recorder, Shop, node_at, nodes_at, simulated
+from tests.support.membership.members import member
+from tests.support.simulation.simulated_nodes import Recorder, Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.node import Node

@@ -12,7 +12,7 @@ import trio
 
 from swimring import CallNext, Channel, ConfigError, InvalidRequest, NoSuchHandler, Reminder, Request, Service
 from swimring.errors import CallError, HandlerFailed, RemoteProtocolError
-from tests.support.simulated_nodes import PORT, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, node_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

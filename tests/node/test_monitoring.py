@@ -11,7 +11,7 @@ import trio
 from swimring.errors import Overloaded
 from swimring.node.monitoring import MAX_KEYS, MAX_SAMPLES, MAX_WATCHERS
 from swimring.service import Request, Service
-from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.node import Node

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from swimring.node.node_process import NodeProcess
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 CHILD = """
 import threading, time

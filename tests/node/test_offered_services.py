@@ -10,7 +10,7 @@ import trio
 from swimring.errors import ConfigError
 from swimring.service import Service
 from swimring.swim import HANDOFF_TAG
-from tests.support.simulated_nodes import Shop, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -13,7 +13,7 @@ from swimring.builtin import NAMESPACE
 from swimring.errors import ConfigError, Evicted, InvalidRequest, NodeClosed, Unreachable
 from swimring.service import Request, Service
 from swimring.swim import Phase, Status
-from tests.support.simulated_nodes import Shop, hold, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, hold, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.node import Node

@@ -21,7 +21,7 @@ from swimring.node.protocol_switch import (
     ProtocolSwitch,
 )
 from swimring.swim import Refused, decode_frame, tag_key
-from tests.support.simulated_nodes import PORT, Recorder, Shop, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, Recorder, Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

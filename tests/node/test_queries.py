@@ -21,7 +21,7 @@ from swimring.errors import (
 from swimring.node.queries import AT_ONCE
 from swimring.service import Answer, Request, Service
 from swimring.swim import Broadcast
-from tests.support.simulated_nodes import Shop, living_tasks, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, living_tasks, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.node import Answers, Node

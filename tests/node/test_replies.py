@@ -10,8 +10,8 @@ import trio
 from swimring.errors import HandlerFailed, StreamReset
 from swimring.mux import ResetCode
 from swimring.service import Reply
-from tests.support.simulated_nodes import key_of, left_on, nodes_at, simulated
-from tests.support.streaming_services import Library, Update
+from tests.support.calls.streaming_services import Library, Update
+from tests.support.simulation.simulated_nodes import key_of, left_on, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swimring.service import Request, Service
-from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

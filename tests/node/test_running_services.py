@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, NodeClosed, NodeView, NoSuchHandler, Reply, Request, Service
-from tests.support.simulated_nodes import PORT, Shop, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, Shop, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

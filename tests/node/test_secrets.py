@@ -17,7 +17,7 @@ from swimring.node.keyring_admin import Keys
 from swimring.rpc import OutgoingCall, open_pool
 from swimring.security import NEW_KEY, Keyring, Sealer, key_id
 from swimring.testing.clusters.resource_report import connections_of
-from tests.support.simulated_nodes import PORT, Shop, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, Shop, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from pathlib import Path

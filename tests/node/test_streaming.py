@@ -21,8 +21,8 @@ from swimring.errors import (
 from swimring.instrument import Instrument
 from swimring.mux import ITEMS
 from swimring.service import Channel, Objects, Request, Service
-from tests.support.simulated_nodes import key_of, left_on, nodes_at, simulated
-from tests.support.streaming_services import Studio, Update, objects
+from tests.support.calls.streaming_services import Studio, Update, objects
+from tests.support.simulation.simulated_nodes import key_of, left_on, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

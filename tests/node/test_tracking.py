@@ -11,7 +11,7 @@ import trio
 from swimring.errors import NodeClosed, NoSuchHandler, NotOwner
 from swimring.placement import OwnerChanged, RangesGained, RangesLost, ReplicaChanged
 from swimring.swim import Resynced
-from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

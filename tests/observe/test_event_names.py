@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from swimring import Node
-from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator

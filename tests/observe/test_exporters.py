@@ -18,8 +18,8 @@ from swimring.admin.http import AdminRoutes
 from swimring.observe import Timeline, Traffic, Trips
 from swimring.observe.metrics import Metrics
 from swimring.observe.tracing import Tracing
-from tests.support.http_connection import talking
-from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
+from tests.support.web.http_connection import talking
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,7 +11,7 @@ from swimring.instrument import Instruments
 from swimring.observe.metrics import MAX_COMMANDS, OTHER, Metrics, StatisticsSource
 from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork, VirtualClock
-from tests.support.simulated_nodes import Shop, key_of, nodes_at, simulated
+from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
 
 def samples(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:

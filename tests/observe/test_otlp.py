@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 from swimring.instrument import Span, SpanKind
 from swimring.observe.tracing import Tracing
-from tests.support.span_collector import receiving
+from tests.support.monitoring.span_collector import receiving
 
 
 def test_a_failed_call_is_exported_by_otlp() -> None:

@@ -13,8 +13,8 @@ from swimring import DeadlineExceeded, Request, Service
 from swimring.observe import Traffic
 from swimring.observe.metrics import Metrics
 from swimring.testing import SimulatedNetwork  # noqa: TC001
-from tests.support.simulated_nodes import key_of, nodes_at, simulated
-from tests.support.span_recorder import collecting
+from tests.support.monitoring.span_recorder import collecting
+from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 
 app = Service("slow")
 

@@ -19,9 +19,9 @@ from swimring.observe.tracing import MAX_METHODS, OTHER, Tracing
 from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork  # noqa: TC001
 from swimring.tracing import current_trace
-from tests.support.direct_client import outsider_at
-from tests.support.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
-from tests.support.span_recorder import Collector, collecting
+from tests.support.calls.direct_client import outsider_at
+from tests.support.monitoring.span_recorder import Collector, collecting
+from tests.support.simulation.simulated_nodes import Shop, key_of, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

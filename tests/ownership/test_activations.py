@@ -13,7 +13,7 @@ from swimring.errors import Overloaded
 from swimring.ownership import activations
 from swimring.ownership.lease_table import LeaseTable
 from swimring.service import KeyState, Service
-from tests.support.ownership_nodes import open_nodes
+from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

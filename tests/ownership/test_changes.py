@@ -14,7 +14,7 @@ from swimring.errors import InvalidRequest, OwnershipLost
 from swimring.ownership.change_feed import is_immutable
 from swimring.rpc import held_turns
 from swimring.service import KeyState, OwnedKeys, Service
-from tests.support.ownership_nodes import One, open_nodes
+from tests.support.state.ownership_nodes import One, open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

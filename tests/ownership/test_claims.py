@@ -19,7 +19,7 @@ from swimring.ownership.replicated.acquisition import ASK_ALONE, REFUSED
 from swimring.rpc import OutgoingCall
 from swimring.service import Endpoint, Request, Service, StateForm, StateOptions
 from swimring.swim import ServingState
-from tests.support.ownership_nodes import JOURNEY, One, member, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

@@ -15,7 +15,7 @@ from swimring.identity import Fence
 from swimring.ownership import PutResult, StateCopy
 from swimring.rpc import OutgoingCall
 from swimring.service import KeyState, Service, StateForm, StateOptions
-from tests.support.ownership_nodes import JOURNEY, One, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, One, open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

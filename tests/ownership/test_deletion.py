@@ -11,12 +11,12 @@ import trio.testing
 from swimring.codec import decode
 from swimring.service import KeyState, OwnedKeys, Service
 from swimring.state import NO_STATE, read_copy, to_state_key
-from tests.support.ownership_nodes import open_nodes
+from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from tests.support.ownership_nodes import One
+    from tests.support.state.ownership_nodes import One
 
 KEY = to_state_key("kv", "k")
 

@@ -11,10 +11,10 @@ import trio.testing
 from swimring.service import KeyState, Service
 from swimring.state import to_state_key
 from swimring.swim import STATE_LEVEL
-from tests.support.ownership_nodes import open_nodes
+from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
-    from tests.support.ownership_nodes import One
+    from tests.support.state.ownership_nodes import One
 
 FIRST_RELEASE = 7
 """Items of a copy on its wire."""

@@ -8,10 +8,10 @@ import trio
 import trio.testing
 
 from swimring.service import KeyState, Service
-from tests.support.ownership_nodes import JOURNEY, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
 if TYPE_CHECKING:
-    from tests.support.ownership_nodes import One
+    from tests.support.state.ownership_nodes import One
 
 
 def key_of(node: One) -> str:

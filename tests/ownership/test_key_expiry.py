@@ -9,7 +9,7 @@ import trio.testing
 from swimring.errors import InvalidRequest
 from swimring.service import KeyState, Service
 from swimring.testing import SimulatedHost
-from tests.support.ownership_nodes import open_nodes
+from tests.support.state.ownership_nodes import open_nodes
 
 FORGET_AFTER = 100.0
 

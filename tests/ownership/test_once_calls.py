@@ -11,11 +11,11 @@ import trio.testing
 from swimring.errors import ConfigError, OwnershipLost
 from swimring.identity import CallId
 from swimring.service import KeyState, Service
-from tests.support.ownership_nodes import JOURNEY, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
 if TYPE_CHECKING:
     from swimring.service import OwnedKeys
-    from tests.support.ownership_nodes import One
+    from tests.support.state.ownership_nodes import One
 
 
 def key_of(node: One) -> str:

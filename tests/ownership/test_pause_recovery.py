@@ -15,7 +15,7 @@ from swimring.net import SystemHost
 from swimring.ownership.lease_states import State
 from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
-from tests.support.ownership_nodes import JOURNEY, One, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, One, open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -10,7 +10,7 @@ import trio.testing
 from swimring.codec import decode
 from swimring.ownership.replicated.replication import REPLACE_AFTER
 from swimring.service import Service
-from tests.support.ownership_nodes import JOURNEY, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
 
 def keys_of(node) -> list[str]:

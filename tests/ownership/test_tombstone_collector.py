@@ -11,11 +11,11 @@ import trio.testing
 from swimring.ownership.replicated.tombstone_collector import INTERVAL
 from swimring.service import KeyState, Service
 from swimring.swim import STATE_LEVEL, ServingState
-from tests.support.ownership_nodes import member, open_nodes
+from tests.support.state.ownership_nodes import member, open_nodes
 
 if TYPE_CHECKING:
     from swimring.swim import Member
-    from tests.support.ownership_nodes import One
+    from tests.support.state.ownership_nodes import One
 
 
 def present(name: str) -> Member:

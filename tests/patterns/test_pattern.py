@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from swimring.errors import ConfigError
 from swimring.patterns import MAX_FIELDS, Pattern
-from tests.support.parameter_ids import parameter_id
+from tests.support.suite.parameter_ids import parameter_id
 
 
 class Colour(enum.StrEnum):

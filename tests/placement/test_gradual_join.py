@@ -17,7 +17,7 @@ from swimring.placement import (
     takes_steps,
 )
 from swimring.swim import FULL_SHARE, LAST_INCARNATION, Member, Metadata, Phase, ServingState, Status
-from tests.support.member_table import Table, member
+from tests.support.membership.member_table import Table, member
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -23,7 +23,7 @@ from swimring.placement import (
     Tracking,
     range_events,
 )
-from tests.support.member_table import Table, member
+from tests.support.membership.member_table import Table, member
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

@@ -13,7 +13,7 @@ from swimring.instrument import Instrument, Instruments
 from swimring.placement import Debouncer, Rebalancer
 from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
 from swimring.swim import Member, Metadata, Status
-from tests.support.member_table import Table, member
+from tests.support.membership.member_table import Table, member
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -14,7 +14,7 @@ from swimring import ConfigError, HandlerFailed, InvalidRequest, Service
 from swimring.recipes import Cache, KeyValue
 from swimring.recipes.cache.near_copies import NearCopies
 from swimring.testing import dice, open_sim_cluster, run_simulation
-from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -29,7 +29,7 @@ from swimring.recipes import (
     SortedSets,
     Topics,
 )
-from tests.support.trio_thread import open_in_thread
+from tests.support.system.trio_thread import open_in_thread
 
 pytestmark = pytest.mark.anyio
 

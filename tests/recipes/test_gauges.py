@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from swimring.recipes import Cache, Locks, Presence, Run, Schedule, Topics
-from tests.support.simulated_nodes import nodes_at, simulated
+from tests.support.simulation.simulated_nodes import nodes_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

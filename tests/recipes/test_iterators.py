@@ -9,7 +9,7 @@ import trio
 
 from swimring import LocalProtocolError
 from swimring.recipes import KeyValue, Presence, Topics
-from tests.support.simulated_nodes import PORT, left_on, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, left_on, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

@@ -11,7 +11,7 @@ import trio
 from swimring import HandlerFailed, InvalidRequest, NoSuchHandler, Request
 from swimring.recipes import Conflict, Entry, KeyValue
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

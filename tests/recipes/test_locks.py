@@ -13,7 +13,7 @@ import trio
 from swimring import ConfigError, InvalidRequest
 from swimring.recipes import Locked, LockLost, Locks
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring import Node

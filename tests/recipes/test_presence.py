@@ -12,7 +12,7 @@ import trio
 from swimring import HandlerFailed, LocalProtocolError, NodeClosed, NoSuchHandler, Request, Service
 from swimring.recipes import Presence, PresenceChange
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import PORT, in_virtual_time, left_on, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, left_on, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring import CallNext, Node

@@ -9,7 +9,7 @@ import trio
 
 from swimring import ConfigError, LocalProtocolError, NodeClosed
 from swimring.recipes import Instance, Registry
-from tests.support.simulated_nodes import PORT, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring import Node

@@ -14,8 +14,8 @@ import trio
 from swimring import ConfigError, LocalProtocolError, Overloaded
 from swimring.recipes import KeyValue, NoSuchJob, Run, Schedule
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.counter_cluster import grown
-from tests.support.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.state.counter_cluster import grown
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -13,7 +13,7 @@ from swimring import ConfigError, InvalidRequest, LocalProtocolError
 from swimring.recipes import SetFull, Sets, SortedSets
 from swimring.recipes.sets import MAX_BYTES
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import in_virtual_time, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork

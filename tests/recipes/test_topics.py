@@ -12,7 +12,7 @@ from swimring import CallNext, ConfigError, HandlerFailed, InvalidRequest, NodeC
 from swimring.recipes import Message, Missed, Topics
 from swimring.recipes.topics.topic_hub import MAX_MESSAGES
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import PORT, in_virtual_time, left_on, node_at, simulated
+from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, left_on, node_at, simulated
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -14,7 +14,7 @@ from swimring import NodeClosed
 from swimring.recipes import Message, Topics
 from swimring.recipes._shared.topic_filters import partition_of
 from swimring.testing import open_sim_cluster
-from tests.support.simulated_nodes import in_virtual_time, node_at, simulated
+from tests.support.simulation.simulated_nodes import in_virtual_time, node_at, simulated
 
 if TYPE_CHECKING:
     from swimring import Caller

@@ -24,7 +24,7 @@ from swimring.errors import (
 )
 from swimring.mux import CallHeader, Limits, encode_fields
 from swimring.rpc import IncomingCall, OutgoingCall
-from tests.support.rpc_endpoints import PATIENT, echo, fail_while_cancelled, open_end, open_wires, two_ends
+from tests.support.calls.rpc_endpoints import PATIENT, echo, fail_while_cancelled, open_end, open_wires, two_ends
 
 
 @pytest.fixture

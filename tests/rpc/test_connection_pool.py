@@ -12,7 +12,7 @@ from swimring.errors import ConnectionLost, Draining, LocalProtocolError, Unreac
 from swimring.identity import Address, NodeId
 from swimring.mux import CallHeader, GoAwayArrived, GoAwayCode, Limits, Session
 from swimring.rpc import IncomingCall, OutgoingCall
-from tests.support.rpc_endpoints import PATIENT, End, echo, open_end, open_wires, two_ends
+from tests.support.calls.rpc_endpoints import PATIENT, End, echo, open_end, open_wires, two_ends
 
 SOMEWHERE = Address("somewhere", 1)
 

@@ -10,7 +10,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from swimring.errors import ConnectionLost
 from swimring.rpc import IncomingCall, OutgoingCall
-from tests.support.rpc_endpoints import two_ends
+from tests.support.calls.rpc_endpoints import two_ends
 
 if TYPE_CHECKING:
     from swimring.identity import Key

@@ -15,7 +15,7 @@ from swimring.mux import GoAwayCode, Limits, Session
 from swimring.mux.frames import Kind, frame
 from swimring.net import Binding, Network
 from swimring.rpc import IncomingCall, OutgoingCall, open_pool
-from tests.support.rpc_endpoints import PATIENT, SeededHost, echo, two_ends
+from tests.support.calls.rpc_endpoints import PATIENT, SeededHost, echo, two_ends
 
 
 @pytest.fixture

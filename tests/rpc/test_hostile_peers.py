@@ -17,7 +17,7 @@ from swimring.errors import RemoteProtocolError
 from swimring.identity import Address, NodeId
 from swimring.mux import CallHeader, Limits, Session, encode_fields
 from swimring.mux.frames import Kind, frame
-from tests.support.rpc_endpoints import PATIENT, End, echo, open_end, open_wires
+from tests.support.calls.rpc_endpoints import PATIENT, End, echo, open_end, open_wires
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

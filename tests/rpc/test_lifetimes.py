@@ -13,7 +13,7 @@ from swimring.errors import CallError, DeadlineExceeded, StreamLost, StreamReset
 from swimring.instrument import Instrument
 from swimring.mux import ITEMS, Limits, ResetCode
 from swimring.rpc import IncomingCall, OutgoingCall
-from tests.support.rpc_endpoints import two_ends
+from tests.support.calls.rpc_endpoints import two_ends
 
 KIB = 1024
 SHORT = Limits(call_lifetime=60, idle_interval=10, idle_patience=5)

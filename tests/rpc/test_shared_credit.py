@@ -14,7 +14,7 @@ from swimring.codec import encode
 from swimring.identity import Address, NodeId
 from swimring.mux import CallHeader, Limits, Session, encode_fields
 from swimring.mux.frames import HEADER, HEADER_SIZE, MAX_STREAM_ID, Kind, frame
-from tests.support.rpc_endpoints import PATIENT, End, open_end, open_wires
+from tests.support.calls.rpc_endpoints import PATIENT, End, open_end, open_wires
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -18,8 +18,8 @@ from swimring.mux import GoAwayCode, Limits
 from swimring.rpc import IncomingCall, OutgoingCall, Pool, open_pool
 from swimring.swim import Status
 from swimring.testing import Packet, PacketKind, SimulatedNetwork, Verdict, open_simulated_network, run_simulation
-from tests.support.members import member
-from tests.support.rpc_endpoints import End, Witness
+from tests.support.calls.rpc_endpoints import End, Witness
+from tests.support.membership.members import member
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Collection

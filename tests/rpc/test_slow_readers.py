@@ -13,7 +13,7 @@ from swimring.errors import TooManyStreams
 from swimring.mux import Limits
 from swimring.rpc import IncomingCall, OutgoingCall
 from swimring.service import Reply
-from tests.support.rpc_endpoints import two_ends
+from tests.support.calls.rpc_endpoints import two_ends
 
 if TYPE_CHECKING:
     from swimring.calls import OpenCallHandle, SessionStream

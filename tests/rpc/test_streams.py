@@ -13,7 +13,7 @@ from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 from swimring.errors import ConnectionLost, HandlerFailed, LocalProtocolError, StreamLost, StreamReset
 from swimring.mux import Limits, ResetCode
 from swimring.rpc import IncomingCall, OutgoingCall
-from tests.support.rpc_endpoints import fail_while_cancelled, two_ends
+from tests.support.calls.rpc_endpoints import fail_while_cancelled, two_ends
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

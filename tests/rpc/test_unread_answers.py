@@ -25,7 +25,7 @@ from swimring.mux import (
     encode_fields,
 )
 from swimring.rpc import unread_answers
-from tests.support.rpc_endpoints import End, open_end, open_wires
+from tests.support.calls.rpc_endpoints import End, open_end, open_wires
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -23,7 +23,7 @@ from hypothesis import strategies as st
 from swimring import ConfigError, Request, Service, recipes, upgrade
 from swimring.codec import TypeSource, register, type_source
 from swimring.service import breaks, contract_source, description, question_about, requested_description
-from tests.support import contract_types
+from tests.support.values import contract_types
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -206,7 +206,7 @@ def by_a_default(fields, factor=FACTOR):
 
 
 def by_an_import(fields):
-    from tests.support.contract_types import to_cents
+    from tests.support.values.contract_types import to_cents
 
     return to_cents(fields)
 

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from swimring.codec import decode, encode
 from swimring.errors import RemoteProtocolError, SwimringError
 from swimring.service import Dispatcher, Endpoint, Request, Service
-from tests.support.named_node import NamedNode
+from tests.support.calls.named_node import NamedNode
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Mapping

@@ -13,7 +13,7 @@ import pytest
 
 from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, NoSuchHandler, RemoteProtocolError
 from swimring.service import Channel, Dispatcher, Request, Service, TypedCaller
-from tests.support.named_node import NamedNode
+from tests.support.calls.named_node import NamedNode
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -11,8 +11,8 @@ import trio
 
 from swimring.identity import Fence
 from swimring.storage import Save, open_storage
-from tests.support.hanging import HANGS
-from tests.support.postgres_server import PASSWORD, find_programs
+from tests.support.databases.postgres_server import PASSWORD, find_programs
+from tests.support.suite.hanging import HANGS
 
 MANUAL = (Path(__file__).parents[2] / "docs/reference/durable.md").read_text()
 SAVES = [

@@ -15,11 +15,11 @@ from swimring.storage import Due, Ended, Save, open_storage, sql
 from swimring.storage.postgres_indexes import build_index
 from swimring.storage.sql import DELETED_INDEX, DUE_INDEX
 from swimring.storage.sqlite import SqliteStorage
-from tests.support.durable_counters import DurableCounters
-from tests.support.fail_over import open_nodes
-from tests.support.hanging import HANGS
-from tests.support.postgres_server import PASSWORD, find_pooler
-from tests.support.schema_samples import SAMPLES
+from tests.support.databases.fail_over import open_nodes
+from tests.support.databases.postgres_server import PASSWORD, find_pooler
+from tests.support.databases.schema_samples import SAMPLES
+from tests.support.state.durable_counters import DurableCounters
+from tests.support.suite.hanging import HANGS
 
 DUE = Due(within=30, in_any_order=True)
 NUMBERS = "WITH RECURSIVE numbers (number) AS (SELECT 1 UNION ALL SELECT number + 1 FROM numbers WHERE number < 20000)"

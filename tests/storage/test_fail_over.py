@@ -11,9 +11,9 @@ from swimring import CallError, StorageError
 from swimring.identity import Fence
 from swimring.storage import Existing, Save, Span, Take, open_storage, postgres_primary
 from swimring.testing import CounterModel, check_linearizable, operation, record_operations
-from tests.support.durable_counters import DurableCounters
-from tests.support.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
-from tests.support.postgres_server import PASSWORD
+from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
+from tests.support.databases.postgres_server import PASSWORD
+from tests.support.state.durable_counters import DurableCounters
 
 # ruff: noqa: F811 - the fixture
 pytestmark = pytest.mark.slow

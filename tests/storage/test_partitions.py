@@ -8,11 +8,11 @@ import trio
 from swimring.identity import Fence
 from swimring.storage import Ended, Existing, RecordEdit, Save, Span, Take, open_storage
 from swimring.storage.sql import DELETED_INDEX, DUE_INDEX
-from tests.support.durable_counters import DurableCounters
-from tests.support.fail_over import open_nodes
-from tests.support.hanging import HANGS
-from tests.support.partitions import partition, partitioned_database
-from tests.support.schema_samples import SAMPLES
+from tests.support.databases.fail_over import open_nodes
+from tests.support.databases.partitions import partition, partitioned_database
+from tests.support.databases.schema_samples import SAMPLES
+from tests.support.state.durable_counters import DurableCounters
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.slow
 

@@ -13,9 +13,9 @@ from swimring import ConfigError, Request, Service, StorageError
 from swimring.identity import Fence
 from swimring.storage import Existing, Save, Span, Take, location, open_storage, postgres_primary
 from swimring.storage.postgres import SCHEMA
-from tests.support.fail_over import open_nodes
-from tests.support.postgres_server import PASSWORD
-from tests.support.schema_samples import SAMPLES, check_version_1
+from tests.support.databases.fail_over import open_nodes
+from tests.support.databases.postgres_server import PASSWORD
+from tests.support.databases.schema_samples import SAMPLES, check_version_1
 
 KEY = ("links", b"k")
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)

@@ -13,7 +13,7 @@ from swimring.identity import Fence
 from swimring.recipes import KeyValue
 from swimring.storage import Save, location, open_storage
 from swimring.storage.postgres_options import is_refusal
-from tests.support.fail_over import open_nodes
+from tests.support.databases.fail_over import open_nodes
 
 KEY = ("links", b"k")
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)

@@ -19,10 +19,10 @@ from swimring.storage import Existing, RecordEdit, Reindex, Save, Span, open_sto
 from swimring.storage.postgres import SCHEMA
 from swimring.storage.postgres_records import RECORDS_SCHEMA
 from swimring.storage.sql_records import IS_CURRENT
-from tests.support.audited_records import AuditedRecords
-from tests.support.durable_chats import Chats
-from tests.support.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
-from tests.support.postgres_server import PASSWORD
+from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
+from tests.support.databases.postgres_server import PASSWORD
+from tests.support.state.audited_records import AuditedRecords
+from tests.support.state.durable_chats import Chats
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ from swimring import ConfigError, Service, open_node
 from swimring.admin.options.default_storage import with_default_storage
 from swimring.node import storage_proof
 from swimring.recipes import KeyValue, Topics
-from tests.support.fail_over import open_nodes, refusal_of
-from tests.support.hanging import HANGS
-from tests.support.postgres_server import find_programs
+from tests.support.databases.fail_over import open_nodes, refusal_of
+from tests.support.databases.postgres_server import find_programs
+from tests.support.suite.hanging import HANGS
 
 store, news = KeyValue("prices", int, durable=True), Topics("news", str)
 KEYS = [str(number) for number in range(20)]

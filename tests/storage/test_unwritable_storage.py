@@ -10,8 +10,8 @@ import trio
 from swimring import Request, Service
 from swimring.cli.state_records import ExportedKey
 from swimring.storage.sqlite import SqliteStorage
-from tests.support.command_runner import run  # noqa: F401 - a fixture
-from tests.support.fail_over import open_nodes, refusal_of, replicated  # noqa: F401 - a fixture
+from tests.support.databases.fail_over import open_nodes, refusal_of, replicated  # noqa: F401 - a fixture
+from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the fixtures
 pytestmark = pytest.mark.slow

@@ -31,7 +31,7 @@ from swimring.swim import (
     space_for_broadcasts,
     space_for_rumours,
 )
-from tests.support.members import member
+from tests.support.membership.members import member
 
 if TYPE_CHECKING:
     import random

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from swimring.errors import RemoteProtocolError
 from swimring.identity import Address
 from swimring.swim import Checksum, Divergence, Member, Membership, Metadata, Profile, Rumour, Status, Summary
-from tests.support.members import member, membership
+from tests.support.membership.members import member, membership
 
 LAN = Profile.lan()
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from swimring.codec import encode
 from swimring.swim import Dissemination, Member, Metadata, Rumour, Status
-from tests.support.members import member, rumour
+from tests.support.membership.members import member, rumour
 
 
 def about(name: str, *, padding: int = 0, incarnation: int = 1, status: Status = Status.ALIVE) -> Rumour:

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from swimring.swim import LAST_INCARNATION, Member, MemberFailed, Membership, Profile, Rumour, Status
-from tests.support.members import member
+from tests.support.membership.members import member
 
 
 def membership_with(*others: Member) -> Membership:

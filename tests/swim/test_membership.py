@@ -30,7 +30,7 @@ from swimring.swim import (
     shortest_suspicion,
 )
 from swimring.swim.member import NUMBER_LIMIT
-from tests.support.members import drain, member, membership, rumour
+from tests.support.membership.members import drain, member, membership, rumour
 
 if TYPE_CHECKING:
     import random

@@ -9,7 +9,7 @@ import pytest
 from swimring.codec import encode
 from swimring.errors import ConfigError, RemoteProtocolError
 from swimring.swim import DETAILS_LIMIT, Details, Metadata, Summary
-from tests.support.members import member
+from tests.support.membership.members import member
 
 
 def test_details_survive_the_wire_and_are_copies() -> None:

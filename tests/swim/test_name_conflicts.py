@@ -4,7 +4,7 @@ import dataclasses
 
 from swimring.swim import NameConflicted
 from swimring.swim.name_conflicts import NameConflicts
-from tests.support.members import member
+from tests.support.membership.members import member
 
 KEPT = member(host="10.0.0.1")
 RIVAL = member(host="10.0.0.2")

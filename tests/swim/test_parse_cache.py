@@ -29,7 +29,7 @@ from swimring.swim import (
 )
 from swimring.swim.parse_cache import _Recognition, _records, array_head, read_array
 from swimring.swim.wire import _encoded, _from_wire, _sealed
-from tests.support.members import member, rumour
+from tests.support.membership.members import member, rumour
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -17,7 +17,7 @@ from swimring.swim import (
     evaluate_probe,
     suspects_to_confirm,
 )
-from tests.support.members import member, membership
+from tests.support.membership.members import member, membership
 
 NAMES = [f"n{number}" for number in range(10)]
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.swim import Member, Membership, Profile, Rumour, Status
-from tests.support.members import member, membership
+from tests.support.membership.members import member, membership
 
 
 def ends_with_zero(each: Member) -> bool:

@@ -15,7 +15,7 @@ from swimring.swim import (
     shortest_suspicion,
     suspicion_duration,
 )
-from tests.support.members import membership
+from tests.support.membership.members import membership
 
 LOCAL, LAN, WAN = Profile.local(), Profile.lan(), Profile.wan()
 

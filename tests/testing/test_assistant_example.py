@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.pytest_process import ROOT, run_pytest
+from tests.support.suite.pytest_process import ROOT, run_pytest
 
 
 @pytest.mark.slow

@@ -36,7 +36,7 @@ from swimring.errors import ConfigError, HandlerFailed
 from swimring.node import open_node
 from swimring.service import Request, Service
 from swimring.testing import NotRepeatable, SimCluster, allow, open_sim_cluster, run_simulation
-from tests.support import clock_importer as clocks_by_name
+from tests.support.simulation import clock_importer as clocks_by_name
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -312,8 +312,8 @@ def test_logging_with_time_stamps_to_a_file_is_allowed(tmp_path: Path) -> None:
 
 def test_modules_may_do_anything_while_they_are_imported() -> None:
     def import_anew() -> None:
-        sys.modules.pop("tests.support.clock_importer", None)
-        importlib.import_module("tests.support.clock_importer")
+        sys.modules.pop("tests.support.simulation.clock_importer", None)
+        importlib.import_module("tests.support.simulation.clock_importer")
         sys.modules.pop("wave", None)
         import wave  # noqa: F401
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from tests.support.pytest_process import ROOT, run_pytest
+from tests.support.suite.pytest_process import ROOT, run_pytest
 
 
 def run(*arguments: str) -> str:

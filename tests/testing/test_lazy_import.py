@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import swimring.testing
-from tests.support.pytest_process import ENVIRONMENT, run_pytest
+from tests.support.suite.pytest_process import ENVIRONMENT, run_pytest
 
 
 def modules_after(code):

@@ -40,7 +40,7 @@ from swimring.testing import (
 from swimring.testing.clusters.fault_plans import plan_faults
 from swimring.testing.failures.picture import draw
 from swimring.testing.plugin import failure_report
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
 
 OPERATIONS = {
     RegisterModel: [("read", ()), ("write", (1,)), ("write", (2,)), ("swap", (1, 2))],

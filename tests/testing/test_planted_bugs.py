@@ -6,8 +6,8 @@ import pytest
 
 from benchmarks.chaos.planted.reports import Report
 from swimring.testing.failures import failed_runs
-from tests.support.hanging import HANGS
-from tests.support.pytest_process import ENVIRONMENT, ROOT
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import ENVIRONMENT, ROOT
 
 pytest_plugins = ["pytester"]
 

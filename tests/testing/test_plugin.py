@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from swimring.testing.failures.seed_sweep import hash_seed
-from tests.support.pytest_process import ENVIRONMENT, PLUGIN
+from tests.support.suite.pytest_process import ENVIRONMENT, PLUGIN
 
 pytest_plugins = ["pytester"]
 

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from swimring.testing import NotRepeatable, open_sim_cluster, run_simulation
-from tests.support.pytest_process import run_pytest
+from tests.support.suite.pytest_process import run_pytest
 
 FIXTURES = """
 import pytest, pytest_trio, trio

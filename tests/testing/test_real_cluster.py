@@ -15,8 +15,8 @@ import trio
 from swimring.errors import ConfigError
 from swimring.service import Service
 from swimring.testing.clusters.import_path import ImportPath
-from tests.support.hanging import HANGS
-from tests.support.pytest_process import ENVIRONMENT, PYTEST, run_pytest
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, run_pytest
 
 if TYPE_CHECKING:
     from pathlib import Path

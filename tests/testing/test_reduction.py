@@ -12,8 +12,8 @@ from benchmarks.chaos.planted.reports import Report
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.failures import failed_runs
 from swimring.testing.failures.reduction import Reduction
-from tests.support.hanging import HANGS
-from tests.support.pytest_process import ENVIRONMENT
+from tests.support.suite.hanging import HANGS
+from tests.support.suite.pytest_process import ENVIRONMENT
 
 pytest_plugins = ["pytester"]
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import trio
 
 import swimring
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 from .check_api import app, asks, follows, from_outside, loses_no_acknowledged_write, runs_once, streams
 

@@ -15,7 +15,7 @@ import tempfile
 from pathlib import Path
 from timeit import default_timer
 
-from tests.support.pytest_process import ROOT, run_pytest
+from tests.support.suite.pytest_process import ROOT, run_pytest
 
 from .reports import Report
 

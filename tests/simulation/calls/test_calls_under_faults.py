@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from swimring.testing import SimCluster, SimNode, run_simulation
-from tests.support.call_load import Ledger, Load, under_load
-from tests.support.quiescence import check_nothing_left
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.call_load import Ledger, Load, under_load
+from tests.support.simulation.quiescence import check_nothing_left
+from tests.support.simulation.settled_cluster import settled_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -12,8 +12,8 @@ import trio
 from swimring.errors import CallError
 from swimring.service import Channel, Objects, Reply, Request, Service
 from swimring.testing import SimCluster, dice, run_simulation
-from tests.support.quiescence import check_nothing_left
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.quiescence import check_nothing_left
+from tests.support.simulation.settled_cluster import settled_cluster
 
 if TYPE_CHECKING:
     import random

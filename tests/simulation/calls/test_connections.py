@@ -10,9 +10,9 @@ import trio
 from swimring.errors import CallError, ConnectionLost, StreamLost
 from swimring.service import Request, Service
 from swimring.testing import run_simulation
-from tests.support.call_load import Ledger
-from tests.support.quiescence import check_nothing_left, connections
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.call_load import Ledger
+from tests.support.simulation.quiescence import check_nothing_left, connections
+from tests.support.simulation.settled_cluster import settled_cluster
 
 if TYPE_CHECKING:
     from swimring.testing import SimNode

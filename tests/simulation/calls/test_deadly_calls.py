@@ -11,8 +11,8 @@ import trio
 from swimring import ConnectionLost, NodesLost, Request, Service
 from swimring.mux import CallHeader, encode_fields
 from swimring.testing import SimNode, run_simulation
-from tests.support.direct_client import outsider_at
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.direct_client import outsider_at
+from tests.support.simulation.settled_cluster import settled_cluster
 
 
 @pytest.mark.costly

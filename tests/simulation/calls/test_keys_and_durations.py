@@ -15,7 +15,7 @@ from swimring.mux import Limits
 from swimring.node.settings import check_settings
 from swimring.swim import Profile
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.value_types import Rank
+from tests.support.values.value_types import Rank
 
 SECOND = timedelta(seconds=1)
 

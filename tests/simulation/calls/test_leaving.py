@@ -14,10 +14,10 @@ from swimring.ownership.peer_batcher import MAX_BYTES
 from swimring.ownership.replicated import state_transfer
 from swimring.service import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.call_load import Ledger, under_load
-from tests.support.counter_cluster import Counters
-from tests.support.quiescence import check_nothing_left
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.call_load import Ledger, under_load
+from tests.support.simulation.quiescence import check_nothing_left
+from tests.support.simulation.settled_cluster import settled_cluster
+from tests.support.state.counter_cluster import Counters
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -13,8 +13,8 @@ from swimring import ConnectionLost, Request, Service
 from swimring.service import ByteStream, Reply
 from swimring.swim import MemberFailed, MemberJoined, Rumour
 from swimring.testing import run_simulation
-from tests.support.counter_cluster import Counters
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
+from tests.support.state.counter_cluster import Counters
 
 if TYPE_CHECKING:
     from swimring import Node

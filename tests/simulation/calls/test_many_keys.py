@@ -7,7 +7,7 @@ import trio
 
 from swimring import ConfigError, Request, Service
 from swimring.testing import run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 KEYS = [f"k{number}" for number in range(200)]
 

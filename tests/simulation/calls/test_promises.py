@@ -12,7 +12,7 @@ from swimring.calls import call_router
 from swimring.client import connect
 from swimring.node.promise_check import PromiseCheck
 from swimring.recipes import WorkflowRun, Workflows
-from tests.support.planted_bugs import is_found
+from tests.support.suite.planted_bugs import is_found
 
 FLAGS = ["once", "idempotent"]
 

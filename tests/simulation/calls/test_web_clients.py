@@ -13,9 +13,9 @@ from swimring.asgi.program_state import publish
 from swimring.recipes.topics.subscription import Subscription
 from swimring.service import TypedCaller
 from swimring.testing import current_seed, open_sim_cluster, run_simulation
-from tests.support.asgi_program import RunningProgram
-from tests.support.quick_profile import QUICK
-from tests.support.web_shop import count, news, prices, program_of, shop
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.web.asgi_program import RunningProgram
+from tests.support.web.web_shop import count, news, prices, program_of, shop
 
 PROGRAM = program_of(None, shop, news, prices)
 

@@ -10,7 +10,7 @@ from swimring.client import connect
 from swimring.recipes import Schedule, WorkflowRun, Workflows
 from tests.observe.test_call_graph import observe
 from tests.simulation.calls.test_promises import wallet
-from tests.support.access_teams import (
+from tests.support.access.access_teams import (
     ACCESS,
     get,
     inventory,

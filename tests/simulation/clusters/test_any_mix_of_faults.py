@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from swimring.testing import dice
-from tests.support.call_load import Ledger, under_load
-from tests.support.quiescence import check_nothing_left
+from tests.support.calls.call_load import Ledger, under_load
+from tests.support.simulation.quiescence import check_nothing_left
 
 ENDS = ("crash", "freeze", "drain")
 NETWORK = ("partition", "partition", "one way", "loss", "duplication", "latency", "refusal")

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 import pytest
 
 from swimring.testing import run_simulation
-from tests.support import random_scenario, recipe_scenario
+from tests.support.recipes import recipe_scenario
+from tests.support.simulation import random_scenario
 
 if TYPE_CHECKING:
     from types import ModuleType

@@ -15,8 +15,8 @@ from swimring.node.request_handler import RequestHandler
 from swimring.ownership import Ownership
 from swimring.service import CallNext, Chain, Request
 from swimring.testing import InvariantBroken, current_seed, dice
-from tests.support.counter_cluster import Counters
-from tests.support.planted_bugs import is_found
+from tests.support.state.counter_cluster import Counters
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator

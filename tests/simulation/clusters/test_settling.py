@@ -12,7 +12,7 @@ from swimring.placement import DRAIN_PATIENCE, RangesGained
 from swimring.service import Service
 from swimring.swim import FULL_SHARE, Status
 from swimring.testing import SimCluster, SimNode, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import Counters
+from tests.support.state.counter_cluster import Counters
 
 if TYPE_CHECKING:
     from swimring.ownership import HandOff

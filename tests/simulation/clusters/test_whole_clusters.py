@@ -13,9 +13,9 @@ from swimring.node import Node, open_node
 from swimring.swim import Profile, Status
 from swimring.swim.suspicion import shortest_suspicion
 from swimring.testing import SimCluster, SimNode, run_simulation
-from tests.support.call_load import Ledger, under_load
-from tests.support.quiescence import check_nothing_left, connections
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.call_load import Ledger, under_load
+from tests.support.simulation.quiescence import check_nothing_left, connections
+from tests.support.simulation.settled_cluster import settled_cluster
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

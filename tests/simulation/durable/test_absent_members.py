@@ -12,8 +12,8 @@ from swimring.ownership.durable.announcement import Announcement, RollTimes, ann
 from swimring.recipes import KeyValue
 from swimring.swim import Metadata
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.quick_profile import QUICK
-from tests.support.rolls import keys_in_memory, restart_with, storages
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.rolls import keys_in_memory, restart_with, storages
 
 pytestmark = pytest.mark.slow
 

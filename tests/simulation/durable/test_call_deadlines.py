@@ -8,7 +8,7 @@ import trio
 
 from swimring import StateUnavailable, StorageError
 from swimring.testing.storage.database import SimulatedStorage
-from tests.support.durable_chats import simulate
+from tests.support.state.durable_chats import simulate
 
 
 @contextmanager

@@ -8,7 +8,7 @@ import trio
 from swimring.observe import metrics
 from swimring.ownership.durable import clean_up
 from swimring.testing.storage.database import SimulatedStorage
-from tests.support.durable_chats import Chat, Chats, simulate, start, stored_records
+from tests.support.state.durable_chats import Chat, Chats, simulate, start, stored_records
 
 KEYS = [f"k{number}" for number in range(20)]
 

@@ -21,8 +21,8 @@ from swimring.testing import (
     dice,
     operation,
 )
-from tests.support.planted_bugs import is_found
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.suite.planted_bugs import is_found
 
 PARTITION = ("partition", 3, 16)
 FAULTS = (

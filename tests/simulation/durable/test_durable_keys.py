@@ -13,8 +13,8 @@ from swimring.ownership.durable.backend import DurableBackend
 from swimring.storage import Save
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.storage.database import SimulatedDatabase, SimulatedStorage
-from tests.support.durable_counters import DurableCounters
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.durable_counters import DurableCounters
 
 
 def simulate(scenario, *, nodes=3, seed=0, state_memory=256 << 20, **options):

@@ -11,7 +11,7 @@ import trio
 from swimring import CallError, NodeClosed, StateUnavailable
 from swimring.recipes import Conflict, KeyValue, LockLost, Locks, Message, Schedule, Sets, SortedSets, Topics
 from swimring.testing import also_on_kill, current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
 
 
 async def test_values_sets_and_retained_messages_outlast_a_power_cut(cluster):

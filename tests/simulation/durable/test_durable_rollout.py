@@ -13,9 +13,9 @@ from swimring.ownership.durable.rollout import Rollout
 from swimring.ownership.replicated.replication import Replication
 from swimring.testing import Outcome, current_seed, dice, open_sim_cluster, run_simulation
 from swimring.testing.storage.database import SimulatedStorage
-from tests.support.durable_counters import DurableCounters
-from tests.support.quick_profile import QUICK
-from tests.support.rolls import evict_dead, keys_in_memory
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.durable_counters import DurableCounters
+from tests.support.state.rolls import evict_dead, keys_in_memory
 
 
 async def roll():

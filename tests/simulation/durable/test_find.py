@@ -16,7 +16,7 @@ from swimring.storage import Save, sql_records
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.network.packet_faults import Latency
 from swimring.testing.storage.database import StorageTrouble
-from tests.support.durable_chats import Chats, PlainStorage, simulate, start
+from tests.support.state.durable_chats import Chats, PlainStorage, simulate, start
 
 KEYS = [f"k{number}" for number in range(12)]
 

@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from swimring.asgi.program_state import publish
-from tests.support.asgi_program import RunningProgram
-from tests.support.durable_chats import simulate
-from tests.support.web_shop import program_of
+from tests.support.state.durable_chats import simulate
+from tests.support.web.asgi_program import RunningProgram
+from tests.support.web.web_shop import program_of
 
 URL = "/api/chats/watch?key=k"
 

@@ -10,7 +10,7 @@ from swimring.cli.state_file import Entry, RecordsLine, read_line, to_document
 from swimring.cli.state_records import ExportedKey, ImportedKey
 from swimring.codec import decode
 from swimring.ownership.durable import record_transfer
-from tests.support.durable_chats import simulate, stored_records
+from tests.support.state.durable_chats import simulate, stored_records
 
 
 def asking(node, before=None):

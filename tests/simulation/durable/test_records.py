@@ -22,7 +22,7 @@ from swimring.observe import metrics
 from swimring.ownership.durable import clean_up, durable_keys
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.storage.database import SimulatedStorage
-from tests.support.durable_chats import Chats, PlainStorage, Refused, simulate, start, stored_records
+from tests.support.state.durable_chats import Chats, PlainStorage, Refused, simulate, start, stored_records
 
 LARGE = "x" * 500_000
 

@@ -17,9 +17,9 @@ from swimring import CallError
 from swimring.ownership.durable.row_lender import RowLender
 from swimring.ownership.lagging_members import LaggingMembers
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.durable_counters import DurableCounters
-from tests.support.quick_profile import QUICK
-from tests.support.rolls import evict_dead, keys_in_memory, restart_with
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.durable_counters import DurableCounters
+from tests.support.state.rolls import evict_dead, keys_in_memory, restart_with
 
 KEYS = [f"k{number}" for number in range(12)]
 FAULTS = ("crash", "freeze", "drain", "evict", "isolate", "pause")

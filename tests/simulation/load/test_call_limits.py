@@ -13,7 +13,7 @@ import trio
 
 from swimring import Blocked, ConfigError, Overloaded, Rate, Reminder, Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.overload import CAPACITY, STEP, Seen, Work, offer, outcome_of, together
+from tests.support.calls.overload import CAPACITY, STEP, Seen, Work, offer, outcome_of, together
 
 
 def with_nodes(work, *, servers=1, **settings):

@@ -10,7 +10,7 @@ import trio
 
 from swimring.policies import withdrawal
 from swimring.testing import current_seed, dice, one_owner_per_fence, open_sim_cluster, run_simulation, views_converge
-from tests.support.counter_cluster import Counters, one_owner_at_a_time
+from tests.support.state.counter_cluster import Counters, one_owner_at_a_time
 
 if TYPE_CHECKING:
     from swimring.node import Node

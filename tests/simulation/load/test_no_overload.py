@@ -12,7 +12,7 @@ from swimring import Rate
 from swimring.policies import call_rate
 from swimring.testing import current_seed, dice, run_simulation
 from tests.simulation.load.test_overload import serving
-from tests.support.overload import STEP, Work, outcome_of
+from tests.support.calls.overload import STEP, Work, outcome_of
 
 pytestmark = pytest.mark.costly
 

@@ -14,8 +14,8 @@ from swimring import Overloaded, Request
 from swimring.mux import CallHeader, encode_fields
 from swimring.recipes import Locks
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.direct_client import outsider_at
-from tests.support.overload import CAPACITY, STEP, Seen, Work, compute, offer, outcome_of, together
+from tests.support.calls.direct_client import outsider_at
+from tests.support.calls.overload import CAPACITY, STEP, Seen, Work, compute, offer, outcome_of, together
 
 COMPUTES, WAITS, POOLED = {"before": STEP}, {"wait": STEP}, {"wait": 4 * STEP, "pooled": True}
 

@@ -11,7 +11,7 @@ import trio
 
 from swimring import CircuitOpen, HandlerFailed, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.overload import Seen, Work, offer, outcome_of, together
+from tests.support.calls.overload import Seen, Work, offer, outcome_of, together
 
 pytestmark = pytest.mark.costly
 

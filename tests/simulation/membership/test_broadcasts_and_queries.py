@@ -12,7 +12,7 @@ from swimring.errors import CallError
 from swimring.service import Request, Service
 from swimring.swim import Profile
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.gossip_nodes import ears_of, open_cluster, queued, simulated
+from tests.support.membership.gossip_nodes import ears_of, open_cluster, queued, simulated
 
 LAN = Profile.lan()
 OFTEN = dataclasses.replace(LAN, push_pull_interval=5)

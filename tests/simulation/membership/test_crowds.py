@@ -17,9 +17,9 @@ from benchmarks.bad_day import SHORT, bad_day
 from benchmarks.membership_simulated import false_positives, idle_load, random_pauses
 from swimring.swim import Profile
 from swimring.testing import dice, run_simulation
-from tests.support.crowd_invariants import CrowdInvariants
-from tests.support.gossip_crowd import Crowd, CrowdMember, active_in, open_crowd
-from tests.support.gossip_nodes import simulated
+from tests.support.membership.crowd_invariants import CrowdInvariants
+from tests.support.membership.gossip_crowd import Crowd, CrowdMember, active_in, open_crowd
+from tests.support.membership.gossip_nodes import simulated
 
 if TYPE_CHECKING:
     import random

@@ -13,7 +13,7 @@ from swimring.errors import NameConflict, NotOwner
 from swimring.identity import Address
 from swimring.swim import Profile, Status
 from swimring.testing import run_simulation
-from tests.support.simulated_machines import PORT, Machines, kv, open_machines
+from tests.support.simulation.simulated_machines import PORT, Machines, kv, open_machines
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence

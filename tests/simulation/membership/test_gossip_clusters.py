@@ -10,7 +10,7 @@ import trio
 from swimring.identity import Address
 from swimring.swim import Metadata, Profile, Status, shortest_suspicion
 from swimring.testing import PacketKind, Verdict, open_simulated_network, run_simulation
-from tests.support.gossip_nodes import PORT, Cluster, Rule, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import PORT, Cluster, Rule, open_cluster, record_of, simulated
 
 LOCAL, LAN = Profile.local(), Profile.lan()
 

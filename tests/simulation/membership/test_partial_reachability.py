@@ -10,13 +10,13 @@ import trio
 
 from swimring.swim import Profile, Status
 from swimring.testing import PacketKind, Verdict
-from tests.support.gossip_nodes import Rule, open_cluster, record_of, simulated
+from tests.support.membership.gossip_nodes import Rule, open_cluster, record_of, simulated
 
 if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
     from swimring.testing import SimulatedNetwork
-    from tests.support.gossip_nodes import GossipNode
+    from tests.support.membership.gossip_nodes import GossipNode
 
 pytestmark = pytest.mark.costly
 LAN = Profile.lan()

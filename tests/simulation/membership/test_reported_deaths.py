@@ -10,8 +10,8 @@ import trio
 
 from swimring.net import Datagrams
 from swimring.swim import Profile, Status, decode_datagram, encode_datagram, shortest_suspicion, tag_key
-from tests.support.gossip_crowd import active_in, open_crowd
-from tests.support.gossip_nodes import open_cluster, simulated
+from tests.support.membership.gossip_crowd import active_in, open_crowd
+from tests.support.membership.gossip_nodes import open_cluster, simulated
 
 if TYPE_CHECKING:
     from swimring.identity import Address

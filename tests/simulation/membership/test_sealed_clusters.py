@@ -9,9 +9,9 @@ import trio
 
 from swimring.security import NEW_KEY, Keyring, Sealer, key_id
 from swimring.testing import SimCluster, SimNode, open_sim_cluster, run_simulation
-from tests.support.call_load import Ledger, under_load
-from tests.support.quiescence import check_nothing_left
-from tests.support.settled_cluster import settled_cluster
+from tests.support.calls.call_load import Ledger, under_load
+from tests.support.simulation.quiescence import check_nothing_left
+from tests.support.simulation.settled_cluster import settled_cluster
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

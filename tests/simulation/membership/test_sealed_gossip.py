@@ -10,7 +10,7 @@ import trio
 from swimring.identity import Address
 from swimring.security import Keyring, Sealing, key_id
 from swimring.swim import Metadata, Profile, Status
-from tests.support.gossip_nodes import PORT, Cluster, GossipNode, open_cluster, simulated
+from tests.support.membership.gossip_nodes import PORT, Cluster, GossipNode, open_cluster, simulated
 
 OLD, NEW, WRONG = bytes([1]) * 32, bytes([2]) * 32, bytes([3]) * 32
 LOCAL, LAN = Profile.local(), Profile.lan()

@@ -13,7 +13,7 @@ from swimring.node import set_log_level
 from swimring.state import ClusterSetting
 from swimring.swim import SETTINGS_TAG
 from swimring.testing import SimCluster, open_sim_cluster, run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 app = Service("api")
 

@@ -10,12 +10,12 @@ import trio
 
 from swimring.errors import NameConflict
 from swimring.swim import Metadata, Phase, Profile, ServingState, Status
-from tests.support.gossip_nodes import Cluster, open_cluster, simulated
+from tests.support.membership.gossip_nodes import Cluster, open_cluster, simulated
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from tests.support.gossip_nodes import GossipNode
+    from tests.support.membership.gossip_nodes import GossipNode
 
 LAN = Profile.lan()
 

@@ -13,8 +13,8 @@ from swimring.errors import HandlerFailed, Overloaded
 from swimring.ownership import activations
 from swimring.service import Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import Counters, grown
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.counter_cluster import Counters, grown
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster

@@ -12,7 +12,7 @@ import trio
 from swimring.ownership.replicated import state_transfer
 from swimring.placement import ring_history
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import Counters, grown
+from tests.support.state.counter_cluster import Counters, grown
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster

@@ -11,7 +11,7 @@ from swimring.codec import encode
 from swimring.errors import HandlerFailed, OwnershipLost, StreamReset
 from swimring.service import ByteStream, Reply, Request, Service
 from swimring.testing import SimCluster, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import one_owner_at_a_time
+from tests.support.state.counter_cluster import one_owner_at_a_time
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -13,7 +13,7 @@ from swimring.errors import CallError, NodeClosed
 from swimring.node import settings
 from swimring.service import Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster, SimNode

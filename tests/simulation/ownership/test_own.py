@@ -13,7 +13,7 @@ import trio
 from swimring.errors import NodeClosed, OwnershipLost
 from swimring.service import Reminder, Request, Service
 from swimring.testing import SimCluster, also_on_kill, current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import one_owner_at_a_time
+from tests.support.state.counter_cluster import one_owner_at_a_time
 
 if TYPE_CHECKING:
     from swimring.node import Node

@@ -11,8 +11,8 @@ from swimring.errors import OwnershipLost
 from swimring.ownership.replicated import state_transfer
 from swimring.swim import Profile
 from swimring.testing import current_seed, dice, one_owner_per_fence, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import Counters, grown, one_owner_at_a_time, open_at_once
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.counter_cluster import Counters, grown, one_owner_at_a_time, open_at_once
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster

@@ -13,7 +13,7 @@ import trio
 from swimring import CallError, Request, Service
 from swimring.ownership.replicated.partition_recovery import PartitionRecovery
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.planted_bugs import seeds_from
+from tests.support.suite.planted_bugs import seeds_from
 
 if TYPE_CHECKING:
     from swimring.testing import SimNode

@@ -12,9 +12,9 @@ from swimring import NodeClosed
 from swimring.recipes import Cache
 from swimring.recipes.cache.shared_loads import SharedLoads
 from swimring.testing import also_on_kill, current_seed, dice
-from tests.support.counter_cluster import fail_one, grown
-from tests.support.planted_bugs import is_found
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.counter_cluster import fail_one, grown
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster, SimNode

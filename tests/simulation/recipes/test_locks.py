@@ -11,7 +11,7 @@ from swimring.errors import CallError, NodeClosed
 from swimring.recipes import LockLost, Locks
 from swimring.recipes import locks as module
 from swimring.testing import current_seed, dice
-from tests.support.planted_bugs import is_found
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from swimring import Caller

@@ -13,7 +13,7 @@ from swimring.recipes import Presence
 from swimring.recipes.presence import presence_hub
 from swimring.recipes.presence.attendance import Attendance, AttendanceTable, Entry
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.simulated_nodes import left_on
+from tests.support.simulation.simulated_nodes import left_on
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

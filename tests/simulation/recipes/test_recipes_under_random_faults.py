@@ -14,7 +14,7 @@ from swimring.recipes import Cache, OwnEntry, Run, sets
 from swimring.recipes._shared.topic_log import TopicLog
 from swimring.recipes.locks.lock_queue import LockQueue
 from swimring.testing import FAULT_KINDS, Latency, Outcome, open_sim_cluster, run_simulation
-from tests.support import recipe_workloads as recipes
+from tests.support.recipes import recipe_workloads as recipes
 
 SLOW = Latency(low=0.002, high=0.03)
 """Packets and queries take so long that many faults meet calls that are in flight."""

@@ -16,9 +16,9 @@ from swimring.recipes import Run, Schedule
 from swimring.recipes.schedule import _now
 from swimring.recipes.schedule.job_clock import JobTimes
 from swimring.testing import SimCluster, also_on_kill, current_seed, dice
-from tests.support.counter_cluster import fail_one, grown
-from tests.support.planted_bugs import is_found
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.counter_cluster import fail_one, grown
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -11,8 +11,8 @@ import pytest
 from swimring.ownership import shared_reads
 from swimring.recipes import Sets
 from swimring.testing import Model, NotLinearizable, check_linearizable, dice, operation
-from tests.support.owner_kills import kill_owners
-from tests.support.planted_bugs import is_found
+from tests.support.state.owner_kills import kill_owners
+from tests.support.suite.planted_bugs import is_found
 
 NAME = "s"
 

@@ -16,7 +16,7 @@ from swimring.recipes._shared.topic_filters import partition_of
 from swimring.recipes._shared.topic_log import TopicLog
 from swimring.service import KeyState
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.planted_bugs import seeds_from
+from tests.support.suite.planted_bugs import seeds_from
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

@@ -14,8 +14,8 @@ from swimring.calls.followed_stream import FollowedStream
 from swimring.errors import CallError, HandlerFailed, NodeClosed, OwnershipLost
 from swimring.service import Endpoint, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.planted_bugs import is_found
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster, SimNode

@@ -13,8 +13,8 @@ from swimring.errors import CallError, NodeClosed
 from swimring.service import KeyState, Request, Service
 from swimring.state import key_limits
 from swimring.testing import SimulatedHost, current_seed, dice, run_simulation
-from tests.support.ownership_nodes import open_nodes
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster

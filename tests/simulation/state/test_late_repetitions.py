@@ -13,8 +13,8 @@ from swimring.ownership.durable import clean_up
 from swimring.rpc import AttemptCalls
 from swimring.state import CallAnswers, call_ids
 from swimring.testing import dice, open_sim_cluster, run_simulation
-from tests.support.durable_chats import PlainStorage, stored_records
-from tests.support.late_orders import Poor, Shop, outcomes, poll, resume_from_own_state
+from tests.support.releases.late_orders import Poor, Shop, outcomes, poll, resume_from_own_state
+from tests.support.state.durable_chats import PlainStorage, stored_records
 
 
 def events(caplog, name):

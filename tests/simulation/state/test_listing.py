@@ -14,8 +14,8 @@ from swimring.ownership.replicated import key_listing
 from swimring.service import Request, Service
 from swimring.state import KeyIndex
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.planted_bugs import seeds_from
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.suite.planted_bugs import seeds_from
 
 if TYPE_CHECKING:
     import random

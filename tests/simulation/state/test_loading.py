@@ -14,7 +14,7 @@ import trio
 from swimring.errors import CallError, ConfigError, InvalidRequest
 from swimring.service import NodeView, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import grown
+from tests.support.state.counter_cluster import grown
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -15,9 +15,9 @@ from swimring import CallError, ConfigError, LocalProtocolError, NodeClosed, Rem
 from swimring.node import settings
 from swimring.recipes import KeyValue
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import fail_one
-from tests.support.quick_profile import QUICK
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.simulation.settled_cluster import settled_cluster
+from tests.support.state.counter_cluster import fail_one
 
 
 @dataclass

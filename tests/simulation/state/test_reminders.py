@@ -13,9 +13,9 @@ from swimring.errors import CallError, NodeClosed, OwnershipLost
 from swimring.ownership.key_reminders import KeyReminders
 from swimring.service import Reminder, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
-from tests.support.counter_cluster import fail_one, grown
-from tests.support.planted_bugs import is_found
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
+from tests.support.state.counter_cluster import fail_one, grown
+from tests.support.suite.planted_bugs import is_found
 
 if TYPE_CHECKING:
     import random

@@ -11,7 +11,7 @@ import trio
 
 from swimring import CallError, ConfigError, Reminder, Request, Service
 from swimring.testing import run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 
 @dataclass

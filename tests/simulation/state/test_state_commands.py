@@ -8,7 +8,7 @@ import trio
 from swimring import CallError, InvalidRequest
 from swimring.codec import decode, encode
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.order_service import declare
+from tests.support.state.order_service import declare
 
 pytestmark = [pytest.mark.costly, pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])]
 

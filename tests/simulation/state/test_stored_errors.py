@@ -7,8 +7,8 @@ import trio
 
 from swimring.ownership.repeated_calls import OnceCall
 from swimring.testing import run_simulation
-from tests.support.late_orders import Poor, Shop
-from tests.support.settled_cluster import settled_cluster
+from tests.support.releases.late_orders import Poor, Shop
+from tests.support.simulation.settled_cluster import settled_cluster
 
 
 async def refused_while_the_owner_pauses(*, durable: bool) -> int:

@@ -14,7 +14,7 @@ from swimring import Request, Serializer, Service
 from swimring.codec import compile_validator, decode, encode
 from swimring.recipes import KeyValue
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.drawn_types import described, draw_class, draw_type
+from tests.support.values.drawn_types import described, draw_class, draw_type
 
 T = TypeVar("T")
 

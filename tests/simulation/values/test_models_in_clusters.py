@@ -11,7 +11,7 @@ import trio
 from swimring import Channel, HandlerFailed, InvalidRequest, LocalProtocolError, Reminder, Request, Service
 from swimring.recipes import Cache, KeyValue, Presence, Sets, SortedSets, Topics
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.value_types import NINE, PARIS, Address, Cat, Lion, Meeting, Payment, User, visited
+from tests.support.values.value_types import NINE, PARIS, Address, Cat, Lion, Meeting, Payment, User, visited
 
 
 @dataclass(frozen=True)

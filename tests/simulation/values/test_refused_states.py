@@ -11,7 +11,7 @@ import trio
 from swimring import CallError, Reminder, Request, Service
 from swimring.recipes import KeyValue
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.settled_cluster import settled_cluster
+from tests.support.simulation.settled_cluster import settled_cluster
 
 
 @dataclass

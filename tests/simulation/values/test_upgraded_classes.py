@@ -9,7 +9,7 @@ import trio
 
 from swimring import Channel, HandlerFailed, InvalidRequest, Reminder, Request, Service, upgrade
 from swimring.recipes import Cache, KeyValue, Presence, Topics
-from tests.support.changed_wallets import DEPLOYS, program, to_cents, to_euros
+from tests.support.values.changed_wallets import DEPLOYS, program, to_cents, to_euros
 
 NEIGHBOURS = [(0, 1), (1, 0), (1, 2), (2, 1)]
 

@@ -11,7 +11,7 @@ import trio
 from swimring import NoSuchHandler, Request, Service
 from swimring.recipes import NoSuchRun, RunCancelled, RunFailed, Step, WorkflowRun, Workflows
 from swimring.recipes.workflows import run_keys
-from tests.support.workflow_shop import Declined, start
+from tests.support.recipes.workflow_shop import Declined, start
 
 PAGE = (Path(__file__).parents[3] / "docs" / "recipes" / "workflows.md").read_text()
 

@@ -8,7 +8,7 @@ import trio
 from swimring import Request, Service
 from swimring.recipes import NoSuchRun, RunCancelled, RunExists, Step, WorkflowRun, Workflows
 from swimring.recipes.workflows.run_state import Outcome, Pending, RunState, WaitingSignal
-from tests.support.workflow_shop import make_wallets, start, wait_stuck
+from tests.support.recipes.workflow_shop import make_wallets, start, wait_stuck
 
 
 def events_in(caplog, event):

@@ -8,7 +8,7 @@ import trio
 
 from swimring import Reminder, Request, Serializer, Service
 from swimring.recipes import Step, WorkflowRun, Workflows
-from tests.support.workflow_shop import start, wait_stuck
+from tests.support.recipes.workflow_shop import start, wait_stuck
 
 
 class Backwards(set):

@@ -16,8 +16,8 @@ from pydantic import BaseModel, Field
 
 from swimring import ConfigError, InvalidRequest, Request, Service
 from swimring.recipes import NoSuchRun, RunCancelled, RunExists, RunFailed, Step, WorkflowRun, Workflows
-from tests.support.span_recorder import collecting
-from tests.support.workflow_shop import Declined, make_wallets
+from tests.support.monitoring.span_recorder import collecting
+from tests.support.recipes.workflow_shop import Declined, make_wallets
 
 
 def make_trials(within=600, **options):

@@ -9,7 +9,7 @@ import pytest
 from swimring.gossip.pending_probes import PendingProbe
 from swimring.identity import NodeId
 from swimring.swim import Ack, Envelope, MemberJoined, Message, Nack, Rumour, Status
-from tests.support.members import member, membership, rumour
+from tests.support.membership.members import member, membership, rumour
 
 ALIVE, SUSPECT, DEAD, LEFT = Status
 

@@ -22,7 +22,7 @@ from swimring.swim import (
     Suspicion,
     SuspicionTimeout,
 )
-from tests.support.members import drain, member, membership, rumour
+from tests.support.membership.members import drain, member, membership, rumour
 
 ALIVE, SUSPECT, DEAD, LEFT = Status
 

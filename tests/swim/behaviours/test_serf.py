@@ -22,8 +22,8 @@ from swimring.swim import (
     Rumour,
     Status,
 )
-from tests.support.gossip_nodes import ears_of, open_cluster, record_of, simulated
-from tests.support.members import member, membership, rumour
+from tests.support.membership.gossip_nodes import ears_of, open_cluster, record_of, simulated
+from tests.support.membership.members import member, membership, rumour
 
 ALIVE, SUSPECT, DEAD, LEFT = Status
 LAN = Profile.lan()

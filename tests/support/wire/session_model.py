@@ -34,7 +34,7 @@ from swimring.mux import (
     pack_reply,
 )
 from swimring.mux.frames import HEADER, HEADER_SIZE, MAX_STREAM_ID, MESSAGES, Kind
-from tests.support.session_link import Link
+from tests.support.wire.session_link import Link
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -5,7 +5,7 @@ from pathlib import Path
 from swimring.identity import Fence
 from swimring.storage import Due, Existing, Save, Take
 
-SAMPLES = Path(__file__).parent.parent / "storage" / "samples"
+SAMPLES = Path(__file__).parents[2] / "storage" / "samples"
 _FENCE = Fence(1_750_000_000_000, "n1")
 VERSION_1 = [
     Save(key=("links", b"deleted"), fence=_FENCE, sequence=4, content=b"answers", exists=False, may_insert=True),

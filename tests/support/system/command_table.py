@@ -27,7 +27,7 @@ NEEDED = {
     "call": ["hello", "greet"], "drain": ["a"], "cordon": ["a"], "uncordon": ["a"], "evict": ["a"],
     "schema": ["examples/hello.py:app"], "new": ["hello"], "keys use": ["12345678"], "keys remove": ["12345678"],
     "keys add": ["FILE"], "state list": ["hello"], "state export": ["hello"], "state show": ["hello", "k"],
-    "state delete": ["hello", "k"], "state import": [str(Path(__file__).parents[1] / "storage/samples/export-1.jsonl")],
+    "state delete": ["hello", "k"], "state import": [str(Path(__file__).parents[2] / "storage/samples/export-1.jsonl")],
     "state find": ["hello"], "contract write": ["examples/hello.py:app"], "contract check": ["examples/hello.py:app"],
     "state copy": ["old.sqlite", "new.sqlite"],
     "config set": ["log-level", "debug"], "config unset": ["log-level"], "state check": ["examples/hello.py:app"],

@@ -30,7 +30,7 @@ from swimring.swim import (
 if TYPE_CHECKING:
     from swimring.identity import Address
     from swimring.swim import Member
-    from tests.support.gossip_crowd import Crowd, CrowdMember
+    from tests.support.membership.gossip_crowd import Crowd, CrowdMember
 
 _KEY = tag_key("crowd")
 

@@ -15,8 +15,8 @@ from fastapi import FastAPI
 from swimring import asgi, open_node
 from swimring.asgi.web_server import open_web_server
 from swimring.client import connect, connect_blocking
-from tests.support.asgi_program import read_event
-from tests.support.crossed_features import FEATURES, Item, endpoint_of, services, source
+from tests.support.recipes.crossed_features import FEATURES, Item, endpoint_of, services, source
+from tests.support.web.asgi_program import read_event
 
 WAYS = ("node", "client", "blocking", "http")
 WITHIN = 90.0

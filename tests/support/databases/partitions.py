@@ -6,7 +6,7 @@ from pathlib import Path
 from swimring.storage.postgres import SCHEMA
 from swimring.storage.postgres_records import RECORDS_SCHEMA
 
-PAGE = Path(__file__).parents[2] / "docs/howto/grow-the-database.md"
+PAGE = Path(__file__).parents[3] / "docs/howto/grow-the-database.md"
 
 
 def partition(postgres, database):

@@ -35,7 +35,7 @@ from swimring.mux import (
 from swimring.ring import HashRing, ring_seed
 from swimring.service import Request, Service
 from swimring.swim import Member, Metadata, ServingState, Status
-from tests.support.hanging import HANGS
+from tests.support.suite.hanging import HANGS
 
 ASK = {"ns": "hello", "cmd": "greet"}
 app = Service("hello")

@@ -3,7 +3,7 @@
 from pydantic import BaseModel
 
 from swimring import Request, Service, upgrade
-from tests.support.stored_values import Hashed, digest
+from tests.support.values.stored_values import Hashed, digest
 
 
 def to_cents(old):

@@ -10,15 +10,15 @@ import trio
 
 from swimring import CallError
 from swimring.node import open_node
-from tests.support import dashboard_service as shop
-from tests.support.hanging import HANGS
-from tests.support.processes import running
+from tests.support.monitoring import dashboard_service as shop
+from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import running
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from swimring.node import Node
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 TOKEN: Final = "a-token-that-nobody-guesses"
 SHOP: Final = f"{Path(shop.__file__)}:app"

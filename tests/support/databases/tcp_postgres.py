@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.free_ports import free_port
-from tests.support.postgres_server import NO_SERVER, PostgresServer, find_pooler, find_programs
+from tests.support.databases.postgres_server import NO_SERVER, PostgresServer, find_pooler, find_programs
+from tests.support.system.free_ports import free_port
 
 
 class TcpPostgres(PostgresServer):

@@ -55,9 +55,9 @@ def _start(path: str) -> str:
     """Start the server once, and return the path of its socket. The server ends with this process."""
     place = f"{tempfile.mkdtemp(prefix='swimring-forking-')}/socket"
     process = subprocess.Popen(
-        [sys.executable, "-m", "tests.support.fork_server", place],
+        [sys.executable, "-m", "tests.support.system.fork_server", place],
         stdin=subprocess.PIPE, stdout=subprocess.PIPE, env={**os.environ, "PYTHONPATH": path},
-        cwd=Path(__file__).parents[2],
+        cwd=Path(__file__).parents[3],
     )  # fmt: skip
     atexit.register(process.communicate)  # this closes its stdin, which ends it
     assert process.stdout is not None

@@ -10,7 +10,7 @@ from pathlib import Path
 import griffe
 from griffe import BreakageKind, ParameterKind
 
-REFERENCE = Path(__file__).parents[2] / "docs" / "reference" / "api" / "index.md"
+REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "api" / "index.md"
 POSITIONAL = {ParameterKind.positional_only, ParameterKind.positional_or_keyword}
 VARIADIC = {ParameterKind.var_positional, ParameterKind.var_keyword}
 

@@ -9,14 +9,14 @@ import sys
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
-from tests.support.processes import started
+from tests.support.system.processes import started
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from swimring.client import Mesh
     from swimring.identity import NodeId
-    from tests.support.processes import Running
+    from tests.support.system.processes import Running
 
 _HYPERCORN = (sys.executable, "-m", "hypercorn", "-k", "trio", "-b", "127.0.0.1:0", "--error-logfile", "-")
 _WORKER = re.compile(r"\[(\d+)\] \[INFO\] Running on http://127\.0\.0\.1:(\d+)")

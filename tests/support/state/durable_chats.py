@@ -7,7 +7,7 @@ import trio
 
 from swimring import Record, Reminder, Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.quick_profile import QUICK
+from tests.support.simulation.quick_profile import QUICK
 
 
 @dataclass

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from swimring.codec import decode
 from swimring.identity import Address, NodeId
 from swimring.mux import CallHeader, Event, FailureArrived, Limits, Phase, ReplyArrived, Session, decode_failure
-from tests.support.simulated_nodes import PORT
+from tests.support.simulation.simulated_nodes import PORT
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from swimring import CallError, open_node
-from tests.support.hanging import HANGS
-from tests.support.postgres_server import NO_SERVER, find_programs, run_postgres
+from tests.support.databases.postgres_server import NO_SERVER, find_programs, run_postgres
+from tests.support.suite.hanging import HANGS
 
 WAYS = ("crash", "silent", "read-only")
 GOES_ON_WITHIN = 15.0

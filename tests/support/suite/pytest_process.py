@@ -8,7 +8,7 @@ import sys
 from importlib.metadata import entry_points
 from pathlib import Path
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 PLUGIN = [] if "swimring" in entry_points(group="pytest11").names else ["-p", "swimring.testing.plugin"]
 """The options that load the plugin if swimring is not installed."""
 PYTEST = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *PLUGIN]

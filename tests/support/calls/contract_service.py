@@ -15,7 +15,7 @@ import trio
 from swimring.node import open_node
 from swimring.service import ByteStream, Channel, Objects, Reply, Request, Service
 from swimring.tracing import current_trace
-from tests.support.trio_thread import open_in_thread
+from tests.support.system.trio_thread import open_in_thread
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -30,7 +30,7 @@ from swimring.recipes import (
     Topics,
 )
 from swimring.testing import CounterModel, SetModel, also_on_kill, current_seed, dice, operation
-from tests.support.recipe_models import LockModel, Refused, SortedSetModel, TopicModel, VersionsModel
+from tests.support.recipes.recipe_models import LockModel, Refused, SortedSetModel, TopicModel, VersionsModel
 
 LAST = -1
 """The number of the call that each node makes when the faults are over."""

@@ -19,12 +19,12 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from tests.support.fork_server import run_forked
+from tests.support.system.fork_server import run_forked
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 HELLO = f"{EXAMPLES / 'hello.py'}:app"
 """The program of README, as `swimring run` takes it."""
 STUCK = """

@@ -1,0 +1,1 @@
+"""Certificates, teams and their access files."""

@@ -1,0 +1,1 @@
+"""Services, callers and loads for tests of calls and streams."""

@@ -1,0 +1,1 @@
+"""Members, gossipers and crowds for tests of the membership."""

@@ -1,0 +1,1 @@
+"""Clusters for the dashboard, and collectors of spans."""

@@ -1,0 +1,1 @@
+"""Programs, workloads and models for the recipes."""

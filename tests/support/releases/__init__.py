@@ -1,0 +1,1 @@
+"""Programs that earlier releases run too, and comparisons with those releases."""

@@ -1,0 +1,1 @@
+"""Simulated clusters, and checks that apply to any of them."""

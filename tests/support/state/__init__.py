@@ -1,0 +1,1 @@
+"""Services with keyed state, and the loads that check it."""

@@ -1,0 +1,1 @@
+"""How the suite runs: seeds, examples, ids and planted bugs."""

@@ -1,0 +1,1 @@
+"""Real processes, commands, ports, threads and network namespaces."""

@@ -1,0 +1,1 @@
+"""Types and values for tests of the codec, contracts and upgrades."""

@@ -1,0 +1,1 @@
+"""Web programs, HTTP servers and a browser."""

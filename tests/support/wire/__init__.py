@@ -1,0 +1,1 @@
+"""Frames, sessions and hostile bytes."""
