@@ -5,6 +5,7 @@ from __future__ import annotations
 import tomllib
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring._internal.commands import NAMESPACE
 from swimring._internal.text_files import decode_text_file, read_file
 from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError
@@ -18,7 +19,6 @@ if TYPE_CHECKING:
 
 SETTING: Final = "tls-access"
 MAX_FILE: Final = 1024 * 1024
-NAMESPACE: Final = "swimring"
 ALL: Final = "*"
 """As a caller, all identities. As a command, the handlers of a service that do not have to be named."""
 

@@ -1,0 +1,113 @@
+"""The table of swimring's own commands, which every node answers in the namespace ``swimring``.
+
+A new command begins with a row here. The rules of access and the bounds of messages derive from the rows, and a command
+without a row is closed to other identities.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import Final, NamedTuple
+
+NAMESPACE: Final = "swimring"
+MONITORING: Final = "monitoring"
+"""The other built-in namespace, for monitors. A service of this name replaces it."""
+
+
+class Right(enum.Enum):
+    """The identities that may send a command under an access file, beside operators and that of the receiver."""
+
+    ALL = enum.auto()
+    """Every identity."""
+    RUNNERS = enum.auto()
+    """Every identity that runs a service."""
+    SEARCH = enum.auto()
+    """Those that have the right ``swimring.find`` for the service that the message names."""
+    ORDER = enum.auto()
+    """No other. The command is about the node itself, so operators send it to nodes of any identity."""
+    OWN = enum.auto()
+    """No other. It is sent only to the identity of the service that it names, or else to that of the sender."""
+
+
+class Bound(NamedTuple):
+    """The field of a message that is a list, and the most items in it. The receiver refuses a longer list."""
+
+    field: str
+    most: int
+
+
+class Command(NamedTuple):
+    """The rules of one command."""
+
+    since: str
+    """The first release that answers it."""
+    right: Right
+    bound: Bound | None = None
+    merges_members: bool = False
+    """Whether the receiver merges records of members as if they had come by gossip, so the sender needs the secret."""
+
+
+COMMANDS: Final = {
+    # Members and reports
+    "follow": Command("0.1", Right.ALL),
+    "members": Command("0.1", Right.ALL),
+    "info": Command("0.1", Right.ALL),
+    "details": Command("0.1", Right.ALL),
+    "statistics": Command("0.1", Right.ALL),
+    "kept": Command("0.1", Right.RUNNERS),
+    "settings": Command("0.3", Right.RUNNERS),
+    # Orders of an operator to a node
+    "keys": Command("0.1", Right.ORDER),
+    "add key": Command("0.1", Right.ORDER),
+    "use key": Command("0.1", Right.ORDER),
+    "remove key": Command("0.1", Right.ORDER),
+    "cordon": Command("0.1", Right.ORDER),
+    "uncordon": Command("0.1", Right.ORDER),
+    "drain": Command("0.1", Right.ORDER),
+    "evict": Command("0.1", Right.ORDER),
+    "set for all": Command("0.3", Right.ORDER),
+    # Between the owners and replicas of keys in memory
+    "claim": Command("0.1", Right.OWN, merges_members=True),
+    "claims": Command("0.1", Right.OWN, Bound("claims", 256), merges_members=True),
+    "inherit": Command("0.1", Right.OWN, Bound("keys", 256), merges_members=True),
+    "replicate": Command("0.1", Right.OWN),
+    "offer": Command("0.1", Right.OWN, Bound("versions", 1_024), merges_members=True),
+    "brought": Command("0.1", Right.RUNNERS),
+    "presence": Command("0.2", Right.RUNNERS, merges_members=True),
+    "superseded": Command("0.2", Right.OWN, Bound("keys", 1_000), merges_members=True),
+    "fences": Command("0.2", Right.OWN, Bound("keys", 1_000), merges_members=True),
+    "settled": Command("0.2", Right.RUNNERS, merges_members=True),
+    "forget": Command("0.2", Right.OWN, Bound("copies", 200), merges_members=True),
+    "touched": Command("0.2", Right.OWN, Bound("uses", 1_024)),
+    # Between the nodes that share a storage
+    "see_proof": Command("0.4", Right.RUNNERS),
+    "vouch": Command("0.4", Right.OWN),
+    "purge_keys": Command("0.5", Right.OWN, Bound("keys", 200)),
+    # Listings and searches
+    "list_keys": Command("0.2", Right.SEARCH, merges_members=True),
+    "collect_keys": Command("0.2", Right.SEARCH),
+    "plan_search": Command("0.4", Right.SEARCH),
+    "find_states": Command("0.4", Right.SEARCH),
+    "find_keys": Command("0.5", Right.SEARCH),
+    # The work of an operator on the keys of a service
+    "read_state": Command("0.3", Right.OWN),
+    "write_state": Command("0.3", Right.OWN),
+    "read_key": Command("0.4", Right.OWN),
+    "has_records": Command("0.4", Right.OWN),
+    "read_records": Command("0.4", Right.OWN),
+    "stage_records": Command("0.4", Right.OWN),
+    "abandon_records": Command("0.4", Right.OWN),
+    "add_starts": Command("0.5", Right.OWN),
+}
+
+
+def commands_with(right: Right) -> frozenset[str]:
+    """Return the commands that need ``right``."""
+    return frozenset(name for name, command in COMMANDS.items() if command.right is right)
+
+
+def max_items(cmd: str) -> int:
+    """Return the most items in one message of ``cmd``, which has a `Bound`."""
+    bound = COMMANDS[cmd].bound
+    assert bound is not None
+    return bound.most
