@@ -9,32 +9,10 @@ from __future__ import annotations
 import logging
 from statistics import median
 
-import trio
-
-from swimring import Service
-from swimring.testing import SimNode, run_simulation
-from tests.support.simulation.settled_cluster import settled_cluster
+from swimring.testing import run_simulation
+from tests.support.membership.partition_times import time_until_served
 
 SEEDS = range(20)
-
-
-async def time_until_served(profile: str, cut_off: int) -> dict[int, float]:
-    """Return by the size of each side the seconds until all its nodes have a ring of that side."""
-    took: dict[int, float] = {}
-
-    async def wait_served(side: list[SimNode]) -> None:
-        began = trio.current_time()
-        for one in side:
-            await one.node.wait_ring(nodes=len(side))
-        took[len(side)] = trio.current_time() - began
-
-    async with settled_cluster(5, Service("s"), profile=profile, rules=()) as (cluster, nodes):
-        await trio.sleep(10)
-        with cluster.isolate(nodes[:cut_off]):
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(wait_served, nodes[:cut_off])
-                nursery.start_soon(wait_served, nodes[cut_off:])
-    return took
 
 
 def main() -> None:

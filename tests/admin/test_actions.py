@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from swimring.admin.http import HttpResponse
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.quick
+
 TOKEN = "a-token-that-nobody-guesses"
 GOOD = {
     "host": "localhost:8079",

@@ -36,6 +36,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.quick
+
 SHOP = Shop()
 
 

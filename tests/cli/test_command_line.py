@@ -263,6 +263,7 @@ def test_every_value_can_be_printed_as_json(capsys: pytest.CaptureFixture[str]) 
     assert capsys.readouterr().out == '{"b": "00ff", "6b": [1, 3], "inf": null, "n": null, "l": [1, [2, "ü"]]}\n'
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "command"),
     [
@@ -301,6 +302,7 @@ def test_output_that_a_full_disk_cuts_off_is_a_failure_of_one_line() -> None:
     assert (done.returncode, done.stderr) == (1, "swimring: the output is incomplete: No space left on device\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("closed", [">&-", "2>&-", "<&- >&- 2>&-"])
 def test_a_command_works_with_closed_standard_streams(closed: str) -> None:
     done = _in_shell(closed, "-m", "swimring", "schema", "examples/hello.py:app")
@@ -334,6 +336,7 @@ def test_a_node_goes_on_without_output_that_cannot_be_written(place: str) -> Non
     assert _in_shell(f">{place} 2>{place}", "-c", program).returncode == 0
 
 
+@pytest.mark.slow
 def test_members_does_not_import_trio() -> None:
     program = (
         "import sys\n"
@@ -362,6 +365,7 @@ def test_schema_shows_what_handlers_take_and_needs_no_node(run: Run) -> None:
     assert "yields" in run("schema", "examples/01_streams.py:app")[1]
 
 
+@pytest.mark.slow
 def test_characters_that_the_locale_lacks_are_escaped(tmp_path: Path) -> None:
     (tmp_path / "swimring.toml").write_text('zone = "Zürich"\n', encoding="utf-8")
     command = [sys.executable, "-m", "swimring", "config", "show"]

@@ -134,6 +134,7 @@ def test_a_contract_is_not_run(command):
     assert "inventory is a contract and has no code: run the service that implements it" in done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_what_a_program_prints_at_its_import_goes_to_stderr(folder):
     (folder / "loud.py").write_text(
         f"import os\nprint('one')\nos.write(1, b'two')\n{PROGRAM}\n    # größe".replace("on_hand", "größe")

@@ -127,6 +127,7 @@ def test_the_suggested_commands_name_the_cluster() -> None:
     assert "swimring members --cluster demo-1" in console.file.getvalue()
 
 
+@pytest.mark.slow
 def test_the_progress_bar_shows_files_calls_members_and_the_kill() -> None:
     console = Console(file=io.StringIO(), width=120, force_terminal=True, color_system=None)
 

@@ -35,6 +35,7 @@ def through_json(line):
     return read_line(json.dumps(to_document(line), allow_nan=False))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=8), VALUES)
 def test_any_key_and_state_come_back_byte_for_byte(key, value):
     entry = Entry(key=key, state=encode(value), reminders=[])
@@ -127,6 +128,7 @@ def test_other_bytes_stay_bytes():
     assert "$cbor" not in json.dumps(shown(dict[str, list[bytes]], state))
 
 
+@pytest.mark.slow
 @given(VALUES, st.binary(max_size=4))
 def test_any_member_comes_back_byte_for_byte(value, raw):
     shown(SetRecord[None], SetRecord({encode(value): None, raw: None}))

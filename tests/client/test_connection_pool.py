@@ -143,6 +143,7 @@ async def test_a_node_that_falls_silent_loses_its_connection_and_the_calls_on_it
         assert "silent" in repr(link)
 
 
+@pytest.mark.slow
 async def test_an_idle_connection_is_kept_alive_by_pings() -> None:
     async with tiny_cluster() as cluster, open_connections(Limits(idle_interval=0.02, idle_patience=0.1)) as pool:
         node = await cluster.start("a")

@@ -51,6 +51,7 @@ def warnings(caplog):
     return [event for event in events if event not in {"node.alone", "loop.blocked"}]  # a busy machine causes the last
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "client", [partial(anyio.run, use, backend="asyncio"), partial(anyio.run, use, backend="trio"), use_blocking],
     ids=["asyncio", "trio", "blocking"],

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["swimring.client", "examples.hello", "examples.ticker"])
 def test_a_client_and_a_service_are_imported_without_trio(module: str) -> None:
     program = f"import sys, {module}; print(sorted({{'trio', 'trio_util'}} & sys.modules.keys()))"
@@ -15,6 +16,7 @@ def test_a_client_and_a_service_are_imported_without_trio(module: str) -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.slow
 def test_a_program_that_streams_from_a_cluster_runs_without_trio() -> None:
     program = """
 import asyncio, sys

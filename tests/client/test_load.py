@@ -38,6 +38,7 @@ def refusal(limit, kind=Overloaded):
     return error
 
 
+@pytest.mark.slow
 async def test_a_client_holds_calls_back_after_refusals_and_its_spans_show_both():
     async def refuse_at_first(heard):
         if len(node.calls) <= 25:

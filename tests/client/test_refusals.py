@@ -106,6 +106,7 @@ async def test_calls_go_on_after_the_first_node_has_died() -> None:
             assert await mesh.request({**ASK, "key": key}) == "b"
 
 
+@pytest.mark.slow
 async def test_a_call_waits_for_a_new_owner_until_its_deadline_and_then_says_why() -> None:
     async with tiny_cluster() as cluster:
         first, second = await cluster.start("a"), await cluster.start("b")
@@ -121,6 +122,7 @@ async def test_a_call_waits_for_a_new_owner_until_its_deadline_and_then_says_why
             assert (caught.value.key, caught.value.owner, caught.value.maybe_executed) == (key, "b", False)
 
 
+@pytest.mark.slow
 async def test_a_client_reports_members_that_it_cannot_reach_so_that_nodes_probe_them() -> None:
     async with tiny_cluster() as cluster:
         first, second, third = [await cluster.start(name) for name in "abc"]
@@ -201,6 +203,7 @@ async def test_an_idempotent_call_to_a_node_that_stalls_goes_on_when_the_node_is
             assert await mesh.request({**ASK, "key": key_of(second, first)}, idempotent=True) == "a"
 
 
+@pytest.mark.slow
 async def test_a_call_that_may_have_run_in_an_earlier_attempt_says_so_in_the_end() -> None:
     async with tiny_cluster() as cluster:
         first, second = await cluster.start("a"), await cluster.start("b")
@@ -223,6 +226,7 @@ async def test_calls_that_a_draining_node_did_not_accept_go_to_the_next_owner() 
             assert await mesh.request({**ASK, "key": key}) == "a"
 
 
+@pytest.mark.slow
 async def test_refusals_are_retried_until_the_deadline() -> None:
     async with tiny_cluster() as cluster:
         node = await cluster.start("a")

@@ -71,11 +71,13 @@ def enumerate_edges() -> Iterator[tuple[str, object]]:
         yield f"-{number}'", -edge - 1
 
 
+@pytest.mark.slow
 @given(values)
 def test_supported_values_are_unchanged_by_encoding_and_decoding(value: object) -> None:
     assert decode(encode(value)) == value
 
 
+@pytest.mark.slow
 @given(values, st.integers(0, MAX_DEPTH + 2))
 def test_every_encoded_value_can_be_decoded(value: object, levels: int) -> None:
     try:
@@ -97,6 +99,7 @@ def test_a_flat_map_has_the_bytes_that_cbor2_writes(fields: dict[str, object]) -
     assert encode(fields) == cbor2.dumps(fields)
 
 
+@pytest.mark.slow
 @given(values, st.data())
 def test_a_truncated_value_is_refused(value: object, data: st.DataObject) -> None:
     whole = encode(value)
@@ -104,6 +107,7 @@ def test_a_truncated_value_is_refused(value: object, data: st.DataObject) -> Non
         decode(whole[: data.draw(st.integers(0, len(whole) - 1))])
 
 
+@pytest.mark.slow
 @given(values, st.binary(min_size=1))
 def test_trailing_bytes_are_refused(value: object, rest: bytes) -> None:
     with pytest.raises(RemoteProtocolError, match="trailing"):
@@ -245,6 +249,7 @@ def test_malformed_bytes_are_refused(data: bytes) -> None:
         decode(data)
 
 
+@pytest.mark.slow
 def test_only_the_listed_tags_are_read() -> None:
     accepted = set()
     for tag in range(0x10000):

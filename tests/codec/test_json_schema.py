@@ -76,6 +76,7 @@ shaped = st.one_of(
 VALIDATORS = [(compile_validator(annotation), validator(annotation)) for annotation in ANNOTATIONS]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(VALIDATORS), shaped)
 def test_validator_and_schema_agree_on_json_values(pair: tuple[Any, Any], wire: object) -> None:

@@ -109,6 +109,7 @@ def test_unknown_fields_are_no_part_of_the_object() -> None:
     assert dataclasses.replace(order) == copy.deepcopy(order) == order
 
 
+@pytest.mark.slow
 def test_unknown_fields_are_freed_with_their_object() -> None:
     gc.collect()  # the objects of other tests
     before = len(_table)

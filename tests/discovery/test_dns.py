@@ -118,6 +118,7 @@ async def test_an_unknown_name_has_no_seeds_and_a_failing_server_is_an_error() -
             await SrvSeeds(RING, server=server.address).addresses()
 
 
+@pytest.mark.slow
 async def test_a_name_server_that_is_down_leaves_time_for_the_second(tmp_path: Path) -> None:
     async with open_name_server() as server:
         server.set(RING, "SRV", "0 0 81 a.example.")
@@ -142,6 +143,7 @@ async def test_a_short_name_is_completed_by_the_search_list(tmp_path: Path) -> N
         assert await seeds.addresses() == (Address("10.0.0.1", 81),)
 
 
+@pytest.mark.slow
 async def test_an_unresolvable_target_does_not_affect_the_others() -> None:
     async with open_name_server() as server:
         server.set(RING, "SRV", "1 0 7979 a.example.", "2 0 7979 b.example.")
@@ -155,6 +157,7 @@ async def test_an_unresolvable_target_does_not_affect_the_others() -> None:
             await SrvSeeds(RING, server=server.address).addresses()
 
 
+@pytest.mark.slow
 async def test_a_node_queries_its_srv_records_until_it_ends() -> None:
     async with open_name_server() as server:
         server.set(RING, "SRV", "0 0 1 gone.example.")

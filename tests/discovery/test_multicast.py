@@ -91,6 +91,7 @@ def test_multicast_finds_only_members_of_the_same_cluster(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.slow
 def test_a_multicast_request_costs_few_answers_and_many_requests_one_a_second() -> None:
     async def scenario() -> None:
         async with open_simulated_network() as network, AsyncExitStack() as stack:
@@ -138,6 +139,7 @@ def test_loopback_addresses_of_other_machines_are_no_seeds() -> None:
     run_simulation(scenario, seed=1)
 
 
+@pytest.mark.slow
 async def test_processes_on_loopback_find_each_other_by_real_multicast() -> None:
     network, host = SocketNetwork(), SystemHost()
     addresses = [Address("127.0.0.1", port) for port in (7101, 7102)]

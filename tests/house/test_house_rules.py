@@ -40,7 +40,13 @@ def test_folders_of_tests_hold_only_tests_and_programs() -> None:
         and '__name__ == "__main__"' not in path.read_text()
     ]
     assert found == []
-    assert list((ROOT / "tests" / "support").glob("test_*")) == []
+    assert list((ROOT / "tests" / "support").rglob("test_*")) == []
+
+
+def test_no_test_imports_a_benchmark() -> None:
+    """Benchmarks build on tests/support. A test may run one as a program."""
+    imports = re.compile(r"(?m)^ *(from|import) benchmarks\b")
+    assert [relative(path) for path in (ROOT / "tests").rglob("*.py") if imports.search(path.read_text())] == []
 
 
 @pytest.mark.parametrize("path", PACKAGES, ids=relative)

@@ -2,37 +2,36 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
+import subprocess
+import sys
 
-import pytest
+from tests.support.suite.slow_folders import SLOW_FOLDERS, TESTS
 
-from tests.support.durations import ALWAYS_QUICK, choose_slow, read_slow
-
-ROOT = Path(__file__).parents[2]
+ROOT = TESTS.parent
 
 
-def quick_tests(folder: Path) -> set[str]:
-    slow, found = read_slow(), set()
-    for path in folder.rglob("test_*.py"):
-        file, text = str(path.relative_to(ROOT)), path.read_text()
-        if file not in slow and "pytestmark = pytest.mark.slow" not in text:
-            tests = re.findall(r"(?m)^((?:@.*\n)*)(?:async )?def (test_\w+)", text)
-            found |= {f"{file}::{name}" for marks, name in tests if "mark.slow" not in marks}
-    return found - slow
+def collect(*arguments):
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-p", "no:cacheprovider", *arguments]
+    return {line for line in subprocess.check_output(command, cwd=ROOT, text=True).splitlines() if "::" in line}
 
 
-@pytest.mark.parametrize("package", sorted(path.parent.name for path in (ROOT / "swimring").glob("*/__init__.py")))
-def test_each_package_has_quick_tests(package):
-    assert quick_tests(ROOT / "tests" / package.removeprefix("_"))
+def test_the_quick_tests_have_each_package_real_processes_and_the_main_faults():
+    quick = collect("-m", "not slow")
+    packages = {path.parent.name.removeprefix("_") for path in (ROOT / "swimring").glob("*/__init__.py")}
+    assert {test.split("/")[1] for test in quick} >= packages | {"integration"}
+    assert {test.partition("::")[2].partition("[")[0] for test in quick} >= {
+        "test_crashes_of_as_many_nodes_as_replicas_lose_no_acknowledged_count",
+        "test_both_sides_of_a_partition_serve_and_the_later_fence_wins",
+        "test_a_power_cut_loses_neither_states_nor_deletions",
+    }
 
 
-def test_a_crash_a_partition_and_durable_keys_have_quick_tests():
-    assert set(ALWAYS_QUICK.values()) <= quick_tests(ROOT / "tests" / "simulation")
+def test_each_test_of_a_slow_folder_is_either_quick_or_slow():
+    quick = collect("tests/gossip", "-m", "not slow")
+    slow = collect("tests/gossip", "-m", "slow")
+    assert quick
+    assert slow == collect("tests/gossip") - quick
 
 
-def test_the_cheapest_tests_are_quick_and_a_file_with_a_long_setup_is_slow_as_a_whole():
-    lines = ["0 setup a.py::one", "1 call a.py::one", "0 setup a.py::long", "3 call a.py::long"]
-    lines += ["0 setup a.py::many", "0.5 call a.py::many"] * 8
-    lines += ["2 setup b.py::first", "0 call b.py::first", "0 setup b.py::second", "0.25 call b.py::second"]
-    assert choose_slow(lines, budget=6) == {"a.py::long": 3, "b.py": 2.25}
+def test_the_slow_folders_exist():
+    assert {path.name for path in TESTS.iterdir()} >= SLOW_FOLDERS

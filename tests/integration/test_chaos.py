@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import trio
 
-from benchmarks.chaos.durable import find_violations
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
@@ -44,12 +43,3 @@ async def test_no_increment_is_missing_or_doubled_after_all_nodes_were_killed() 
     status, found = await run("power-cut")
     assert (status, found["broken"], found["figures"]["failed"]) == (0, [], {})
     assert found["figures"]["increments"] > 100
-
-
-@pytest.mark.parametrize(
-    ("answers", "final", "violation"),
-    [((1, 2), 2, None), ((1, 1), 1, "missing"), ((1, 3), 3, "doubled"), ((2, 1), 2, "stale")],
-)
-def test_the_check_of_durable_keys_finds_each_violation(answers, final, violation) -> None:
-    calls = [{"key": "k", "adds": True, "began": at, "ended": at + 0.5, "value": one} for at, one in enumerate(answers)]
-    assert ["not linearizable" in one for one in find_violations(calls, {"k": final})] == [True] * bool(violation)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import signal
 import sys
 
+import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import started
+
+pytestmark = pytest.mark.quick
 
 PROGRAM = """
 import trio, trio.testing

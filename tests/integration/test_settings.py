@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
@@ -12,6 +13,8 @@ from tests.support.system.processes import HELLO, running, swimring_json
 
 if TYPE_CHECKING:
     from pathlib import Path
+
+pytestmark = pytest.mark.quick
 
 
 async def test_sighup_reloads_the_settings_file(cluster: str, tmp_path: Path) -> None:

@@ -146,6 +146,7 @@ def test_a_replayed_handshake_is_refused(listener: bytes) -> None:
         again.receive(recorded)
 
 
+@pytest.mark.slow
 @given(st.recursive(st.none() | st.binary(max_size=40) | st.integers(), lambda inner: st.lists(inner, max_size=4)))
 def test_random_authentication_items_are_read_or_refused(item: object) -> None:
     plain = Hello(node=NodeId("a", 1), cluster=cluster_digest("test"), limits=Limits()).to_bytes()

@@ -235,5 +235,6 @@ class Conversation(RuleBasedStateMachine):
             me.finish(stream)
 
 
+@pytest.mark.slow
 def test_random_conversations_lose_no_credit_and_leave_nothing_open() -> None:
     run_state_machine_as_test(Conversation, settings=settings(examples(60), stateful_step_count=60))

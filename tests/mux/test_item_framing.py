@@ -18,6 +18,7 @@ def test_the_bytes_of_an_item_are_its_length_and_its_value() -> None:
     assert pack_item(None, limit=100).hex() == "00000001f6"
 
 
+@pytest.mark.slow
 @given(st.lists(VALUES), st.data())
 def test_items_do_not_depend_on_how_the_bytes_are_split(values: list[object], data: st.DataObject) -> None:
     wire = b"".join(pack_item(value, limit=10_000) for value in values)

@@ -59,6 +59,7 @@ async def test_peers_with_certificates_of_one_authority_connect(authority: Autho
     assert await meet(authority.issue("a"), authority.issue("b")) == ["", ""]
 
 
+@pytest.mark.slow
 async def test_a_certificate_of_another_authority_is_refused_by_either_side_with_the_reason(
     authority: Authority, tmp_path: Path
 ) -> None:
@@ -74,6 +75,7 @@ async def test_a_certificate_of_another_authority_is_refused_by_either_side_with
     assert other.startswith("its certificate is not accepted here: ")
 
 
+@pytest.mark.slow
 async def test_with_check_host_the_certificate_has_to_name_the_host_that_was_dialled(authority: Authority) -> None:
     dials = authority.issue("a", check_host=True)
     assert await meet(dials, authority.issue("b", "127.0.0.1")) == ["", ""]
@@ -83,6 +85,7 @@ async def test_with_check_host_the_certificate_has_to_name_the_host_that_was_dia
     assert "does not accept our certificate" in theirs
 
 
+@pytest.mark.slow
 async def test_garbage_behind_a_tls_hello_ends_the_handshake(authority: Authority) -> None:
     ours, theirs = memory_stream_pair()
     await ours.send_all(b"\x16\x03\x01\x00\x05hello" + b"?" * 100)

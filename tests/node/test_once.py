@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
+pytestmark = pytest.mark.quick
+
 
 @dataclass
 class Account:

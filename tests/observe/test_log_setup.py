@@ -18,6 +18,8 @@ from swimring.observe import JsonFormatter, RepeatFilter, set_up_logging
 from swimring.observe.log_setup import PAUSE, REMEMBERED
 from swimring.tracing import Trace, use_trace
 
+pytestmark = pytest.mark.quick
+
 
 def line(text: str, *args: object, at: float = 0.0, level: int = logging.WARNING, **extra: object) -> logging.LogRecord:
     record = logging.LogRecord("swimring.test", level, __file__, 1, text, args, None)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 import trio.testing
 
@@ -12,6 +13,8 @@ from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
 if TYPE_CHECKING:
     from tests.support.state.ownership_nodes import One
+
+pytestmark = pytest.mark.quick
 
 
 def key_of(node: One) -> str:

@@ -9,6 +9,8 @@ import pytest
 from swimring.errors import LocalProtocolError
 from swimring.ownership.lease_states import FENCED, HOLDING, NEXT, LeaseEvent, State, next_state
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(("state", "event"), list(itertools.product(State, LeaseEvent)))
 def test_a_lease_follows_the_table_and_refuses_everything_else(state: State, event: LeaseEvent) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+import pytest
 import trio
 import trio.testing
 
@@ -11,6 +12,8 @@ from swimring.codec import decode
 from swimring.ownership.replicated.replication import REPLACE_AFTER
 from swimring.service import Service
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
+
+pytestmark = pytest.mark.quick
 
 
 def keys_of(node) -> list[str]:

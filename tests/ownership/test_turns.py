@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 import trio
 import trio.testing
 
 from swimring.ownership.turns import NO_TURN, Turns
+
+pytestmark = pytest.mark.quick
 
 
 def new_turns() -> Turns:

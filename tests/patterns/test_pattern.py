@@ -83,11 +83,13 @@ def test_attribute_names_are_ordinary_fields(name: str) -> None:
     assert Pattern({name: name}).matches({name: name})
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), values, max_size=5))
 def test_the_empty_pattern_matches_every_message(message: dict[str, object]) -> None:
     assert Pattern({}).matches(message)
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(), literals, max_size=4), st.dictionaries(st.text(), values, max_size=4))
 def test_a_message_matches_its_own_fields_as_a_pattern(message: dict[str, object], further: dict[str, object]) -> None:
     try:
@@ -97,6 +99,7 @@ def test_a_message_matches_its_own_fields_as_a_pattern(message: dict[str, object
     assert pattern.matches({**further, **message})
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(st.sampled_from("abc"), values), st.sampled_from([int, str, re.compile("a"), even, {"a": ...}, 1])
 )

@@ -236,6 +236,7 @@ fields = st.dictionaries(
 values = st.dictionaries(st.sampled_from(["ns", "cmd", "a"]), st.sampled_from(["p", "q", 1, True, None, {"b": 1}]))
 
 
+@pytest.mark.slow
 @given(st.lists(fields, max_size=12), values, st.sampled_from(Order))
 def test_the_index_gives_the_same_matches_as_trying_every_pattern(
     patterns: list[dict[str, object]], message: dict[str, object], order: Order
@@ -250,6 +251,7 @@ def test_the_index_gives_the_same_matches_as_trying_every_pattern(
     assert won(router, message) == (by_trying[0] if by_trying else None)
 
 
+@pytest.mark.slow
 @given(st.lists(fields, max_size=12), st.lists(fields, max_size=4), values)
 def test_removed_patterns_leave_nothing_in_the_index(
     patterns: list[dict[str, object]], removed: list[dict[str, object]], message: dict[str, object]

@@ -240,6 +240,7 @@ async def test_a_negative_number_of_replicas_is_refused() -> None:
         pass
 
 
+@pytest.mark.slow
 @given(st.lists(st.sets(st.sampled_from("bcdefg")), min_size=1, max_size=4), st.integers(0, 3), st.booleans())
 def test_many_trackers_report_the_same_as_a_single_one(
     turns: list[set[str]], replicas: int, take_between: bool

@@ -6,6 +6,8 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
+import pytest
+
 from swimring.identity import Address
 from swimring.placement.rebalancer import RingSnapshot
 from swimring.placement.ring_history import MAX_RINGS, UNSETTLED, RingHistory
@@ -77,6 +79,7 @@ def test_the_number_of_rings_is_bounded() -> None:
     assert len(past.holders("kv", "k", 0)) == MAX_RINGS
 
 
+@pytest.mark.slow
 def test_fewer_large_rings_are_remembered() -> None:
     past = RingHistory(now=0.0)
     large = {f"n{number}": 1.0 for number in range(1_000)}

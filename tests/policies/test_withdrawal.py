@@ -177,6 +177,7 @@ def flapping(rng: random.Random, _now: float) -> bool:
     return rng.random() < 0.5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails", [outage, flapping])
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 9])
 def test_never_more_than_a_third_is_withdrawn_however_late_news_arrives(

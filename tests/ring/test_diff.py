@@ -24,6 +24,7 @@ def at(marks: dict[int, str]) -> HashRing:
     return HashRing(nodes=dict.fromkeys(owners, 1), seed=SEED, per_weight=1, points=points, owners=owners)
 
 
+@pytest.mark.slow
 @given(rings, rings, st.integers(0, CIRCLE - 1))
 def test_a_position_has_moved_if_and_only_if_it_is_in_a_range(old: HashRing, new: HashRing, position: int) -> None:
     covering = [move for move in moved_ranges(old, new) if position in move]
@@ -32,6 +33,7 @@ def test_a_position_has_moved_if_and_only_if_it_is_in_a_range(old: HashRing, new
     assert [(move.source, move.target) for move in covering] == expected
 
 
+@pytest.mark.slow
 @given(rings, rings)
 def test_the_edges_of_every_range_are_exact(old: HashRing, new: HashRing) -> None:
     for move in moved_ranges(old, new):
@@ -42,6 +44,7 @@ def test_the_edges_of_every_range_are_exact(old: HashRing, new: HashRing) -> Non
                 assert (old.owner_at(outside), new.owner_at(outside)) != (move.source, move.target)
 
 
+@pytest.mark.slow
 @given(rings, rings)
 def test_ranges_are_ordered_disjoint_merged_and_never_empty(old: HashRing, new: HashRing) -> None:
     moves = moved_ranges(old, new)
@@ -52,6 +55,7 @@ def test_ranges_are_ordered_disjoint_merged_and_never_empty(old: HashRing, new: 
         assert not joined or (one.source, one.target) != (following.source, following.target)
 
 
+@pytest.mark.slow
 @given(rings, rings)
 def test_the_reverse_change_moves_the_same_ranges_back(old: HashRing, new: HashRing) -> None:
     there = [(move.start, move.end, move.source, move.target) for move in moved_ranges(old, new)]
@@ -131,6 +135,7 @@ def test_the_spans_of_a_ring_agree_with_the_owners_of_keys(ring: HashRing, key: 
     assert next(owners for end, owners in ring.spans(n) if position < end) == ring.owners(key, n)
 
 
+@pytest.mark.slow
 @given(rings, rings, st.integers(0, CIRCLE - 1), st.integers(0, 3))
 def test_owner_or_replicas_have_changed_if_and_only_if_the_position_is_in_a_range(
     old: HashRing, new: HashRing, position: int, copies: int
@@ -140,6 +145,7 @@ def test_owner_or_replicas_have_changed_if_and_only_if_the_position_is_in_a_rang
     assert [(change.before, change.after) for change in covering] == ([] if before == after else [(before, after)])
 
 
+@pytest.mark.slow
 @given(rings, rings)
 def test_without_replicas_reassignments_equal_moves(old: HashRing, new: HashRing) -> None:
     moved = [(move.start, move.end, move.source, move.target) for move in moved_ranges(old, new)]

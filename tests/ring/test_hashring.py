@@ -118,6 +118,7 @@ def test_the_repr_names_version_and_size() -> None:
     assert repr(ring) == f"<HashRing {ring.version}: 1 nodes, 8 points>"
 
 
+@pytest.mark.slow
 @given(weights, st.randoms())
 def test_the_order_of_insertion_is_irrelevant(nodes: dict[str, int], rng: random.Random) -> None:
     shuffled = list(nodes.items())
@@ -132,6 +133,7 @@ def test_the_order_of_insertion_is_irrelevant(nodes: dict[str, int], rng: random
     assert list(step_by_step.ranges()) == list(at_once.ranges())
 
 
+@pytest.mark.slow
 @given(weights, weights)
 def test_a_changed_ring_equals_a_newly_built_one(before: dict[str, int], after: dict[str, int]) -> None:
     changed, built = ring_of(before).with_nodes(after), ring_of(after)
@@ -147,6 +149,7 @@ def test_a_change_of_nothing_is_the_same_ring(nodes: dict[str, int]) -> None:
     assert ring.without_node("nobody at all") is ring
 
 
+@pytest.mark.slow
 @given(weights.filter(bool), st.data())
 def test_removing_a_node_moves_its_keys_only_and_each_to_its_first_replica(
     nodes: dict[str, int], data: st.DataObject
@@ -167,6 +170,7 @@ def test_a_new_node_takes_keys_and_no_other_key_moves(nodes: dict[str, int], new
     assert all(after.lookup(key) in (new, before.lookup(key)) for key in KEYS[:50])
 
 
+@pytest.mark.slow
 @given(weights, any_key, st.integers(0, 10))
 def test_owners_are_distinct_and_begin_with_the_owner(nodes: dict[str, int], key: str | bytes, n: int) -> None:
     ring = ring_of(nodes)

@@ -46,6 +46,7 @@ async def test_a_large_message_travels_whole_in_both_directions(clock: MockClock
         assert answer == {"ns": "s", "cmd": "c", "blob": blob}
 
 
+@pytest.mark.slow
 async def test_a_message_that_is_larger_than_any_frame_travels_whole_in_both_directions(clock: MockClock) -> None:
     async with two_ends(limits=Limits(message=2**25, message_window=2**26)) as (a, b, _):
         blob = bytes(2**24)
@@ -218,6 +219,7 @@ async def test_the_deadline_of_the_caller_is_the_deadline_of_the_handler(clock: 
     assert seen[1] == seen[2] == math.inf
 
 
+@pytest.mark.slow
 async def test_a_call_without_a_deadline_runs_for_an_hour_at_most(clock: MockClock) -> None:
     async def forever(incoming: IncomingCall) -> None:
         incoming.begin()
@@ -328,6 +330,7 @@ async def test_a_cancelled_call_does_not_wait_for_a_suspect(clock: MockClock) ->
         assert trio.current_time() - before == pytest.approx(1)
 
 
+@pytest.mark.slow
 async def test_ten_thousand_cancelled_calls_leave_no_task_and_no_stream(clock: MockClock) -> None:
     running = 0
 

@@ -67,6 +67,7 @@ async def test_a_parked_task_returns_when_it_is_woken_and_raises_when_it_is_canc
         assert sorted(ended) == ["cancelled", "cancelled", "woken", "woken"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", [True, False])
 async def test_a_scope_that_was_cancelled_before_the_wait_ends_it(*, before: bool) -> None:
     with trio.CancelScope() as scope:

@@ -106,6 +106,7 @@ async def test_a_flood_of_pings_with_unread_answers_ends_the_connection(clock: M
         assert any("control replies unread" in reason for reason in mallory.end.witness.refused)
 
 
+@pytest.mark.slow
 async def test_calls_that_are_cancelled_as_fast_as_they_are_made_never_run_beyond_the_limit(clock: MockClock) -> None:
     running, most, began = 0, 0, 0
 
@@ -204,6 +205,7 @@ def test_a_stranger_costs_what_it_may_send() -> None:
         victim.receive_eof()
 
 
+@pytest.mark.slow
 def test_ten_thousand_streams_at_the_limit_cost_a_few_mebibytes() -> None:
     """588 calls with 16 streams each, and 4 without: measured 2.2 MiB."""
     peer, victim = connected()

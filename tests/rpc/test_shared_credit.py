@@ -116,6 +116,7 @@ async def test_a_byte_of_credit_wakes_one_writer_and_not_all_of_them(clock: Mock
         assert steps.count < CRUMBS * 12  # the reader, the writer, this test, the handler
 
 
+@pytest.mark.slow
 async def test_each_stream_sends_once_before_any_sends_twice(clock: MockClock) -> None:
     async with reading() as reader:
         await reader.ask(WRITERS)

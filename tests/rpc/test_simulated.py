@@ -126,6 +126,7 @@ async def check_calm(ends: list[End]) -> None:
     assert [len(end.pool.connections) for end in ends] == [2, 2, 2]
 
 
+@pytest.mark.slow
 def test_whatever_happens_no_answer_is_wrong_and_nothing_is_left(seed: int) -> None:
     async def main() -> None:
         dice = random.Random(seed)
@@ -154,6 +155,7 @@ def test_whatever_happens_no_answer_is_wrong_and_nothing_is_left(seed: int) -> N
     run_simulation(main, seed=seed)
 
 
+@pytest.mark.slow
 def test_of_dials_that_cross_both_sides_keep_the_same_one(seed: int) -> None:
     async def main() -> None:
         async with (
@@ -202,6 +204,7 @@ def test_calls_in_line_on_a_connection_that_is_superseded_go_to_the_other_one(se
     run_simulation(main, seed=seed)
 
 
+@pytest.mark.slow
 def test_calls_with_streams_all_succeed_while_dials_cross(seed: int) -> None:
     """A stream cannot be sent twice, so the connection that is given up must refuse nothing that was sent."""
 

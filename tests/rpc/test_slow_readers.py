@@ -44,6 +44,7 @@ async def open_readers(stack: AsyncExitStack, peer: Peer, count: int) -> list[Op
     return calls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read_before", [0, 40 * KIB])
 async def test_a_stream_that_is_read_goes_on_beside_many_that_are_not(clock: MockClock, read_before: int) -> None:
     async with two_ends(flood, limits=SMALL) as (a, b, _), AsyncExitStack() as stack:

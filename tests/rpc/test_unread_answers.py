@@ -214,6 +214,7 @@ async def test_answers_beyond_a_bound_are_dropped_if_the_peer_does_not_read_and_
         assert asker.end.leftovers == (0, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 3])
 async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, pause: float) -> None:
     names = [f"later {number // 3}" for number in range(300)]
@@ -230,6 +231,7 @@ async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, p
         assert asker.end.leftovers == (0, 0, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kinds", "all_arrive"), [(1, True), (300, False)])
 async def test_a_burst_is_bounded_and_equal_answers_count_once(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch, kinds: int, all_arrive: bool

@@ -172,11 +172,13 @@ def test_promises_bases_of_errors_and_docstrings_are_kept(api):
     assert '# Left out, since it has no fixed command: "everything:' in contract_source(contract_types.app)
 
 
+@pytest.mark.slow
 def test_the_contract_of_a_written_contract_is_the_same():
     contract = written(taking(contract_types.Patch | None, errors=[contract_types.SoldOut]))
     assert contract_source(contract.api) == contract_source(written(contract.api).api)
 
 
+@pytest.mark.slow
 async def test_a_caller_with_the_contract_calls_the_service(cluster, api):
     (node,) = await cluster.start(1, contract_types.app)
     assert await node.node.call(api.patch, "k", api.Patch(name="a")) == ["name"], "a model sends no defaults"
@@ -268,6 +270,7 @@ def test_awkward_names_defaults_and_docstrings_stay_text(text):
     check_text(text)
 
 
+@pytest.mark.slow
 @given(TEXTS)
 def test_any_text_stays_text(text):
     check_text(text)

@@ -325,6 +325,7 @@ arguments = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(named, arguments.map(encode) | st.binary(max_size=20))
 def test_any_input_creates_a_declared_type_or_handler_failed(name: str, sent: bytes) -> None:

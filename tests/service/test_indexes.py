@@ -49,6 +49,7 @@ def entry(first, second=None, key=b"k"):
     return PAIRS.entries(Pair(first, second), key)[INDEX]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @given(data=st.data())
 def test_entries_sort_by_their_fields_and_then_by_key(kind, data):
@@ -229,6 +230,7 @@ def test_an_argument_of_a_command_is_read_as_the_first_type_that_takes_it(hint, 
     assert plan(hint, "where", text, as_text=True) == plan(Any, "where", meant)
 
 
+@pytest.mark.slow
 @given(bound=st.text("ab", min_size=127, max_size=128), rest=st.text("ab", max_size=3))
 def test_the_longest_bound_is_exact_for_longer_values(bound, rest):
     _, span = PAIRS.plan({}, order="first", start=bound, stop=None, limit=1)

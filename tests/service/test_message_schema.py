@@ -126,6 +126,7 @@ fields = st.dictionaries(
 HANDLERS = [(endpoint, parameters(str(endpoint))) for endpoint in app.endpoints]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, deadline=None)
 @given(st.sampled_from(HANDLERS), fields)
 def test_the_exported_parameters_are_those_that_a_handler_takes(
@@ -247,6 +248,7 @@ print("trio" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_only_a_schema_of_the_user_needs_the_extra_and_its_error_says_what_to_install() -> None:
     run = subprocess.run([sys.executable, "-c", WITHOUT], capture_output=True, text=True, check=True)
     message, no_trio = run.stdout.splitlines()

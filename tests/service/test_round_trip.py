@@ -110,12 +110,14 @@ orders = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(orders, st.none() | st.lists(orders, max_size=2), st.integers(0, 2))
 def test_typed_arguments_and_results_survive_the_wire(order: Order, more: list[Order] | None, times: int) -> None:
     answer = run(Wire(shop).call(echo, "k", order, more=more, times=times))
     assert answer == run(echo(Request(node=Wire()), order, more=more, times=times))
 
 
+@pytest.mark.slow
 @given(orders)
 def test_a_handler_makes_calls_through_its_request(order: Order) -> None:
     assert run(Wire(shop).call(relay, b"k", order)) == [order, order]
@@ -129,6 +131,7 @@ wire_values = st.recursive(
 names = st.sampled_from(["order", "more", "times", "ns", "cmd", "key", "number", "lines"]) | st.text() | st.binary()
 
 
+@pytest.mark.slow
 @given(st.dictionaries(names, wire_values, max_size=5))
 def test_any_message_is_answered_or_refused(message: dict[str, Any]) -> None:
     for ns, cmd in (("shop", "echo"), ("shop", "relay"), (message.get("ns"), message.get("cmd"))):

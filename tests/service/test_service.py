@@ -480,11 +480,13 @@ print(sorted({"trio", "anyio"} & set(sys.modules)))
 """
 
 
+@pytest.mark.slow
 def test_declaring_a_service_imports_no_event_loop() -> None:
     run = subprocess.run([sys.executable, "-c", NO_EVENT_LOOP], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "[]"
 
 
+@pytest.mark.slow
 def test_declaring_many_handlers_costs_the_same_for_each() -> None:
     def calls(count: int) -> int:
         """Count the function calls that the second half of ``count`` declarations makes."""

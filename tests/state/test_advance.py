@@ -5,6 +5,8 @@ from __future__ import annotations
 import random
 from dataclasses import astuple, replace
 
+import pytest
+
 from swimring.identity import Fence
 from swimring.state import CopyFlag, KeyLimits, PutResult, ReplicaStore, StateCopy, StoredReminder
 
@@ -30,6 +32,7 @@ def any_copy(rng: random.Random, step: int) -> StateCopy:
     )
 
 
+@pytest.mark.slow
 def test_advance_stores_what_put_would_and_only_where_observers_have_nothing_to_do() -> None:
     rng, changes, advanced = random.Random(1), [], 0
     short, general = (

@@ -23,6 +23,7 @@ def values(table: ClusterSettings, now_ms: int = 0) -> dict[str, object]:
     return {name: entry.value for name, entry in table.in_force(now_ms).items()}
 
 
+@pytest.mark.slow
 @given(st.lists(changes, min_size=3, max_size=3))
 def test_tables_merge_to_the_same_in_any_order_and_however_often(histories: list[list[tuple]]) -> None:
     tables = [ClusterSettings() for _ in histories]

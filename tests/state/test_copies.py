@@ -42,6 +42,7 @@ def test_a_copy_arrives_as_it_was_sent(copy: StateCopy) -> None:
     assert read_copy(decode(encode(copy.to_wire()))) == copy
 
 
+@pytest.mark.slow
 @given(copies, st.lists(st.integers(), max_size=2))
 def test_items_of_later_versions_are_ignored(copy: StateCopy, more: list[int]) -> None:
     record = copy.to_wire()
@@ -98,6 +99,7 @@ def test_a_malformed_copy_is_refused(record: Any) -> None:
         read_copy(record)
 
 
+@pytest.mark.slow
 def test_a_copy_takes_about_as_much_memory_as_it_counts() -> None:
     class Ring:
         def position(self, key: bytes) -> int:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ def indexed(store: ReplicaStore, expected: int = 1000) -> KeyIndex:
     return index
 
 
+@pytest.mark.slow
 @given(keys=st.sets(st.binary(min_size=1, max_size=10)), after=st.binary(max_size=10), expected=st.integers(0, 10**7))
 def test_places_behind_a_place_come_in_order(keys: set[bytes], after: bytes, expected: int) -> None:
     store = ReplicaStore()
@@ -53,6 +55,7 @@ def test_dropped_copies_are_named_since_a_mark() -> None:
     assert [place for some in index.places_after(b"") for place in some] == []
 
 
+@pytest.mark.slow
 def test_marks_of_an_earlier_index_and_forgotten_ones_are_refused() -> None:
     store = ReplicaStore()
     index = indexed(store)

@@ -150,6 +150,7 @@ class Model:
             self.send(owner, newest, at_once=True)
 
 
+@pytest.mark.slow
 @pytest.mark.invariant
 def test_keys_end_in_time_and_no_older_state_returns(seed: int) -> None:
     """Ten runs for each seed, because one takes a hundredth of a second."""
@@ -157,6 +158,7 @@ def test_keys_end_in_time_and_no_older_state_returns(seed: int) -> None:
     assert [wrong for run in runs for wrong in Model(run, drop_early=False).run()] == []
 
 
+@pytest.mark.slow
 def test_an_older_state_returns_if_copies_are_dropped_as_soon_as_they_count_as_missing() -> None:
     """A planted bug. It shows only if messages take as long as few networks allow, so no simulated cluster finds it."""
     assert any(Model(seed, drop_early=True).run() for seed in range(200))

@@ -24,6 +24,7 @@ def test_the_first_of_5000_writes_is_known_at_the_next_owner_until_its_minute_en
     assert moved.find(named(1), now=1062) is None
 
 
+@pytest.mark.slow
 def test_a_full_key_refuses_new_names_and_its_record_fits_into_a_copy():
     answers = CallAnswers()
     with pytest.raises(NoRoomForName):

@@ -13,6 +13,8 @@ from swimring.node import check_settings
 from swimring.storage import check_location, open_storage
 from swimring.storage.postgres import PostgresStorage
 
+pytestmark = pytest.mark.quick
+
 URL = "postgresql://ada:s3cr3t@db:5432/links?sslmode=require"
 
 

@@ -111,6 +111,7 @@ def test_old_tombstones_are_sent_only_to_members_with_an_older_record() -> None:
     assert [record.name for record in mine.compare(mistaken.digest(now=late), now=late).news] == ["bob"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from("abcd"), st.integers(1, 4), st.sampled_from(Status)), max_size=12),
     st.lists(st.tuples(st.sampled_from("abcd"), st.integers(1, 4), st.sampled_from(Status)), max_size=12),

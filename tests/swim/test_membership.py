@@ -714,6 +714,7 @@ with_verdicts = rumours | st.builds(
 """The effect of a verdict depends on earlier rumours and their time, so the tests of any order leave them out."""
 
 
+@pytest.mark.slow
 @given(st.lists(rumours, max_size=8), st.randoms(use_true_random=False))
 def test_any_order_and_repetition_ends_in_the_same_records(heard: list[Rumour], rng: random.Random) -> None:
     one, other = membership(others=8), membership(others=8)  # too many for mass accusations
@@ -726,6 +727,7 @@ def test_any_order_and_repetition_ends_in_the_same_records(heard: list[Rumour], 
     assert one.members == other.members
 
 
+@pytest.mark.slow
 @given(st.lists(rumours, max_size=12), st.randoms(use_true_random=False))
 def test_what_another_rumour_supersedes_may_be_lost(heard: list[Rumour], rng: random.Random) -> None:
     one, other = membership(others=8), membership(others=8)
@@ -737,6 +739,7 @@ def test_what_another_rumour_supersedes_may_be_lost(heard: list[Rumour], rng: ra
     assert one.members == other.members
 
 
+@pytest.mark.slow
 @given(st.lists(with_verdicts, max_size=12), st.lists(with_verdicts, max_size=12))
 def test_two_nodes_with_the_same_rumours_agree_once_suspicions_have_ended(
     by_one: list[Rumour], by_other: list[Rumour]
@@ -756,6 +759,7 @@ def test_two_nodes_with_the_same_rumours_agree_once_suspicions_have_ended(
     assert pair[0].members == pair[1].members
 
 
+@pytest.mark.slow
 @given(st.lists(with_verdicts, max_size=30))
 def test_the_invariants_of_a_membership_hold(heard: list[Rumour]) -> None:
     believes = membership()
@@ -790,6 +794,7 @@ def test_the_invariants_of_a_membership_hold(heard: list[Rumour]) -> None:
     assert believes.active_count == 1 + len(active)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(with_verdicts, st.booleans()), max_size=30))
 def test_only_what_changed_a_record_or_confirmed_a_suspicion_is_queued(heard: list[tuple[Rumour, bool]]) -> None:
     believes = membership()
@@ -807,6 +812,7 @@ def test_only_what_changed_a_record_or_confirmed_a_suspicion_is_queued(heard: li
         assert each.member.name not in believes.rumours, "a repetition queues nothing"
 
 
+@pytest.mark.slow
 @given(st.lists(with_verdicts, max_size=30))
 def test_filtered_rumours_would_have_changed_no_record(heard: list[Rumour]) -> None:
     believes, careful = membership(), membership()
@@ -826,6 +832,7 @@ def test_a_known_record_is_filtered_unless_its_accuser_is_new() -> None:
     assert believes.filter_new([accused, *others, Rumour(member=accused.member)]) == others[1:]
 
 
+@pytest.mark.slow
 @given(st.lists(st.builds(rumour, st.sampled_from(Status), st.integers(1, 9), name=st.just("me")), max_size=20))
 def test_after_a_refutation_our_incarnation_is_above_every_accusation(heard: list[Rumour]) -> None:
     believes = membership()

@@ -183,6 +183,7 @@ def test_items_of_later_versions_do_not_displace_cached_records() -> None:
     assert _records.find(records[0].encoded, 1) is not None
 
 
+@pytest.mark.slow
 def test_many_large_records_do_not_overflow_the_cache() -> None:
     known = _Recognition[int]()
     for number in range(20_000):
@@ -229,6 +230,7 @@ def understood(read: Callable[[bytes], object], body: bytes) -> str:
         return "refused"
 
 
+@pytest.mark.slow
 @given(SENT, st.lists(st.tuples(st.floats(0, 1), st.sampled_from([0, 1, 1, 30]), DAMAGED), max_size=3))
 def test_damaged_bytes_are_read_as_if_nothing_had_been_read_before(
     sent: Envelope, damages: list[tuple[float, int, bytes]]

@@ -53,6 +53,7 @@ def test_members_that_are_forgotten_are_not_drawn() -> None:
     assert names == {"other0", "other2"}
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.integers(0, 7), st.integers(4, 7), st.sampled_from(Status), st.sampled_from(["a", "b", "me"])),

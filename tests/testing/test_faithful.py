@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
+import pytest
 import trio
 
 from swimring.identity import Address
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from swimring.testing import SimulatedStream
+
+pytestmark = pytest.mark.quick
 
 Simulate: TypeAlias = Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None]
 

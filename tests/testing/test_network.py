@@ -24,6 +24,8 @@ from swimring.testing import (
 if TYPE_CHECKING:
     from swimring.net import Binding, Datagrams
 
+pytestmark = pytest.mark.quick
+
 Simulate: TypeAlias = Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None]
 
 A, B, C = Address("a", 7979), Address("b", 7979), Address("c", 7979)

@@ -4,10 +4,10 @@ import shutil
 
 import pytest
 
-from benchmarks.chaos.planted.reports import Report
 from swimring.testing.failures import failed_runs
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT, ROOT
+from tests.support.suite.reduction_reports import Report
 
 pytest_plugins = ["pytester"]
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.chaos.planted.reports import Report
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.failures import failed_runs
 from swimring.testing.failures.reduction import Reduction
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT
+from tests.support.suite.reduction_reports import Report
 
 pytest_plugins = ["pytester"]
 

@@ -16,8 +16,7 @@ from pathlib import Path
 from timeit import default_timer
 
 from tests.support.suite.pytest_process import ROOT, run_pytest
-
-from .reports import Report
+from tests.support.suite.reduction_reports import Report
 
 SEEDS, MOST_STEPS = 200, 3
 PROGRAMS = (

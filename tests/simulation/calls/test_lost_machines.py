@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from benchmarks.partition_times import time_until_served
 from swimring import ConnectionLost, Request, Service
 from swimring.service import ByteStream, Reply
 from swimring.swim import MemberFailed, MemberJoined, Rumour
 from swimring.testing import run_simulation
+from tests.support.membership.partition_times import time_until_served
 from tests.support.simulation.settled_cluster import settled_cluster
 from tests.support.state.counter_cluster import Counters
 

@@ -40,6 +40,7 @@ def test_options_of_keys_in_memory_are_refused(option):
         Service("s").own_keys(int, durable=True, **option)
 
 
+@pytest.mark.quick
 def test_a_power_cut_loses_neither_states_nor_deletions(seed):
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node

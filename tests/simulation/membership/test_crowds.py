@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from benchmarks.bad_day import SHORT, bad_day
-from benchmarks.membership_simulated import false_positives, idle_load, random_pauses
 from swimring.swim import Profile
 from swimring.testing import dice, run_simulation
+from tests.support.membership.bad_day import SHORT, bad_day
 from tests.support.membership.crowd_invariants import CrowdInvariants
+from tests.support.membership.experiments import false_positives, idle_load, random_pauses
 from tests.support.membership.gossip_crowd import Crowd, CrowdMember, active_in, open_crowd
 from tests.support.membership.gossip_nodes import simulated
 

@@ -101,6 +101,7 @@ def test_a_call_that_outlives_the_budget_may_have_been_executed(seed: int) -> No
 # ------------------------------------------------------------------------------------------------------- crashes
 
 
+@pytest.mark.quick
 def test_crashes_of_as_many_nodes_as_replicas_lose_no_acknowledged_count(seed: int) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=2)
@@ -150,6 +151,7 @@ def test_a_node_that_is_killed_and_back_at_once_restores_from_its_replicas(seed:
 # ---------------------------------------------------------------------------------------------------- partitions
 
 
+@pytest.mark.quick
 def test_both_sides_of_a_partition_serve_and_the_later_fence_wins(seed: int) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=3)  # so that each side has a copy

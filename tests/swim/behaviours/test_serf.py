@@ -73,6 +73,7 @@ def test_tombstones_of_the_left_are_forgotten_as_those_of_the_dead() -> None:
     assert [each.name for each in believes.members] == ["me"]
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_member_that_failed_and_is_started_again_comes_back_without_a_join(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -87,6 +88,7 @@ async def test_a_member_that_failed_and_is_started_again_comes_back_without_a_jo
         ]  # fmt: skip
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_member_that_failed_comes_back_at_another_address(seed: int) -> None:
     async with open_cluster() as cluster:
@@ -98,6 +100,7 @@ async def test_a_member_that_failed_comes_back_at_another_address(seed: int) -> 
         assert {record_of(node, "n2").address.host for node in (a, b)} == {"elsewhere"}
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_member_that_rejoins_with_other_tags_has_the_new_ones(seed: int) -> None:
     async with open_cluster() as cluster:

@@ -1,4 +1,4 @@
-"""Comparison with casty in the chaos runs."""
+"""The checks of the chaos runs, and their comparison with casty."""
 
 from __future__ import annotations
 
@@ -7,15 +7,16 @@ from itertools import islice
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
 
+import pytest
+
 from benchmarks.chaos.call_records import Book, arrivals
 from benchmarks.chaos.casty_comparison import Casty, beside, find_casty
+from benchmarks.chaos.durable import find_violations
 from benchmarks.chaos.scenarios import Found, Plan
 from benchmarks.rpc.installation import pip_install
 
 if TYPE_CHECKING:
     from pathlib import Path
-
-    import pytest
 
 
 def test_without_python_3_12_casty_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -32,6 +33,7 @@ def test_a_failed_installation_of_a_peer_is_reported(tmp_path: Path, monkeypatch
     assert pip_install(trio="trio") is None
 
 
+@pytest.mark.trio
 async def test_without_casty_only_swimring_is_measured() -> None:
     async def ours(plan: Plan) -> Found:
         return Found(name="kill", figures={"kills": plan.victims})
@@ -63,3 +65,12 @@ def test_a_counter_lies_between_acknowledged_and_possibly_executed_calls() -> No
     assert book.complaint("k", 4, exact=True) == "k: 4, not 3 to 3"
     book.fail("k", "Unavailable refused")
     assert (book.maybe["k"], book.refused["k"]) == (2, 1)
+
+
+@pytest.mark.parametrize(
+    ("answers", "final", "violation"),
+    [((1, 2), 2, None), ((1, 1), 1, "missing"), ((1, 3), 3, "doubled"), ((2, 1), 2, "stale")],
+)
+def test_the_check_of_durable_keys_finds_each_violation(answers, final, violation) -> None:
+    calls = [{"key": "k", "adds": True, "began": at, "ended": at + 0.5, "value": one} for at, one in enumerate(answers)]
+    assert ["not linearizable" in one for one in find_violations(calls, {"k": final})] == [True] * bool(violation)
