@@ -1,4 +1,4 @@
-"""Count the bytecodes of a plain call, on both sides, beside release 0.4: ``python -m benchmarks.call_bytecodes``.
+"""Count the bytecodes of a plain call, on both sides, beside release 0.5: ``python -m benchmarks.call_bytecodes``.
 
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. Both versions use the codec in Python, or the one in C would hide a part of the work.
@@ -18,7 +18,7 @@ import trio
 
 from swimring import Request, Service, open_node
 
-RELEASE = "90218719"
+RELEASE = "8dc49e9e"
 CALLS = 30
 
 app = Service("echo")
@@ -81,7 +81,7 @@ def main() -> None:
             sys.exit(problem)
         before, today = counts_of(release), counts_of(ROOT)
     for name, found in today.items():
-        print(f"{name}: {before[name]} with 0.4, {found} today, {found / before[name] - 1:+.1%}")
+        print(f"{name}: {before[name]} with 0.5, {found} today, {found / before[name] - 1:+.1%}")
 
 
 if __name__ == "__main__":

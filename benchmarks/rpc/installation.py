@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "90218719"
-"""The commit of release 0.4."""
+LAST_RELEASE = "8dc49e9e"
+"""The commit of release 0.5."""
 
 
 def default_folder() -> Path:

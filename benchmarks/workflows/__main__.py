@@ -66,7 +66,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
     parser.add_argument("--quick", action="store_true", help="one short round")
-    parser.add_argument("--beside-release", action="store_true", help="release 0.4, too")
+    parser.add_argument("--beside-release", action="store_true", help="release 0.5, too")
     parser.add_argument("--children", action="store_true", help="a parent with 100 children and with 1,000, on SQLite")
     given = parser.parse_args()
     if given.children:
@@ -80,7 +80,7 @@ def main():
     with run_postgres() as server, tempfile.TemporaryDirectory() as folder:
         systems = {"swimring": ("swimring", ROOT), "DBOS": ("dbos", ROOT)}
         if given.beside_release:
-            systems["swimring 0.4"] = "swimring", last_release_in(folder)
+            systems["swimring 0.5"] = "swimring", last_release_in(folder)
         compare(server, systems, rounds=rounds, seconds=seconds)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-RELEASES = ("760f94a", "4d231db5", "9f41d487", "90218719")
+RELEASES = ("760f94a", "4d231db5", "9f41d487", "90218719", "8dc49e9e")
 """The commits of those releases, the oldest first."""
 
 
@@ -20,7 +20,20 @@ def extract(commit: str, folder: Path, *paths: str) -> Path:
         pytest.skip(f"there is no git history that reaches the release {commit}")
     folder.mkdir(parents=True, exist_ok=True)
     subprocess.run(["tar", "-x"], cwd=folder, input=done.stdout, check=True)
+    _share_bytecode(commit, folder)
     return folder
+
+
+def _share_bytecode(commit: str, folder: Path) -> None:
+    """Let all copies of a release use one cache of bytecode, since compiling takes each copy several seconds.
+
+    Python accepts the bytecode of another copy, because git gives all files the time of their commit.
+    """
+    for package in [file.parent for file in folder.glob("swimring/**/__init__.py")]:
+        shared = ROOT / "tests" / "__pycache__" / commit / package.relative_to(folder)
+        shared.mkdir(parents=True, exist_ok=True)
+        if not (package / "__pycache__").exists():
+            (package / "__pycache__").symlink_to(shared)
 
 
 @pytest.fixture(scope="session")

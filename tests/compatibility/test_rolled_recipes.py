@@ -1,4 +1,4 @@
-"""Nodes of 0.2 or 0.3 and of today serve all recipes, and call each other, while a cluster is rolled and back."""
+"""Nodes of each release from 0.2 on serve all recipes beside those of today, while a cluster is rolled and back."""
 
 from __future__ import annotations
 
