@@ -88,7 +88,7 @@ async def test_a_checkpoint_after_the_deletion_stores_the_state_again(autojump_c
         assert await keys.read() == 6
 
 
-async def test_changes_without_a_checkpoint_do_not_bring_a_deleted_key_back(
+async def test_only_a_later_call_gives_a_deleted_key_a_state_without_a_checkpoint(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async def change(own: KeyState[int]) -> None:
@@ -101,13 +101,16 @@ async def test_changes_without_a_checkpoint_do_not_bring_a_deleted_key_back(
 
     async with open_nodes("a") as (a,):
         keys = Keys(a, Service("kv").own_keys(int, idle=5))
-        for handle in (write, delete_and_change, change):
+        for handle in (write, delete_and_change):
             await keys.call(handle)
             await trio.sleep(6)
         copy = a.ownership.store.get(KEY)
         assert copy is not None
         assert copy.is_deleted
         assert await keys.read() == 0
+        await keys.call(change)
+        await trio.sleep(6)
+        assert await keys.read() == 1
 
 
 async def test_a_slow_function_makes_the_new_state_once_for_all_that_wait(

@@ -14,6 +14,7 @@ import trio
 
 from swimring import Overloaded, OwnershipLost, Reminder, Request, Service
 from swimring.ownership.activation import Activation
+from swimring.ownership.state_holders import Holder
 from swimring.state import WriteLog
 
 pytestmark = pytest.mark.swimring(time_limit=300)
@@ -316,6 +317,7 @@ async def test_the_end_of_a_reminder_does_not_write_a_state_that_is_being_delete
 ):
     if is_rule_left_out:
         monkeypatch.setattr(WriteLog, "is_usable", WriteLog.has_state)
+        monkeypatch.setattr(Holder, "lose_key", lambda _: None)
     bank, running, deleting = Bank(replicas=1, one_at_a_time=False), trio.Event(), trio.Event()
 
     @bank.accounts.on_reminder("interest")

@@ -1,0 +1,237 @@
+"""Handlers that run beside others in one key, and may hold its state in a variable while they wait.
+
+An undo, and the first call after a deletion, put another object in the place of the state:
+
+    deposit                        withdraw, with once=True
+    account = own.state
+    waits                          own.state.cents -= 5000, and raises: the undo decodes a new object
+    account.cents += 100           this change is in an object that no write stores
+
+Invariant: a handler whose change is in a replaced object neither writes nor answers. It gets `OwnershipLost`, so a call
+with ``once=True`` and a reminder run again. A handler that reads ``own.state`` anew is not disturbed.
+
+Python does not report who changes an object. So a replaced object is encoded before and after each *step* of a handler
+that has read it, which is its code from one wait to the next. Until an object is replaced, nothing is encoded.
+"""
+
+from __future__ import annotations
+
+import types
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from swimring.errors import OwnershipLost
+
+from .change_feed import is_immutable
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Generator
+
+    from .kept_state import KeptState
+
+T = TypeVar("T")
+
+DELETED: Final = "the key was deleted while the handler ran"
+_REPLACED: Final = "the state was replaced while the handler held it: read own.state anew after each await"
+_MOST_REPLACED: Final = 8
+"""Replaced objects that are watched for one handler. Beyond that, these are the first ones and the last."""
+
+_ticket: Final[ContextVar[object]] = ContextVar("swimring holder", default=None)
+"""Names the holder in all tasks and threads of its handler. A context can outlive the key, so it has no `Holder`."""
+
+
+@types.coroutine
+def run_in_steps(
+    running: Awaitable[Any], on_wait: Callable[[], None], on_resume: Callable[[], None]
+) -> Generator[Any, Any, Any]:
+    """Await ``running``, and call the two functions around each of its waits."""
+    steps: Any = running if isinstance(running, types.GeneratorType) else running.__await__()
+    resume, sent = steps.send, None
+    while True:
+        try:
+            trap = resume(sent)
+        except StopIteration as ended:
+            return ended.value
+        on_wait()
+        try:
+            resume, sent = steps.send, (yield trap)
+        except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
+            resume, sent = steps.throw, error
+        on_resume()
+
+
+class _Replaced:
+    """An object that has been the state. All handlers that have read it share this record."""
+
+    def __init__(self, state: object, dump: Callable[[Any], bytes]) -> None:
+        self.state = state
+        self._dump = dump
+        self._content = self._read()
+        self._blames_all = False
+
+    def _read(self) -> object:
+        for show in self._dump, repr:  # the object may have been replaced because it cannot be encoded
+            with suppress(Exception):
+                return show(self.state)
+        return object()
+
+    def blames(self, *, in_step: bool) -> bool:
+        """Return whether the asking handler may have changed the object."""
+        content = self._read()
+        has_changed = content != self._content
+        self._content = content
+        if has_changed and not in_step:  # by a task or a thread that any of the handlers may have started
+            self._blames_all = True
+        return has_changed or self._blames_all
+
+
+class Holder:
+    """One run of a handler beside others, with the objects that it has got as the state."""
+
+    __slots__ = (
+        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_is_behind", "_is_once", "_kept",
+        "_last_write", "_replaced", "_state", "failure",
+    )  # fmt: skip
+
+    def __init__(self, kept: KeptState, *, is_once: bool = False, ends_with_key: bool = False) -> None:
+        """A reminder ``ends_with_key``: it stores nothing after another call has deleted the key."""
+        self._kept = kept
+        self._is_once = is_once
+        self._ends_with_key = ends_with_key
+        self._state: object = None
+        self._replaced: tuple[_Replaced, ...] = ()
+        self._is_behind = False
+        """Whether the last object that it has read was replaced."""
+        self._in_step = True
+        self._last_write = kept.log.last
+        """The state of the last write when its last step began."""
+        self._before: tuple[bytes, int, int, int] | None = None
+        """For a step that may have to be undone: the state, and the numbers of edits, starts and writes."""
+        self._has_changed_deleted = False
+        self.failure = ""
+        """Why it may store nothing more; empty while it may."""
+
+    async def run(self, handling: Awaitable[T]) -> T:
+        """Await the handler; raises as `check` in place of its result or its error."""
+        _ticket.set(ticket := object())
+        self._kept.add_holder(ticket, self)
+        try:
+            value: T = await run_in_steps(handling, self._end_step, self._begin_step)
+        except Exception:
+            self._check_outcome()
+            raise
+        else:
+            self._check_outcome()
+            return value
+        finally:
+            self._kept.remove_holder(ticket)
+            self._end_step()
+
+    def _check_outcome(self) -> None:
+        if self._is_once and self._is_behind:  # its outcome may rest on a change that was undone, or on a deleted state
+            self._fail()
+        self.check()
+
+    def check(self) -> None:
+        """Raise `OwnershipLost` if the handler may neither write nor answer."""
+        self._look_for_changes()
+        if self.failure:
+            raise OwnershipLost(self.failure, key=self._kept.key)
+
+    def _fail(self) -> None:
+        self.failure = self.failure or _REPLACED
+
+    def _look_for_changes(self) -> None:
+        for one in self._replaced:
+            if one.blames(in_step=self._in_step):
+                self._fail()
+
+    def _begin_step(self) -> None:
+        kept, log = self._kept, self._kept.log
+        self._last_write = log.last
+        if self._replaced or self.failure or not log.is_usable:
+            self._look_for_changes()
+            self._before = kept.try_encoded(), kept.record_position, len(log.starts), log.begun
+        self._in_step = True
+
+    def _end_step(self) -> None:
+        if self._before is not None:
+            kept = self._kept
+            state, edits, starts, writes = self._before
+            self._before = None
+            self._look_for_changes()
+            has_changed = kept.try_encoded() != state
+            if kept.log.begun != writes:
+                self._has_changed_deleted = False
+            elif self.failure:  # records and starts must not be stored without the change that they belong to
+                kept.undo_edits(edits)
+                kept.log.drop_starts(keep=starts)
+                if state and has_changed:
+                    kept.restore(state)
+            elif not kept.log.is_usable and (has_changed or kept.record_position != edits):
+                self._has_changed_deleted = True
+        self._in_step = False
+
+    def hold(self, state: object, *, is_read: bool) -> None:
+        """Record that the handler reads or assigns ``state``; raises as `check`."""
+        if not is_read and any(one.state is state for one in self._replaced):
+            self._fail()
+        # A reminder must not act on the state that other calls have given its key after the deletion.
+        if self.failure and self._kept.log.is_usable and (self.failure == DELETED or not is_read):
+            self.check()
+        self._state = state
+        self._is_behind = self._is_behind and not is_read
+
+    def lose_key(self) -> None:
+        """React to a deletion by another call."""
+        if self._ends_with_key:
+            self.failure = DELETED
+
+    def lose_unwritten_changes(self) -> None:
+        """Fail if the deleted or invalid state that is being dropped may have a change of the handler."""
+        # An invalid state cannot be compared, so each handler that has run since the last write may have changed it.
+        has_run_since = self._last_write == self._kept.log.last
+        if self._has_changed_deleted or (self._kept.log.is_usable and has_run_since and self._state is not None):
+            self._fail()
+
+    def lose_object(self, replaced: dict[int, _Replaced]) -> None:
+        """Begin to watch the object that the handler has got last. ``replaced`` has those of the others, by id."""
+        state = self._state
+        self._state = None
+        if id(state) not in replaced:
+            if is_immutable(state):
+                return
+            replaced[id(state)] = _Replaced(state, self._kept.owned.dump)
+        self._replaced = (*self._replaced[: _MOST_REPLACED - 1], replaced[id(state)])
+        self._is_behind = True
+
+
+class Holders(dict[object, Holder]):
+    """The holders of one key, by their tickets. Code outside of their handlers is not restricted."""
+
+    __slots__ = ()
+
+    def check(self) -> None:
+        """See `Holder.check`."""
+        if holder := self.get(_ticket.get()):
+            holder.check()
+
+    def hold(self, state: object, *, is_read: bool) -> None:
+        """See `Holder.hold`."""
+        if holder := self.get(_ticket.get()):
+            holder.hold(state, is_read=is_read)
+
+    def lose_key(self) -> None:
+        """Report to the other handlers that the current one deletes the key."""
+        for ticket, holder in self.items():
+            if ticket is not _ticket.get():
+                holder.lose_key()
+
+    def lose_object(self, *, drops_changes: bool) -> None:
+        """Report that the state is about to be replaced, and whether that ``drops_changes`` which no write has."""
+        replaced: dict[int, _Replaced] = {}
+        for holder in self.values():
+            if drops_changes:
+                holder.lose_unwritten_changes()
+            holder.lose_object(replaced)

@@ -1,0 +1,343 @@
+"""Handlers that hold the state while other calls undo, spoil or delete it, and reminders that these calls remove."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+import pytest
+import trio
+
+from swimring import CallError, OwnershipLost, Reminder, Request, Service
+
+pytestmark = pytest.mark.swimring(time_limit=300)
+
+ONCE = pytest.mark.parametrize("once", [True, False], ids=["once", "plain"])
+
+
+class Refused(Exception):
+    pass
+
+
+@dataclass
+class Account:
+    cents: int = 0
+
+
+class Bank:
+    def __init__(self, *, one_at_a_time=False, durable=True, **options):
+        self.app = app = Service("bank", errors=[Refused])
+        self.accounts = accounts = app.own_keys(Account, one_at_a_time=one_at_a_time, durable=durable, **options)
+        self.bookings = accounts.records("bookings", int) if durable else None
+        self.runs = Counter()
+
+        @app.on("act", once=True)
+        async def act(request: Request, what: str) -> int:
+            own = accounts.of(request)
+            for word in what.split():
+                match word:
+                    case "add":
+                        own.state.cents += 10
+                    case "assign":
+                        own.state = replace(own.state)
+                    case "spoil":
+                        own.state.cents = 0.5
+                    case "raise":
+                        raise Refused
+                    case "delete":
+                        await own.delete()
+                    case "forget":
+                        await own.forget_reminder("due")
+                    case _:
+                        await own.remind("due", after=float(word))
+            return own.state.cents
+
+        @app.on("spoil")
+        async def spoil(request: Request) -> None:
+            accounts.of(request).state.cents = 0.5
+
+        @app.on("booked", idempotent=True)
+        async def booked(request: Request) -> int:
+            return sum(one.value for one in await self.bookings.of(request).page())
+
+        self._act, self.spoil, self.booked = act, spoil, booked
+
+    async def start(self, cluster):
+        """Open an account with 10."""
+        [one] = await cluster.start(1, self.app)
+        self.node = one.node
+        await self.act("add")
+
+    async def act(self, what=""):
+        with suppress(Refused, CallError):
+            return await (self.node.call(self._act, "ada", what) if type(what) is str else self.node.call(what, "ada"))
+
+    async def beside(self, handlers, acts):
+        """Call ``handlers``, and do ``acts`` while they wait; return their results, or the types of their errors."""
+        outcomes = dict.fromkeys(handlers)
+
+        async def call(handler):
+            try:
+                outcomes[handler] = await self.node.call(handler, "ada")
+            except CallError as error:
+                outcomes[handler] = type(error)
+
+        async with trio.open_nursery() as nursery:
+            for handler in handlers:
+                nursery.start_soon(call, handler)
+            await trio.sleep(0.5)
+            for what in acts:
+                await self.act(what)
+        return list(outcomes.values())
+
+    def deposit(self, how, *, once, waits=1):
+        """Return a handler that reads the state, waits, and adds 100."""
+
+        @self.app.on(how, once=once)
+        async def deposit(request: Request) -> int:
+            async def add():
+                (own.state if how == "anew" else held).cents += 100
+
+            self.runs[how] += 1
+            own = self.accounts.of(request)
+            held = own.state
+            await trio.sleep(waits)
+            if how == "in_task":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(add)
+            else:
+                await add()
+            self.bookings.of(request).append(100)
+            if how == "assigned":
+                own.state = held
+            if how == "with_checkpoint":
+                await own.checkpoint()
+                self.runs["checkpoints"] += 1
+            return own.state.cents
+
+        return deposit
+
+
+@ONCE
+async def test_an_error_that_has_changed_nothing_disturbs_no_handler(cluster, once):
+    bank = Bank()
+    deposit = bank.deposit("held", once=once)
+    await bank.start(cluster)
+    assert await bank.beside([deposit], ["raise"]) == [110]
+    assert (await bank.act(), bank.runs["held"]) == (110, 1)
+
+
+@ONCE
+@pytest.mark.parametrize(
+    ("how", "acts", "left"),
+    [
+        *[(how, ["add raise"], 10) for how in ("held", "in_task", "assigned", "with_checkpoint")],
+        ("held", ["assign raise"], 10),
+        ("held", ["spoil"], 10),
+        ("held", ["add raise"] * 12, 10),
+        ("held", ["delete", ""], 0),
+    ],
+)
+async def test_no_change_of_a_replaced_object_is_acknowledged(cluster, once, how, acts, left):
+    bank = Bank()
+    deposit = bank.deposit(how, once=once)
+    await bank.start(cluster)
+    assert await bank.beside([deposit], acts) == [left + 100 if once else OwnershipLost]
+    assert (await bank.act(), await bank.act(bank.booked)) == ((left + 100, 100) if once else (left, 0))
+    assert once or not bank.runs["checkpoints"]
+
+
+@ONCE
+async def test_a_handler_that_reads_anew_is_not_blamed_for_the_change_of_another(cluster, once):
+    bank = Bank()
+    handlers = [bank.deposit("held", once=False), bank.deposit("anew", once=once, waits=2)]
+    await bank.start(cluster)
+    assert await bank.beside(handlers, ["add raise"]) == [OwnershipLost, 110]
+    assert (await bank.act(), bank.runs["anew"]) == (110, 1)
+
+
+async def test_a_balance_that_was_held_through_its_deletion_is_not_paid_again(cluster):
+    bank = Bank()
+
+    @bank.app.on("close", once=True)
+    async def close(request: Request) -> int:
+        account = bank.accounts.of(request).state
+        await trio.sleep(1)
+        await bank.accounts.of(request).delete()
+        return account.cents
+
+    await bank.start(cluster)
+    assert await bank.beside([close], ["delete", ""]) == [0]
+
+
+@pytest.mark.parametrize("is_saved", [True, False])
+async def test_a_handler_fails_if_its_change_is_dropped_with_an_invalid_state(cluster, is_saved):
+    bank = Bank()
+
+    @bank.app.on("early")
+    async def early(request: Request) -> None:
+        bank.accounts.of(request).state.cents += 100
+        await trio.sleep(1)
+
+    await bank.start(cluster)
+    assert await bank.beside([early], [""] * is_saved + [bank.spoil, ""]) == [None if is_saved else OwnershipLost]
+    assert await bank.act() == (110 if is_saved else 10)
+
+
+async def test_the_undo_of_a_handler_that_finds_an_invalid_state_keeps_the_writes_of_others(cluster):
+    bank = Bank()
+    deposit = bank.deposit("anew", once=True)
+    await bank.start(cluster)
+    await bank.beside([deposit], ["add", bank.spoil])
+    assert await bank.act() == 20
+
+
+async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_replaced_object(cluster):
+    bank = Bank(one_at_a_time=True)
+
+    @bank.app.on("interest")
+    async def interest(request: Request) -> AsyncIterator[int]:
+        account = bank.accounts.of(request).state
+        async for _ in bank.accounts.of(request).changes():
+            account.cents += 1
+            yield account.cents
+            await trio.sleep(1)
+
+    await bank.start(cluster)
+    async with bank.node.open(interest, "ada") as balances:
+        assert await anext(balances) == 11
+        await bank.act("add raise")
+        with pytest.raises(OwnershipLost, match=r"read own\.state anew"):
+            await anext(balances)
+
+
+# ----------------------------------------------------------------------------------------------------------- reminders
+
+
+@ONCE
+async def test_a_reminder_whose_change_is_in_a_replaced_object_runs_again(cluster, once):
+    bank = Bank()
+
+    @bank.accounts.on_reminder("due", once=once)
+    async def due(request: Request, reminder: Reminder) -> None:
+        account = bank.accounts.of(request).state
+        await trio.sleep(1)
+        account.cents += 100
+
+    await bank.start(cluster)
+    await bank.act("0")
+    await bank.beside([], ["add raise"])
+    await trio.sleep(5)
+    assert await bank.act() == 110
+
+
+@ONCE
+@pytest.mark.parametrize("what", ["delete", "forget", "3600"])
+async def test_a_reminder_does_not_begin_if_it_was_removed_while_its_attempt_was_counted(cluster, once, what):
+    bank = Bank()
+
+    @bank.accounts.on_reminder("due", once=once)
+    async def due(request: Request, reminder: Reminder) -> None:
+        bank.runs["due"] += 1
+
+    await bank.start(cluster)
+    await bank.act("1")
+    with cluster.slow_storage(0.1, 0.1):
+        await trio.sleep(1.1)
+        await bank.act(what)
+    await trio.sleep(5)
+    assert not bank.runs
+
+
+@ONCE
+@pytest.mark.parametrize("last_act", ["returns", "reminds", "deletes"])
+@pytest.mark.parametrize(("acts", "left"), [(["delete"], 0), (["delete", "add add"], 20)])
+async def test_a_reminder_whose_key_was_deleted_stores_nothing(cluster, once, last_act, acts, left, caplog):
+    bank = Bank()
+
+    @bank.accounts.on_reminder("due", once=once)
+    async def due(request: Request, reminder: Reminder) -> None:
+        bank.runs["due"] += 1
+        own = bank.accounts.of(request)
+        await trio.sleep(1)
+        bank.bookings.of(request).append(100)
+        if last_act == "deletes":
+            await own.delete()
+        own.state.cents += 100
+        if last_act == "reminds":
+            await own.remind("due", after=1)
+
+    await bank.start(cluster)
+    caplog.clear()
+    await bank.act("0")
+    await bank.beside([], acts)
+    await trio.sleep(5)
+    assert (await bank.act(), await bank.act(bank.booked), bank.runs["due"]) == (left, 0, 1)
+    assert not [one for one in caplog.records if one.levelno >= logging.WARNING]
+
+
+@pytest.mark.parametrize(("what", "left"), [("add forget", 20), ("add 3600", 20), ("add", 0)])
+async def test_a_transaction_deletes_its_key_only_while_its_reminder_is_set(cluster, what, left):
+    bank = Bank()
+
+    @bank.accounts.on_reminder("due", once=True)
+    async def expire(request: Request, reminder: Reminder) -> None:
+        await trio.sleep(1)
+        bank.accounts.of(request).state.cents = -1
+        await bank.accounts.of(request).delete()
+
+    await bank.start(cluster)
+    await bank.act("0")
+    await bank.beside([], [what])
+    await trio.sleep(5)
+    assert await bank.act() == left
+
+
+@ONCE
+async def test_a_reminder_that_has_paid_does_not_pay_again_because_it_was_set_anew(cluster, once):
+    bank = Bank()
+    paid = []
+
+    @bank.accounts.on_reminder("due", once=once)
+    async def pay_out(request: Request, reminder: Reminder) -> None:
+        paid.append(bank.accounts.of(request).state.cents)
+        await trio.sleep(1)
+        bank.accounts.of(request).state.cents -= paid[-1]
+
+    await bank.start(cluster)
+    await bank.act("0")
+    await bank.beside([], ["add add 1"])
+    await trio.sleep(5)
+    assert (paid, await bank.act()) == ([10, 20], 0)
+
+
+# ---------------------------------------------------------------------------------------------------- after a deletion
+
+
+@pytest.mark.parametrize("closing", ["drain", "idle"])
+@pytest.mark.parametrize("cents", [0, 5], ids=["read", "changed"])
+async def test_a_deleted_key_keeps_the_changes_of_later_calls_as_a_new_key_does(cluster, closing, cents):
+    bank = Bank(one_at_a_time=True, durable=False, idle=1)
+
+    @bank.app.on("change")
+    async def change(request: Request, cents: int, *, deletes: bool = False) -> int:
+        if deletes:
+            await bank.accounts.of(request).delete()
+        bank.accounts.of(request).state.cents += cents
+        return bank.accounts.of(request).state.cents
+
+    nodes = await cluster.start(2, bank.app)
+    await cluster.settled()
+    owner = cluster.owner_of("ada")
+    bank.node = node = next(one.node for one in nodes if one is not owner)
+    await bank.act("add")
+    await node.call(change, "ada", 100, deletes=True)
+    await node.call(change, "ada", cents)
+    if closing == "drain":
+        await owner.drain()
+    await trio.sleep(3)
+    assert [key async for key in node.keys(bank.accounts)] == (["ada"] if cents else [])
+    assert await node.call(change, "ada", 0) == cents
