@@ -73,7 +73,7 @@ def is_in_progress(entry: Entry, *, now: float) -> bool:
     """
     if not entry.state:  # its starts go on by themselves
         return True
-    if any(not one.is_parked and (one.attempt or one.due <= now) for one in read_reminders(entry.reminders, now=0.0)):
+    if any(one.will_run and (one.attempt or one.due <= now) for one in read_reminders(entry.reminders, now=0.0)):
         return True
     match decode(entry.state):
         case {"workflow": str(workflow), "status": "running", "token": str()}:

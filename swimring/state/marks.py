@@ -1,8 +1,9 @@
 """The mark: how the row of a durable key names its records and its receipts.
 
 Nodes of release 0.3 know neither, and may save the key during a roll. But every release keeps the reminders of a key in
-a save, drops them when the key is deleted or expires, and never runs a parked one. Records need the same, so the mark
-is stored as a parked reminder. Only this module knows that: everywhere else, reminders are those of the program.
+a save, drops them when the key is deleted or expires, and never runs one that is parked without lost attempts. Records
+need the same, so the mark is stored as such a reminder. Only this module knows that: everywhere else, reminders are
+those of the program.
 """
 
 from __future__ import annotations

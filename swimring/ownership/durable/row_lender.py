@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 
 from swimring.errors import LocalProtocolError, StorageError
 from swimring.identity import Fence
-from swimring.state import CLOSE, NEVER_WRITTEN, next_reminder
+from swimring.state import CLOSE, NEVER_WRITTEN, delays_expiry
 from swimring.storage import Save, Take
 
 from .rollout import is_moved
@@ -122,7 +122,7 @@ class RowLender:
         copy, owned = read_content(row, now=self._context.boot_time())[0], self._find(row.key)
         if owned is None or copy.is_deleted:
             return None
-        if next_reminder(copy.reminders) is None and row.age >= owned.limits.ignore_after:
+        if not delays_expiry(copy.reminders) and row.age >= owned.limits.ignore_after:
             return None
         return replace(copy, replicas=owned.options.replicas)
 
