@@ -94,6 +94,7 @@ small = st.one_of(st.none(), st.booleans(), st.integers(), st.floats(), st.text(
 @example({"\N{GRINNING FACE}" * 64: 1})
 @example(dict.fromkeys(map(str, range(24))))
 @example(dict(enumerate_edges()))
+@pytest.mark.slow
 def test_a_flat_map_has_the_bytes_that_cbor2_writes(fields: dict[str, object]) -> None:
     assume(all(type(item) is not int or item.bit_length() <= 4096 for item in fields.values()))
     assert encode(fields) == cbor2.dumps(fields)
