@@ -572,7 +572,7 @@ def test_a_simulation_lacks_only_the_proxy():
 
 def test_the_table_of_the_manual_lists_what_each_world_lacks():
     page = (ROOT / "docs/reference/testing.md").read_text()
-    table = page.partition("### What only one world has")[2].partition("\n#")[0]
+    table = page.partition("### What only one kind of cluster has")[2].partition("\n#")[0]
     listed = {"simulation": set(), "processes": set()}
     for names, world in re.findall(r"^\| (.*?) \| (simulation|processes) \|", table, re.MULTILINE):
         listed[world].update(re.findall(r"`[^`]*?(\w+)[=\"]?`", names))

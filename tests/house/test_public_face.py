@@ -45,6 +45,7 @@ def programs_in(page: str) -> dict[str, str]:
     [
         ("README.md", "examples/likes.py"),
         ("README.md", "examples/test_likes.py"),
+        ("docs/index.md", "examples/likes.py"),
         ("docs/guide/services.md", "examples/hello.py"),
         ("docs/guide/durable.md", "examples/counter.py"),
         ("docs/guide/testing.md", "examples/test_counter.py"),

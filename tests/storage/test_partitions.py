@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 
+import psycopg
 import pytest
 import trio
 
@@ -96,3 +97,14 @@ async def test_each_partition_gets_a_missing_index(postgres, index):
 async def test_an_index_that_the_partitions_have_under_another_name_is_not_built_again(postgres):
     async with open_storage(postgres.url(partitioned_database(postgres)), cluster="c") as storage:
         assert [await storage._has_index(index) for index in (DUE_INDEX, DELETED_INDEX)] == [True, True]
+
+
+@pytest.mark.parametrize("published", ["TABLE swimring_states", "ALL TABLES"])
+async def test_the_script_of_the_manual_refuses_a_table_that_is_published(postgres, published):
+    database = postgres.new_database()
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+    postgres.execute(f"CREATE PUBLICATION changes FOR {published}", database=database)
+    with pytest.raises(psycopg.errors.RaiseException, match="swimring_states is in a publication"):
+        partition(postgres, database)
+    assert ("swimring_states",) in postgres.execute("SELECT tablename FROM pg_publication_tables", database=database)

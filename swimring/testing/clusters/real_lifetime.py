@@ -38,7 +38,7 @@ async def open_real_cluster(
 
     Args:
         name: the name of the cluster. With ``faults`` its default is that of `open_sim_cluster`, so that a key has the
-            same owner in both worlds. Without, its default is "real", and a random suffix is added.
+            same owner in a simulation. Without, its default is "real", and a random suffix is added.
         seed: the seed of the plans of faults, of the times of a load's calls, and of the hash seeds of the processes.
         secret: the key of a sealed cluster, or several.
         seal: which packets nodes seal and accept, as for `open_node`.
