@@ -20,7 +20,7 @@ from swimring.observe import check_logging
 from swimring.ownership import durable_keys_of
 
 from .output import print_json, print_table, print_text
-from .public_ports import PublicPorts
+from .public_ports import PublicPorts, check_public_handlers
 
 if TYPE_CHECKING:
     from swimring.admin.config import Setting
@@ -62,6 +62,7 @@ def check(
     Raises:
         ConfigError: a setting is wrong. Only the first one is reported.
     """
+    check_public_handlers(node, admin)
     services = () if target is None else load_services(target)
     settings: NodeSettings = {**with_default_storage(node.settings(), services)}
     if not services and settings["cluster"] is None:

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
     from ipaddress import IPv4Network, IPv6Network
 
-    from swimring.admin.options.node_options import AdminOptions
+    from swimring.admin.options.node_options import AdminOptions, NodeOptions
     from swimring.node import Node
     from swimring.service import Service
 
@@ -32,6 +32,13 @@ _DNS_PORT: Final = 8600
 _TRIES_FOR_A_COMMON_PORT: Final = 32
 
 _log = logging.getLogger("swimring.node")
+
+
+def check_public_handlers(node: NodeOptions, admin: AdminOptions) -> None:
+    """Raise `ConfigError` if the web port would open all handlers of a node that has an access file."""
+    if node.tls.tls_access is not None and admin.http is not None and admin.web is None:
+        why = "every web client gets the rights of this node, so name the public handlers in a program"
+        raise ConfigError("web", None, f"with an access file, --http needs --web: {why}")
 
 
 class PublicPorts:

@@ -1,4 +1,4 @@
-"""The warning before the certificate of a node expires. Peers would refuse the node only at its next connection."""
+"""The warning before a certificate in a node's chain expires. Peers would refuse only the next connection."""
 
 from __future__ import annotations
 
@@ -12,17 +12,28 @@ if TYPE_CHECKING:
     from swimring.net import Host
 
 _DAY: Final = 86_400.0
+_LONGEST_NOTICE: Final = 180 * _DAY
 
 _log = logging.getLogger("swimring.certificates")
 
 
 async def warn_of_expiry(certificates: Certificates, host: Host) -> None:
-    """Warn daily in the last fifth of the life of the certificate, until cancelled."""
+    """Warn daily in the last fifth of the validity of the certificate, or of an authority above it, until cancelled.
+
+    An authority's warning begins at most `_LONGEST_NOTICE` before its end. A fifth of ten years would be ignored.
+    """
     while True:
-        begins, ends = certificates._validity()  # noqa: SLF001 - for nodes, and not for programs
-        left = ends - host.wall_ms() / 1000
-        until_due = left - (ends - begins) / 5
-        if until_due <= 0:
-            when = f"expires in {left / _DAY:.1f} days" if left > 0 else "has expired"
-            _log.warning("the certificate of this node %s: renew it", when, extra={"event": "certificate.expires"})
-        await trio.sleep(min(until_due + 1, _DAY) if until_due > 0 else _DAY)
+        pause = _DAY
+        for one in certificates._chain():  # noqa: SLF001 - for nodes, and not for programs
+            left = one.ends - host.wall_ms() / 1000
+            notice = (one.ends - one.begins) / 5
+            what = "the certificate of this node"
+            if one.authority:
+                notice = min(notice, _LONGEST_NOTICE)
+                what = f"the authority {one.authority!r} above {what}"
+            if left > notice:
+                pause = min(pause, left - notice + 1)
+            else:
+                when = f"expires in {left / _DAY:.1f} days" if left > 0 else "has expired"
+                _log.warning("%s %s: renew it", what, when, extra={"event": "certificate.expires"})
+        await trio.sleep(pause)

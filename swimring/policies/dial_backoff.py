@@ -5,6 +5,7 @@ Without it, every call to a dead member would dial it again.
 
 from __future__ import annotations
 
+import math
 from typing import TYPE_CHECKING, Final
 
 from swimring._internal.error_codes import ErrorCode, with_code
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
 
     from swimring.identity import Address
 
+REFUSAL_LASTS_AFTER: Final = 10.0
+"""Seconds of refused credentials after which calls stop waiting. Clocks differ, and new files take time to spread."""
 _MAX_FAILURES: Final = 30  # further doublings exceed every limit, and a float would overflow
 
 
@@ -30,6 +33,8 @@ class Pause:
     error: str
     """Reason of the last failure."""
     code: ErrorCode | None = None
+    refused_since: float = math.inf
+    """Since when each dial has ended with a refusal of credentials."""
 
 
 class DialBackoff:
@@ -53,10 +58,27 @@ class DialBackoff:
     def __len__(self) -> int:
         return len(self._pauses)
 
-    def failed(self, name: str, address: Address, error: str, *, now: float, code: ErrorCode | None = None) -> None:
-        """Begin the pause after a failed dial of ``name``. Failures at different addresses are counted separately."""
+    def failed(
+        self,
+        name: str,
+        address: Address,
+        error: str,
+        *,
+        now: float,
+        code: ErrorCode | None = None,
+        is_refused: bool = False,
+    ) -> ErrorCode | None:
+        """Begin the pause after a failed dial of ``name``. Failures at different addresses are counted separately.
+
+        ``is_refused`` says that one side has refused the credentials of the other. Return the code for waiting calls.
+        """
         before = self._pauses.pop(name, None)
-        failures = 0 if before is None or before.address != address else before.failures
+        if before is None or before.address != address:
+            before = Pause(address=address, failures=0, until=now, error="")
+        failures = before.failures
+        refused_since = min(now, before.refused_since) if is_refused else math.inf
+        if now >= refused_since + REFUSAL_LASTS_AFTER:
+            code = ErrorCode.LASTING_REFUSAL
         ceiling = min(self._longest, self._first * 2.0**failures)
         while len(self._pauses) >= self._most:
             del self._pauses[next(iter(self._pauses))]
@@ -66,7 +88,9 @@ class DialBackoff:
             until=now + ceiling * self._rng.uniform(0.5, 1.0),
             error=error,
             code=code,
+            refused_since=refused_since,
         )
+        return code
 
     def reached(self, name: str) -> None:
         """Reset the back-off of ``name`` after a successful dial."""

@@ -197,7 +197,7 @@ async def test_a_renewal_may_replace_the_id_but_not_the_identity(teams):
 
 async def test_a_node_warns_daily_in_the_last_fifth_of_the_life_of_its_certificate(teams, caplog, autojump_clock):
     certificates = Certificates(teams["orders"])
-    issued = certificates._validity()[1] - 90 * DAY
+    issued = certificates._chain()[0].ends - 90 * DAY
     host = SimpleNamespace(wall_ms=lambda: 1000 * (issued + trio.current_time()))
     with trio.move_on_at(74.5 * DAY):
         await warn_of_expiry(certificates, host)

@@ -1,0 +1,69 @@
+"""Members that gossip, but with which no copies can be exchanged: an access file or a certificate forbids it.
+
+A silent member is waited for, because gossip soon declares it dead. A refused member answers its probes, so the wait
+would never end. But to pass over each such member would lose data:
+
+    a node joins with a file in which its own identity runs the service
+    it refuses all members, and passes over them   ->   each stored key reads as new
+
+Invariant: a member is passed over only if it cannot have a copy. A call that needs any other refused member fails.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING
+
+from swimring._internal.error_codes import ErrorCode, is_lasting_refusal, with_code
+from swimring.access import is_access_refusal
+from swimring.errors import CallError, StateUnavailable
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from swimring.gossip import Gossiper
+    from swimring.identity import NodeId
+
+
+def is_refusal(error: CallError) -> bool:
+    """Return whether a request has failed because this node refuses the member, or the member this node."""
+    return is_lasting_refusal(error) or is_access_refusal(error)
+
+
+class RefusedMembers:
+    """Decides whether a refused member may have copies."""
+
+    def __init__(self, membership: Gossiper, has_accepted: Callable[[NodeId], bool]) -> None:
+        self._membership = membership
+        self._has_accepted = has_accepted
+        self._serving_since_ms = math.inf
+        self._earlier: frozenset[NodeId] = frozenset()
+
+    def begin_serving(self, *, wall_ms: int) -> None:
+        """Record that this node begins to serve keys. Any member that runs already may have copies of them."""
+        self._serving_since_ms = wall_ms
+        self._earlier = frozenset(member.id for member in self._membership.members)
+
+    def failure_for(self, name: str, refusal: CallError) -> StateUnavailable | None:
+        """Return the error of the calls that need the refused member ``name``; None if it is passed over."""
+        # If the member has refused the request, this node has accepted the member, or would have sent nothing.
+        if not is_access_refusal(refusal) and self._has_no_copies(name):
+            return None
+        text = (
+            f"{name} may have copies of this state, and cannot be asked. Correct the access files or certificates, "
+            f"or run `swimring evict {name}` if that member is the wrong one. The cause: {refusal.reason}"
+        )
+        return with_code(ErrorCode.LASTING_REFUSAL, StateUnavailable(text, owner=self._membership.me.name))
+
+    def _has_no_copies(self, name: str) -> bool:
+        member = self._membership.member(name)
+        if member is None or self._has_accepted(member.id):
+            return False
+        # A generation is the time at which a process has started. A node that has started alone finds old members late.
+        if member.id in self._earlier or member.generation < self._serving_since_ms:
+            return False
+        # Nodes with another file may have accepted it. Its record shows that it has copies, but not of which service.
+        mine = set(self._membership.me.metadata.services)
+        its = set(member.metadata.services)
+        has_services_of_its_own = bool(its & mine and its - mine)
+        return has_services_of_its_own or not member.metadata.serving_state.stateful
