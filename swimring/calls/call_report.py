@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from swimring.instrument import Instrument, Span, SpanKind
+from swimring.mux import error_kind, has_timed_out
 
 from .spans import ActiveSpan, outcome_of_block
 
@@ -13,6 +14,7 @@ if TYPE_CHECKING:
 
     from swimring.instrument import Instruments
 
+    from .call_connection import OpenCallHandle
     from .event_loop import EventLoop
     from .outgoing_call import OutgoingCall
 
@@ -22,10 +24,16 @@ def call_span(instruments: Instruments, call: OutgoingCall, event_loop: EventLoo
     return ActiveSpan(instruments, Span(kind=SpanKind.CALL, ns=call.ns, cmd=call.cmd, key=call.key), event_loop)
 
 
+def report_error(instruments: Instruments, call: OutgoingCall, error: BaseException, outcome: str) -> None:
+    """Report the kind of the error that has ended ``call``, unless its caller has cancelled it."""
+    if outcome != "cancelled":
+        instruments.notify(Instrument.error_classified, "client", call.ns, call.cmd, outcome, error_kind(error))
+
+
 class CallReport:
     """Reports the call that a block makes, and its outcome, to the instruments."""
 
-    __slots__ = ("_call", "_deadline", "_event_loop", "_instruments", "_span", "_started")
+    __slots__ = ("_call", "_deadline", "_event_loop", "_instruments", "_span", "_started", "opened")
 
     def __init__(self, instruments: Instruments, call: OutgoingCall, event_loop: EventLoop) -> None:
         """Begin with the block."""
@@ -33,21 +41,32 @@ class CallReport:
         self._instruments = instruments
         self._call = call
         self._span: ActiveSpan | None = None
+        self.opened: OpenCallHandle | None = None
+        """The call that the block holds open, once it is sent."""
 
-    def __enter__(self) -> None:
+    def __enter__(self) -> Self:
         self._started = self._event_loop.now()
         self._deadline = self._event_loop.deadline() if self._call.until is None else self._call.until
         if self._instruments.traced:
             self._span = call_span(self._instruments, self._call, self._event_loop).__enter__()
             self._call.follow(self._span)
+        return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         call, seconds = self._call, self._event_loop.now() - self._started
         outcome = outcome_of_block(kind, self._deadline, self._event_loop)
+        # The block of an open call may catch the error of that call, and may end with the error of another one.
+        if self.opened is not None and self.opened.failure is not None:
+            self._instruments.notify(Instrument.error_classified, "client", call.ns, call.cmd, *self.opened.failure)
+        elif error is not None and (self.opened is None or self._has_timed_out(self.opened)):
+            report_error(self._instruments, call, error, outcome)
         self._instruments.notify(Instrument.call_finished, call.ns, call.cmd, call.key, outcome, seconds)
         if self._instruments.traced:
             self._instruments.notify(Instrument.call_measured, call.ns, call.cmd, call.address, outcome, seconds)
         if self._span is not None:
             self._span.__exit__(kind, error, traceback)
+
+    def _has_timed_out(self, opened: OpenCallHandle) -> bool:
+        return opened.outcome != "ok" and has_timed_out(self._deadline, now=self._event_loop.now())

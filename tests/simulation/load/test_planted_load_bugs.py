@@ -12,8 +12,8 @@ import pytest
 import trio
 import trio.testing
 
-from swimring.calls import attempt_control, call_budget
-from swimring.policies import admission, circuit_breaker, node_choice
+from swimring.calls import attempt_control, call_budget, node_selection
+from swimring.policies import admission, circuit_breaker
 from swimring.rpc import connection, load_shedding, worker_pool
 from tests.calls import test_call_budget as budgets
 from tests.rpc import test_worker_pool as workers
@@ -93,7 +93,7 @@ BUGS = {
         partial(overload.test_a_flood_refuses_no_cast_no_direct_call_and_no_call_without_a_deadline, 0),
     ),
     "failures counted as fast answers": (
-        lambda monkeypatch: monkeypatch.setattr(node_choice, "FAILURE", 0),
+        plant(node_selection, "_outcome_of", "return kind", 'return "answer"'),
         partial(sick_nodes.test_with_one_of_three_nodes_sick_under_one_percent_of_the_calls_fail, 0, "fails 30 %"),
     ),
     "a probe lost by cancellation": (
