@@ -44,7 +44,7 @@ _TAKE: Final = f"""UPDATE swimring_states SET fence = ?, owner = ?
     WHERE {_ROW} AND (fence, owner) < (?, ?) AND (NOT ? OR due IS NULL OR due <= {NOW})"""
 _UPDATE: Final = f"""UPDATE swimring_states
     SET sequence = ?, present = ?, used = {NOW} - ?, due = {NOW} + ?, content = ?
-    WHERE {_ROW} AND fence = ? AND owner = ? AND sequence <= ?"""
+    WHERE {_ROW} AND fence = ? AND owner = ? AND sequence BETWEEN ? AND ?"""
 _INSERT: Final = f"""INSERT INTO swimring_states
     (sequence, present, used, due, content, cluster, service, key, fence, owner)
     VALUES (?, ?, {NOW} - ?, {NOW} + ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"""
@@ -211,7 +211,7 @@ class SqliteStatements(SqlRecords):
             save.sequence, save.exists, save.age, save.due_in, save.content,
             self._cluster, *save.key, save.fence.number, save.fence.owner,
         )  # fmt: skip
-        is_updated = self._writer.execute(_UPDATE, (*values, save.sequence)).rowcount > 0
+        is_updated = self._writer.execute(_UPDATE, (*values, save.follows, save.sequence)).rowcount > 0
         if not (is_updated or (save.may_insert and self._writer.execute(_INSERT, values).rowcount > 0)):
             return False
         if save.records:
