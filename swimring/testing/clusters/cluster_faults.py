@@ -21,7 +21,7 @@ from swimring.testing.storage.database import SimulatedDatabase, StorageTrouble
 from swimring.testing.storage.disk import DiskFault, Disks, DiskTrouble, DiskVerdict
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+    from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
     from types import TracebackType
 
     from swimring.testing.network.network import SimProcess, SimulatedNetwork
@@ -84,24 +84,24 @@ class Faults(ABC):
 
     def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Cut the two groups from each other; the remaining nodes reach both."""
-        a, b = names_of(one), names_of(other)
+        a, b = self._ends_of_links(one), self._ends_of_links(other)
         return self._named("partition", self.network.partition(a, b), f"partition {_listed(a)} | {_listed(b)}")
 
     def isolate(self, nodes: Nodes) -> FaultBlock:
         """Cut ``nodes`` from all others."""
-        names = names_of(nodes)
+        names = self._ends_of_links(nodes)
         return self._named("partition", self.network.isolate(names), f"isolate {_listed(names)}")
 
     def one_way(self, source: Nodes, target: Nodes) -> FaultBlock:
         """Cut the direction from ``source`` to ``target``; the other direction works."""
-        a, b = names_of(source), names_of(target)
+        a, b = self._ends_of_links(source), self._ends_of_links(target)
         return self._named("one way", self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
 
     @contextlib.asynccontextmanager
     async def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AsyncIterator[None]:
         """Alternate between a partition and a whole network every ``interval`` seconds."""
         interval = to_seconds(interval, "interval")
-        a, b = names_of(one), names_of(other)
+        a, b = self._ends_of_links(one), self._ends_of_links(other)
 
         async def flap() -> None:
             while True:
@@ -120,26 +120,26 @@ class Faults(ABC):
 
     def loss(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Lose datagrams with this probability; segments and handshakes arrive late, after retransmission."""
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named("loss", self.network.loss(probability, hosts), f"loss {probability:g}", hosts)
 
     def duplication(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Deliver datagrams twice with this probability."""
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named(
             "duplication", self.network.duplication(probability, hosts), f"duplication {probability:g}", hosts
         )
 
     def reordering(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Delay datagrams by up to 50 ms with this probability, so that later ones overtake them."""
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named(
             "reordering", self.network.reordering(probability, hosts), f"reordering {probability:g}", hosts
         )
 
     def corruption(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
         """Flip a bit of a datagram with this probability; checksums detect it in segments, which are sent again."""
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named(
             "corruption", self.network.corruption(probability, hosts), f"corruption {probability:g}", hosts
         )
@@ -148,25 +148,25 @@ class Faults(ABC):
         """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
         low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
         text = f"latency {low:g} to {high:g} s" + (f" and {tail:g} s on average" if tail else "")
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named("latency", self.network.latency(low, high, hosts, tail=tail), text, hosts)
 
     def bandwidth(self, bytes_per_second: float, nodes: Nodes | None = None) -> FaultBlock:
         """Limit each direction between two nodes to ``bytes_per_second``."""
         text = f"bandwidth {bytes_per_second:g} B/s"
-        hosts = _hosts(nodes)
+        hosts = self._hosts(nodes)
         return self._named("bandwidth", self.network.bandwidth(bytes_per_second, hosts), text, hosts)
 
     # ------------------------------------------------------------------------------------------------- connections
 
     def refuse(self, nodes: Nodes) -> FaultBlock:
         """Let ``nodes`` refuse new connections; existing ones and datagrams work."""
-        hosts = names_of(nodes)
+        hosts = self._ends_of_links(nodes)
         return self._named("refusal", self.network.refuse(hosts), "connections refused", hosts)
 
     def half_open(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Silently drop everything on connections that are open between the groups; new connections work."""
-        a, b = names_of(one), names_of(other)
+        a, b = self._ends_of_links(one), self._ends_of_links(other)
         return self._named(
             "half open", self.network.half_open(a, b), f"half-open connections {_listed(a)} | {_listed(b)}"
         )
@@ -215,7 +215,7 @@ class Faults(ABC):
         return self._disk("forgetful disk", DiskVerdict(forgets=True), "what is not synced is lost in a crash", nodes)
 
     def _disk(self, kind: str, verdict: DiskVerdict, text: str, nodes: Nodes | None) -> FaultBlock:
-        hosts = _hosts(nodes)
+        hosts = self._machines(nodes)
         trouble = DiskTrouble(verdict, None if hosts is None else frozenset(hosts))
         return self._named(kind, self.disks.inject(trouble), text, hosts)
 
@@ -237,7 +237,7 @@ class Faults(ABC):
         return self._storage("failing storage", trouble, f"storage fails {probability:g}", nodes)
 
     def _storage(self, kind: str, trouble: StorageTrouble, text: str, nodes: Nodes | None) -> FaultBlock:
-        hosts = _hosts(nodes)
+        hosts = self._machines(nodes)
         return self._named(kind, self.database.inject(trouble, hosts), text, hosts)
 
     # ---------------------------------------------------------------------------------------------- steps of plans
@@ -248,7 +248,7 @@ class Faults(ABC):
         """Return the fault of a step that affects links, clocks, disks or the storage."""
         half = dice(self.network.seed, step.nodes).sample(others, (len(others) + 1) // 2)
         blocks: dict[str, Callable[[], AbstractAsyncContextManager[None]]] = {
-            "partition": lambda: self.partition(targets, others),
+            "partition": lambda: self.isolate(targets) if step.isolates else self.partition(targets, others),
             "partial partition": lambda: self.partition(targets, half),
             "one way": lambda: self.one_way(targets, half),
             "flapping": lambda: self.flapping(targets, others, interval=1.0),
@@ -270,6 +270,26 @@ class Faults(ABC):
             "failing storage": lambda: self.failing_storage(0.3, targets),
         }
         return blocks[step.fault]()
+
+    # ----------------------------------------------------------------------------------------------------- targets
+
+    def _proxies(self) -> Collection[str]:
+        """Return the hosts that stand for servers outside of the cluster."""
+        return ()
+
+    def _ends_of_links(self, nodes: Nodes) -> list[str]:
+        """Return the names of the targets of a fault of the network."""
+        return names_of(nodes)
+
+    def _hosts(self, nodes: Nodes | None) -> list[str] | None:
+        return None if nodes is None else self._ends_of_links(nodes)
+
+    def _machines(self, nodes: Nodes | None) -> list[str] | None:
+        """Return the names of the targets of a fault of disks or of the storage; None for all."""
+        names = None if nodes is None else names_of(nodes)
+        if proxies := [name for name in names or () if name in self._proxies()]:
+            raise ConfigError("nodes", proxies, "a proxy takes only faults of the network, such as cluster.isolate")
+        return names
 
     def _named(
         self, kind: str, fault: AbstractContextManager[None], text: str, hosts: list[str] | None = None
@@ -311,10 +331,6 @@ def _drifting(clocks: list[Clock], rate: float) -> Iterator[None]:
     finally:
         for clock in clocks:
             clock.drift -= rate
-
-
-def _hosts(nodes: Nodes | None) -> list[str] | None:
-    return None if nodes is None else names_of(nodes)
 
 
 def _listed(names: list[str]) -> str:

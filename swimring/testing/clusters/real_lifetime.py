@@ -70,4 +70,6 @@ async def open_real_cluster(
                 yield cluster
             finally:
                 cluster.history.test_has_ended = cluster.call_log.is_closed = True
+            if isinstance(cluster, RelayedCluster):
+                cluster._check_proxies()  # noqa: SLF001
             nursery.cancel_scope.cancel()

@@ -21,10 +21,11 @@ from swimring.testing.runtime.task_gate import host_of
 from swimring.testing.runtime.trio_internals import scheduler
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Iterable, Iterator, Sequence
 
     from swimring.node import Node
     from swimring.rpc.connection import Connection
+    from swimring.service import Service
     from swimring.testing.network.network_core import Life
 
 
@@ -222,3 +223,19 @@ def _label(task: trio.lowlevel.Task) -> str:
 @functools.lru_cache(maxsize=1024)
 def _file_name(path: str) -> str:
     return PurePath(path).name
+
+
+def copies_in_memory(services: Iterable[Service], node: Node | None) -> dict[str, int]:
+    """Return the services with keys in memory, each with the number of copies for which a write waits.
+
+    A ``node`` that runs may have more than the ``services`` with which it started, and keys of `Node.own`.
+    """
+    copies: dict[str, int] = {}
+    if node is not None and node._wiring.services is not None:
+        services = node._wiring.services._services
+        copies = {copy.service: copy.replicas for copy in node.ownership.store}
+    for service in services:
+        in_memory = [keys.options for keys in service.owned if not keys.options.durable]
+        if in_memory:
+            copies[service.name] = min(options.replicas if options.sync else 0 for options in in_memory)
+    return copies

@@ -23,15 +23,23 @@ _NEED_THE_RELAY: Final = frozenset(
         "random_faults", "random_fault", "run_faults",
     }
 )  # fmt: skip
+_PARTS_OF_SIMULATIONS: Final = frozenset(
+    {
+        "abort", "ask_for_the_last_time", "check_once", "clock", "database", "disagreements", "disk", "disks", "gate",
+        "killed_at", "left_behind", "nothing_left", "plans", "quiet_for", "recorded_calls", "scenario", "seeds_for",
+        "setup", "starts", "stop_asking", "stop_checks", "watched",
+    }
+)  # fmt: skip
+"""The further attributes of simulated clusters and nodes that processes lack. A test compares the classes."""
 _OURS: Final = "skipped_by_swimring"
 
 
 class SkipsUnsupported:
-    """A class whose missing attributes skip the test: only simulations have them, or a cluster with a relay."""
+    """A class that skips a test which asks for what only simulations have, or a cluster with a relay."""
 
     def __getattr__(self, name: str) -> NoReturn:
-        if name.startswith("_"):
-            raise AttributeError(name)
+        if name not in {*ONLY_SIMULATED, *_NEED_THE_RELAY, *_PARTS_OF_SIMULATIONS}:  # a typing error must not skip
+            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
         self._lack(name)
 
     def _lack(self, what: str) -> NoReturn:

@@ -68,7 +68,7 @@ _EXEMPT_MODULES: Final = frozenset(
 _FROZEN_IMPORT: Final = ("<frozen importlib", "<frozen zipimport")
 _PACKAGES: Final = ("site-packages", "dist-packages")
 _STANDARD: Final = tuple({sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")})
-_SWIMRING: Final = str(Path(__file__).parents[2])
+_SWIMRING: Final = f"{Path(__file__).parents[2]}{os.sep}"
 _TRIO: Final = f"{Path(trio.__file__).parent}{os.sep}"
 _WRAPPERS: Final = frozenset(
     str(Path(__file__).with_name(name)) for name in ("determinism_guard.py", "host_answers.py")

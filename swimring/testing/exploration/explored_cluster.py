@@ -1,0 +1,101 @@
+"""A cluster whose test goes on calling although the node through which it calls has a fault.
+
+A plain test calls through ``nodes[0].node``, and would end with `NodeClosed` at each crash of that node. So its calls
+are sent by an *extra member*, which has no keys and gets no fault. All else that the test asks of a node, such as its
+name, is answered by the node itself.
+"""
+
+# ruff: noqa: SLF001 - the router of a node is private, and nothing outside of this package shall know of explorations
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.testing.clusters.sim_cluster import RINGS_WITHIN, NodeSetup, SimCluster, SimNode
+from swimring.testing.runtime.task_gate import current_host
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from swimring.node import Node
+    from swimring.rpc.call_router import NodeRouter
+    from swimring.service import Service
+
+_OF_ONE_NODE: Final = frozenset({"expect", "instruments", "state", "unix_socket"})
+"""The settings of a node that its extra member does not share."""
+
+
+class _ExploredNode(SimNode):
+    _cluster: ExploredCluster
+    _latest: Node | None = None
+
+    @property
+    def node(self) -> Node:
+        """The `Node` that has joined last, also while it is down: the test knows of no fault."""
+        return super().node if self._latest is None else self._latest
+
+    def _has_joined(self, node: Node) -> None:
+        super()._has_joined(node)
+        self._latest = node
+        vars(node)["_get_router"] = partial(self._router, node._get_router)
+
+    def _router(self, own: Callable[[], NodeRouter]) -> object:
+        member = self._cluster._extra_members.get(_certificate_of(self))
+        # The test's tasks have no host, except those that a call has detached into the extra member.
+        if member is None or not member.running or current_host() not in {None, member.name}:
+            return own()
+        return self._cluster.wrap_router(member.node._get_router())
+
+
+class _ExtraMember(SimNode):
+    def _has_joined(self, node: Node) -> None:
+        self._node = node  # and no entry in the history: a picture has no lane for this member
+
+
+class ExploredCluster(SimCluster):
+    """A simulated cluster with an extra member for each certificate, so that calls keep the rights of their node."""
+
+    _node_type = _ExploredNode
+
+    def __init__(self, *args: Any, wrap_router: Callable[[NodeRouter], object], **settings: Any) -> None:
+        """Send each call of the test by what ``wrap_router`` makes of the router of an extra member."""
+        super().__init__(*args, **settings)
+        self.wrap_router = wrap_router
+        self._extra_members: dict[int, SimNode] = {}
+
+    async def start(self, count: int, *services: Service, **settings: Any) -> list[SimNode]:
+        """Start nodes as `SimCluster.start` does, and their extra member if they have none yet."""
+        started = await super().start(count, *services, **settings)
+        if started and _certificate_of(started[0]) not in self._extra_members:
+            await self._start_extra_member(started[0])
+        await self._wait_for_rings()
+        return started
+
+    async def _start_extra_member(self, node: SimNode) -> None:
+        settings = {name: value for name, value in node.setup.settings.items() if name not in _OF_ONE_NODE}
+        setup = NodeSetup(profile=node.setup.profile, zone=node.setup.zone, weight=0, settings=settings)
+        member = self._extra_members[_certificate_of(node)] = _ExtraMember(self, f"test-{node.name}", setup)
+        await self.launch(member)
+
+    async def _wait_for_rings(self) -> None:
+        """Let the extra members learn of new nodes. A test may call at once, since a node knows its own services."""
+        with trio.move_on_after(RINGS_WITHIN):
+            for member in [one for one in self._extra_members.values() if one.running]:
+                for service, names in self._expected_rings().items():
+                    await member.node.wait_ring(service, nodes=len(names))
+
+    def _alive_for(self, node: SimNode) -> set[str]:
+        return super()._alive_for(node) - {member.name for member in self._extra_members.values()}
+
+    def _kill_all(self) -> None:
+        super()._kill_all()
+        for member in self._extra_members.values():
+            if member.running:
+                member.crash()
+
+
+def _certificate_of(node: SimNode) -> int:
+    return id(node.setup.settings.get("tls"))

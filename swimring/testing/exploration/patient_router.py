@@ -1,0 +1,113 @@
+"""Send the calls of an explored test as a careful client does.
+
+A plain test catches no errors, so a call that a fault has failed would end it before its assertions.
+
+Invariant: a call is repeated only if that cannot double its effect. Otherwise the exploration would cause the very bug
+that it looks for.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import trio
+
+from swimring.calls import AttemptedCall
+from swimring.errors import CircuitOpen, ConnectionLost, ServiceDown, StateUnavailable, Unreachable
+from swimring.identity import CALLER_ID_SIZE, FIRST_NAMED, CallId
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.calls import OutgoingCall
+    from swimring.rpc.call_router import NodeRouter
+
+    from .timetable import Timetable
+
+_Send: TypeAlias = "Callable[[OutgoingCall], Awaitable[Any]]"
+
+REPEATED_FOR: Final = 45.0
+"""Seconds. An owner recognises the id of a call for a minute."""
+_REPEAT_INTERVAL: Final = 0.5
+_TRANSIENT: Final = (Unreachable, ConnectionLost, ServiceDown, StateUnavailable, CircuitOpen)
+
+
+class PatientCalls:
+    """The calls of the test in one run."""
+
+    def __init__(self, timetable: Timetable, *, has_had_fault: Callable[[], bool], sends_late: bool) -> None:
+        """End calls as ``timetable`` demands: by a wait before each call if ``sends_late``, else by one after it."""
+        self.last_began = -math.inf
+        self._timetable = timetable
+        self._has_had_fault = has_had_fault
+        self._sends_late = sends_late
+        self._numbers = itertools.count(1)
+
+    def through(self, router: NodeRouter) -> object:
+        """Return a stand-in for ``router``, for a call or stream that begins now."""
+        self.last_began = trio.current_time()
+        return _PatientRouter(router, self)
+
+    def new_id(self) -> AttemptedCall:
+        """Return an id that all repetitions of a call share, as that of `repeated_as`."""
+        caller = next(self._numbers).to_bytes(CALLER_ID_SIZE)
+        once = AttemptedCall(CallId(caller=caller, number=FIRST_NAMED, age=None), began=trio.current_time())
+        once.is_repeated_outside = True
+        return once
+
+    async def make(self, send: _Send, call: OutgoingCall) -> Any:
+        """Return the result of ``call``, or raise its error, at the time that the timetable has for it."""
+        wait, due = self._timetable.begin((call.ns, call.cmd, call.key))
+        try:
+            if self._sends_late and due > trio.current_time():
+                await trio.sleep_until(due)
+            return await self._repeat(send, call)
+        finally:
+            self._timetable.end(wait)
+            if due > trio.current_time():
+                await trio.sleep_until(due)
+
+    async def _repeat(self, send: _Send, call: OutgoingCall) -> Any:
+        deadline = math.inf
+        may_have_run = False
+        while True:
+            repetition = call.copy(hops=0)  # an object is sent only once
+            repetition.within = call.within
+            try:
+                return await send(call)
+            except _TRANSIENT as error:
+                may_have_run = error.maybe_executed = may_have_run or error.maybe_executed
+                deadline = min(deadline, trio.current_time() + REPEATED_FOR)
+                # The router has marked a call with once=True as idempotent, if the owners store its answer.
+                is_safe = (call.idempotent or not may_have_run) and not call.streams
+                if not (is_safe and self._has_had_fault() and trio.current_time() < deadline):
+                    raise
+            call = repetition
+            await trio.sleep(_REPEAT_INTERVAL)
+
+
+class _PatientRouter:
+    """A router whose calls are made by `PatientCalls`. Streams go to the router itself."""
+
+    def __init__(self, router: NodeRouter, calls: PatientCalls) -> None:
+        self._router = router
+        self._calls = calls
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._router, name)
+
+    async def request(self, call: OutgoingCall) -> Any:
+        return await self._calls.make(self._router.request, call)
+
+    async def request_once(self, call: OutgoingCall) -> Any:
+        call.once = call.once or self._calls.new_id()
+        return await self._calls.make(self._router.request_once, call)
+
+    async def request_at(self, name: str, call: OutgoingCall) -> Any:
+        return await self._calls.make(partial(self._router.request_at, name), call)
+
+    async def cast(self, call: OutgoingCall) -> None:
+        await self._calls.make(self._router.cast, call)

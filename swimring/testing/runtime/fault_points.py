@@ -1,0 +1,160 @@
+"""The places at which a fault matters, and the wait for one of them.
+
+Most bugs need a fault in the milliseconds between an effect and its commit, which a random moment almost never hits:
+
+    charge the card --- 5 ms --- commit --------------------- 10 s --------------------- next order
+                     ^ a crash here charges twice
+
+So a fault can wait for a *point*. A host passes one when one of its tasks waits at other lines of the user than before,
+or leaves the user's code; when the database saves its row; and when it answers a call with a key.
+
+Invariant: watching draws no random number and wakes no task, so a run is unchanged until a wanted point is passed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import Counter
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import trio
+
+from .call_sites import Origin, origin_of
+from .task_gate import host_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from types import CodeType, FrameType
+
+    from .task_gate import TaskGate
+
+Lines: TypeAlias = "tuple[tuple[CodeType, int], ...]"
+"""The functions of the user in which a task waits, the outermost first, each with its line."""
+
+_HELD_FOR: Final = 1e-6
+"""Seconds for which a host stops at a wanted point. A task begins the fault: a kill by an instrument is a step late."""
+_FRAMEWORKS: Final = frozenset({"anyio", "fastapi", "hypercorn", "starlette"})
+"""Packages that swimring awaits for its own purposes. A function that they await in turn is the user's."""
+
+
+def package_of(frame: FrameType) -> str:
+    """Return the top-level package of the code that ``frame`` runs."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
+
+
+class FaultPoints(trio.abc.Instrument):
+    """The points that the hosts of one cluster have passed.
+
+    Attributes:
+        passed: how often each point was passed, in the order in which they first were.
+        by_host: the points that each host has passed.
+        lines: the lines of each point in the user's code.
+        packages: installed packages that count as the user's code, because swimring has awaited their functions.
+    """
+
+    def __init__(self, gate: TaskGate, is_up: Callable[[str], bool]) -> None:
+        """Hold hosts by ``gate``. Only a host that ``is_up`` passes points."""
+        self.passed = Counter[str]()
+        self.by_host: dict[str, set[str]] = {}
+        self.lines: dict[str, Lines] = {}
+        self.packages: set[str] = set()
+        self._gate = gate
+        self._is_up = is_up
+        self._waiting_at: dict[trio.lowlevel.Task, Lines] = {}
+        self._listeners: list[Callable[[str, str], None]] = []
+        self._watchers = 0
+        self._error: Exception | None = None
+
+    @contextlib.contextmanager
+    def watched(self) -> Iterator[None]:
+        """Count points within the block. Blocks may overlap. Outside of them, a step of a task costs nothing more."""
+        self._watchers += 1
+        trio.lowlevel.add_instrument(self)
+        try:
+            yield
+        finally:
+            self._watchers -= 1
+            if not self._watchers:
+                trio.lowlevel.remove_instrument(self)
+                self._waiting_at.clear()
+        if self._error is not None:
+            raise self._error
+
+    async def wait(self, is_wanted: Callable[[str, str], bool]) -> str:
+        """Return the next host that passes a point for which ``is_wanted(host, point)``. The host is still there."""
+        hosts: list[str] = []
+        is_found = trio.Event()
+
+        def listen(host: str, point: str) -> None:
+            if not hosts and is_wanted(host, point):
+                hosts.append(host)
+                self._gate.hold(host, _HELD_FOR)
+                is_found.set()
+
+        self._listeners.append(listen)
+        try:
+            await is_found.wait()
+        finally:
+            self._listeners.remove(listen)
+        return hosts[0]
+
+    def describe(self, point: str) -> str:
+        """Return ``point`` with files and lines in place of functions, such as ``at orders.py:31 > bank.py:8``."""
+        if not self.lines.get(point):
+            return point
+        places = (f"{code.co_filename.rpartition('/')[2]}:{line}" for code, line in self.lines[point])
+        return f"{point.partition(' ')[0]} {' > '.join(places)}"
+
+    def committed(self, host: str, service: str) -> None:
+        """Report that the database has saved a row for ``host``, which has not learned of it yet."""
+        self._reach(host, f"after a commit of {service}")
+
+    def answered(self, host: str, command: str) -> None:
+        """Report that a handler has ended. One without an ``await`` has no other point."""
+        self._reach(host, f"at the answer of {command}")
+
+    def after_task_step(self, task: trio.lowlevel.Task) -> None:
+        """Pass a point if ``task`` waits at other lines of the user than before this step."""
+        try:
+            lines = self._lines_of(task)
+            before = self._waiting_at.pop(task, ())
+            if lines:
+                self._waiting_at[task] = lines
+            if lines != before and (host := host_of(task)) is not None:
+                # Lines count from the beginning of their function, so that an edit elsewhere leaves the name alone.
+                names = (f"{code.co_name}+{line - code.co_firstlineno}" for code, line in lines or before)
+                point = f"{'at' if lines else 'after'} {' > '.join(names)}"
+                self.lines.setdefault(point, lines or before)
+                self._reach(host, point)
+        except Exception as error:  # noqa: BLE001 - `watched` raises it; Trio would drop the instrument, and go on
+            self._error = error
+
+    def _lines_of(self, task: trio.lowlevel.Task) -> Lines:
+        first = task.coro.cr_frame  # type: ignore[attr-defined]
+        # Most steps of a cluster are those of its gossip, which awaits no function of the user.
+        if first is None or first.f_globals.get("__package__") == "swimring.gossip":
+            return ()
+        lines = []
+        caller: FrameType | None = None
+        for frame, line in task.iter_await_frames():  # unlike `cr_await`, this leads through async generators
+            origin = origin_of(frame.f_code.co_filename)
+            if origin is Origin.LIBRARY:
+                package = package_of(frame)
+                if package in _FRAMEWORKS:
+                    continue
+                if caller is not None and package_of(caller) == "swimring":
+                    self.packages.add(package)
+                if package in self.packages:
+                    origin = Origin.USER
+            if origin is Origin.USER:
+                lines.append((frame.f_code, line))
+            if origin is not Origin.STANDARD:  # such as contextlib, between swimring and the opener of a resource
+                caller = frame
+        return tuple(lines)
+
+    def _reach(self, host: str, point: str) -> None:
+        if self._watchers and self._is_up(host):
+            self.passed[point] += 1
+            self.by_host.setdefault(host, set()).add(point)
+            for listen in self._listeners:
+                listen(host, point)
