@@ -79,10 +79,13 @@ COMMANDS: Final = {
     "settled": Command("0.2", Right.RUNNERS, merges_members=True),
     "forget": Command("0.2", Right.OWN, Bound("copies", 200), merges_members=True),
     "touched": Command("0.2", Right.OWN, Bound("uses", 1_024)),
+    # Between the nodes whose keys call each other
+    "probe_turns": Command("0.6", Right.RUNNERS, Bound("probes", 32)),
     # Between the nodes that share a storage
     "see_proof": Command("0.4", Right.RUNNERS),
     "vouch": Command("0.4", Right.OWN),
     "purge_keys": Command("0.5", Right.OWN, Bound("keys", 200)),
+    "due_rows": Command("0.6", Right.OWN),
     # Listings and searches
     "list_keys": Command("0.2", Right.SEARCH, merges_members=True),
     "collect_keys": Command("0.2", Right.SEARCH),

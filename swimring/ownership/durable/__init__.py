@@ -12,6 +12,7 @@ docs/spec/durable.md has the rules.
 """
 
 from .announcement import Announcement, announce_storage, announces, check_members, checksum_of_index, durable_keys_of
+from .due_pages import Share
 from .durable_keys import DurableKeys
 from .index_passes import IndexPasses
 from .record_transfer import RecordTransfer, receipts_of
@@ -22,6 +23,7 @@ __all__ = [
     "DurableKeys",
     "IndexPasses",
     "RecordTransfer",
+    "Share",
     "StatementStatistics",
     "StorageStatistics",
     "announce_storage",
