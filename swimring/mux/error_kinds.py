@@ -51,7 +51,10 @@ BUILT_IN: Final[tuple[type[Exception], ...]] = (
 """Errors that handlers raise on purpose, raised as themselves without a declaration. Subclasses are not included."""
 
 _BUILT_IN_NAMES: Final = frozenset(kind.__name__ for kind in BUILT_IN)
-_KIND_BY_CODE: Final[dict[ErrorCode | None, ErrorKind]] = {ErrorCode.HANDLER_MISTAKE: "fault"}
+_KIND_BY_CODE: Final[dict[ErrorCode | None, ErrorKind]] = {
+    ErrorCode.DEADLOCK: "unclear",
+    ErrorCode.HANDLER_MISTAKE: "fault",
+}
 """These codes decide the kind, also inside a group or a `HandlerFailed`."""
 
 

@@ -15,7 +15,7 @@ Invariant: a victim has waited for `HUNG_AFTER` seconds, and has not run. So it 
 happens if another call of the cycle leaves while a probe travels.
 
 A turn that hangs without a cycle does harm, too: reminders that wait for it could take all of `reminders_at_once`. So
-the answer to its probe names the turns of reminders that keep other reminders from running, and their calls are refused.
+the answer to its probe names the turns of reminders that keep others from running, and their calls are refused.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Pages of due rows. One node of a service reads them for all, so the work of the database does not grow with the nodes.
+"""Pages of due rows. One node of a service reads them for all, so the database's work does not grow with the nodes.
 
 The database cannot select rows by their owner. So each node asks the *reader*, which is the owner of a fixed key, for
 its share of a page. This is only a cache: a node that gets no share reads the page itself.
