@@ -65,7 +65,7 @@ SETUPS: dict[str, Callable[[], list[Instrument]]] = {
 
 async def call_many(node: Node, key: str, calls: int) -> None:
     for _ in range(calls):
-        await node.call(echo, key, "hello")
+        await node.within(60).call(echo, key, "hello")
 
 
 async def measure(node: Node, key: str, calls: int) -> float:

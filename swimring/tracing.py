@@ -107,6 +107,8 @@ def enter_trace(trace: Trace | None) -> None:
 
 def _checked_state(text: str) -> str:
     """Return the entries of a ``tracestate`` that are ``key=value``, as many as fit."""
+    if not text:
+        return ""
     entries = [entry for part in text.split(",") if _ENTRY.fullmatch(entry := part.strip())]
     while len(state := ",".join(entries)) > MAX_STATE:
         entries.pop()

@@ -63,16 +63,15 @@ def extract_release(folder: Path, commit: str) -> str | None:
 
 
 def last_release_in(folder: str) -> Path:
-    """Return a directory in which today's benchmarks import the last release, with the same codec as today's code."""
-    release, codec = Path(folder, LAST_RELEASE), Path("swimring/mux/_native.pyx")
+    """Return a directory in which today's benchmarks import the last release, with its own codec in C."""
+    release = Path(folder, LAST_RELEASE)
     if (reason := extract_release(release, LAST_RELEASE)) is not None:
         sys.exit(f"the history of this checkout does not reach {LAST_RELEASE}: {reason}")
     (release / "benchmarks").symlink_to(ROOT / "benchmarks")
-    if (release / codec).read_bytes() == (ROOT / codec).read_bytes():
-        for compiled in (ROOT / codec.parent).glob("*.so"):
-            shutil.copy(compiled, release / codec.parent)
-    else:
-        print("the codec in C has changed since, so both use the one in Python")  # noqa: T201
+    hook = release / "swimring/mux/native_build_hook.py"
+    build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_TARGET'])"
+    if pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77") or _try(sys.executable, "-c", build, str(hook)):
+        print("the codec in C cannot be compiled, so both use the one in Python")  # noqa: T201
         os.environ["SWIMRING_NATIVE"] = "0"
     return release
 

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 
 
 def call_span(instruments: Instruments, call: OutgoingCall, event_loop: EventLoop) -> ActiveSpan:
-    """Return the span of a call with all its attempts."""
-    return ActiveSpan(instruments, Span(kind=SpanKind.CALL, ns=call.ns, cmd=call.cmd, key=call.key), event_loop)
+    """Begin the span of a call with all its attempts."""
+    return ActiveSpan(instruments, Span(kind=SpanKind.CALL, ns=call.ns, cmd=call.cmd, key=call.key), event_loop).begin()
 
 
 def report_error(instruments: Instruments, call: OutgoingCall, error: BaseException, outcome: str) -> None:

@@ -1,7 +1,7 @@
 """The frames of fast-path calls, each packed or read in one step.
 
-Nearly every call is on the fast path: a first attempt with a text key or none, and without streams or trace context,
-whose fields and reply are small maps or scalars in one frame. These functions return what the general way returns
+Nearly every call is on the fast path: a first attempt with a text key or none, and without streams,
+whose request and reply fit into one frame each. These functions return what the general way returns
 (`split_message`, `encode`, `CallHeader`, `split_frames`), or None where only the general way can tell.
 
 `frame_codec` replaces them by compiled functions with the same arguments, results and errors where it can.
@@ -16,7 +16,7 @@ from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from swimring.identity import MAX_KEY_BYTES
 
-from .call_header import FIXED_SIZE, IDEMPOTENT, KEY_TEXT, NO_DEADLINE, read_fixed_id, read_names, unpack_fixed
+from .call_header import FIXED_SIZE, IDEMPOTENT, KEY_TEXT, NO_DEADLINE, read_fast_extension, read_names, unpack_fixed
 from .frames import END, HEADER, HEADER_SIZE, MAX_STREAM_ID, Kind
 
 if TYPE_CHECKING:
@@ -37,9 +37,11 @@ PackedMessage: TypeAlias = tuple[str, str, str, bytes]
 """The ns, cmd and key of a message, and its other fields, encoded."""
 ReadReply: TypeAlias = tuple[int, int, Any]
 """The id of a call, the size of the reply, and its value."""
-ReadRequest: TypeAlias = "tuple[int, int, str, str, Key | None, float, bool, int, CallId | None, dict[str, Any] | None]"
+ReadRequest: TypeAlias = (
+    "tuple[int, int, str, str, Key | None, float, bool, int, CallId | None, str | None, dict[str, Any] | None]"
+)
 """The id of a call on its connection, its size, ns, cmd, key, seconds until the deadline, whether it is idempotent, its
-hops, the id with which it takes effect once, and the message."""
+hops, the id with which it takes effect once, its trace context, and the message."""
 
 
 def pack_message(message: Mapping[str, object]) -> PackedMessage | None:
@@ -93,8 +95,8 @@ def read_requests(data: bytes, at: int, limit: int) -> list[ReadRequest]:
         key_at = names_at + ns_size + cmd_size
         extension_at = key_at + key_size
         fields_at = extension_at + extension
-        once = read_fixed_id(data[extension_at:fields_at]) if extension else None
-        if not ns_size or not cmd_size or key_size > MAX_KEY_BYTES or fields_at > at or (extension and once is None):
+        extras = read_fast_extension(data[extension_at:fields_at]) if extension else (None, None)
+        if not ns_size or not cmd_size or key_size > MAX_KEY_BYTES or fields_at > at or extras is None:
             break
         try:
             ns, cmd = read_names(data[names_at:key_at], ns_size)
@@ -105,7 +107,7 @@ def read_requests(data: bytes, at: int, limit: int) -> list[ReadRequest]:
             break
         seconds = math.inf if remaining == NO_DEADLINE else remaining / 1000
         message = {"ns": ns, "cmd": cmd, "key": key, **fields} if key_flag else {"ns": ns, "cmd": cmd, **fields}
-        found.append((rest & MAX_STREAM_ID, size, ns, cmd, key, seconds, flags != key_flag, hops, once, message))
+        found.append((rest & MAX_STREAM_ID, size, ns, cmd, key, seconds, flags != key_flag, hops, *extras, message))
     return found
 
 

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-
-from .frame_codec import decode, encode
 
 ITEMS: Final = "@items"
 """Stream that carries the items of a generator, and both directions of a channel."""

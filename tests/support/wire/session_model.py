@@ -81,10 +81,12 @@ class ArrivedCall(OpenCall):
 
     def __init__(self, request: ReadRequest) -> None:
         super().__init__()
-        self.call_id, _, ns, cmd, key, remaining, idempotent, hops, once, message = request
+        self.call_id, _, ns, cmd, key, remaining, idempotent, hops, once, trace, message = request
         assert message is not None
         fields = {name: value for name, value in message.items() if name not in {"ns", "cmd", "key"}}
-        header = CallHeader(ns, cmd, key, remaining=remaining, idempotent=idempotent, hops=hops, once=once)
+        header = CallHeader(
+            ns, cmd, key, remaining=remaining, idempotent=idempotent, hops=hops, once=once, traceparent=trace
+        )
         self.event = CallArrived(call_id=self.call_id, header=header, body=encode_fields(fields), streams={})
 
 

@@ -1,4 +1,4 @@
-"""Compiles `_native` when a wheel is built, or for an editable install. The file stays beside its source.
+"""Compiles the codec in C when a wheel is built, or for an editable install. Each file stays beside its source.
 
 Without a compiler the wheel is built without it, and runs on Python alone. ``SWIMRING_NATIVE=0`` leaves it out, and
 ``SWIMRING_NATIVE=1`` makes it an error if it cannot be compiled.
@@ -18,8 +18,9 @@ from typing import Any, Final
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-_SOURCE: Final = Path(__file__).with_name("_native.pyx")
-_TARGET: Final = _SOURCE.with_name(f"_native{sysconfig.get_config_var('EXT_SUFFIX')}")
+_ROOT: Final = Path(__file__).parents[2]
+_MODULES: Final = ("swimring/codec/_native", "swimring/mux/_native")
+_SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
 _TOOLS: Final = ["Cython>=3.1", "setuptools>=77"]
 _CHOICE: Final = os.environ.get("SWIMRING_NATIVE", "").strip(" \t\r\n\"'").lower()
 _OFF: Final = _CHOICE in {"0", "false", "no", "off"}
@@ -27,7 +28,7 @@ _REQUIRED: Final = bool(_CHOICE) and not _OFF
 
 
 class NativeBuildHook(BuildHookInterface[Any]):
-    """Adds the compiled module to a wheel."""
+    """Adds the compiled modules to a wheel."""
 
     def dependencies(self) -> list[str]:
         """Return the packages that compiling needs; none if nothing is to be compiled."""
@@ -38,7 +39,7 @@ class NativeBuildHook(BuildHookInterface[Any]):
         obstacle = _obstacle()
         if not obstacle and not _is_current():
             try:
-                compile_native(_TARGET, "-g0")
+                compile_native(_ROOT, "-g0")
             except Exception as error:
                 if _REQUIRED:
                     raise
@@ -46,26 +47,31 @@ class NativeBuildHook(BuildHookInterface[Any]):
         if obstacle:
             self.app.display_warning(f"swimring: the codec in C is left out, Python does its work: {obstacle}")
             return
-        build_data["artifacts"].append(f"/{_TARGET.relative_to(self.root).as_posix()}")
+        build_data["artifacts"] += [f"/{module}{_SUFFIX}" for module in _MODULES]
         build_data["pure_python"], build_data["infer_tag"] = False, True
-        self.app.display_info(f"swimring: the codec in C is {_TARGET.name}")
+        self.app.display_info(f"swimring: the codec in C is _native{_SUFFIX}")
 
 
 def compile_native(target: Path, *flags: str) -> None:
-    """Compile `_native` to the file ``target``, with ``flags`` for compiler and linker."""
+    """Compile the modules to their paths below the folder ``target``, with ``flags`` for compiler and linker."""
     from Cython.Build import cythonize  # noqa: PLC0415 - absent where nothing is compiled
     from setuptools import Distribution, Extension  # noqa: PLC0415 - the same
 
     options = list(flags)
-    extension = Extension("swimring.mux._native", [str(_SOURCE)], extra_compile_args=options, extra_link_args=options)
-    with TemporaryDirectory(dir=target.parent, prefix=".native-") as folder:
-        modules = cythonize([extension], build_dir=f"{folder}/c", quiet=True)
+    extensions = [
+        Extension(name.replace("/", "."), [f"{_ROOT / name}.pyx"], extra_compile_args=options, extra_link_args=options)
+        for name in _MODULES
+    ]
+    with TemporaryDirectory(dir=target, prefix=".native-") as folder:
+        modules = cythonize(extensions, build_dir=f"{folder}/c", include_path=[str(_ROOT)], quiet=True)
         command = Distribution({"ext_modules": modules}).get_command_obj("build_ext")
         command.build_lib, command.build_temp = f"{folder}/lib", f"{folder}/o"
         command.ensure_finalized()
         command.run()
-        # In one step, because processes may run with the old file.
-        Path(command.get_ext_fullpath(extension.name)).replace(target)
+        for name in _MODULES:
+            (target / name).parent.mkdir(parents=True, exist_ok=True)
+            # In one step, because processes may run with the old file.
+            Path(command.build_lib, name + _SUFFIX).replace(target / (name + _SUFFIX))
 
 
 def _obstacle() -> str:
@@ -83,7 +89,9 @@ def _obstacle() -> str:
 
 
 def _is_current() -> bool:
-    """Return whether the file beside the source can be used, because it is newer than the source."""
-    if _REQUIRED or not _TARGET.exists():
+    """Return whether the compiled files can be used, because they are newer than all sources."""
+    compiled = [_ROOT / (name + _SUFFIX) for name in _MODULES]
+    if _REQUIRED or not all(file.exists() for file in compiled):
         return False
-    return _TARGET.stat().st_mtime > max(_SOURCE.stat().st_mtime, Path(__file__).stat().st_mtime)
+    sources = [Path(__file__), *_ROOT.glob("swimring/*/*.pyx"), *_ROOT.glob("swimring/*/*.pxd")]
+    return min(file.stat().st_mtime for file in compiled) > max(file.stat().st_mtime for file in sources)

@@ -1,0 +1,6 @@
+from typing import Any, Final
+
+VERSION: Final[int]
+
+def encode(value: object) -> bytes: ...
+def decode(data: bytes) -> Any: ...
