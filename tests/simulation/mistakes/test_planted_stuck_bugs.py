@@ -62,7 +62,7 @@ BUGS = {
         parking.test_the_gauge_counts_a_parked_reminder_without_a_gap_after_a_restart,
     ),
     "idleness closes a parked key": (
-        (Activations._close_due, "one.keeps_key_open", "False"),
+        (Activations._stays_open, "one.keeps_key_open", "False"),
         parking.test_the_gauge_counts_a_parked_reminder_without_a_gap_after_a_restart,
     ),
     "parked reminders come back together": (
@@ -89,10 +89,10 @@ BUGS = {
 
 
 @pytest.mark.parametrize("bug", BUGS)
-async def test_a_planted_bug_is_caught(cluster, monkeypatch, request, bug):
+async def test_a_planted_bug_is_caught(cluster, monkeypatch, caplog, teams, bug):  # noqa: F811 - the fixture
     change, test = BUGS[bug]
-    needed = [name for name, one in inspect.signature(test).parameters.items() if one.default is one.empty]
-    fixtures = {name: cluster if name == "cluster" else request.getfixturevalue(name) for name in needed}
+    offered = {"cluster": cluster, "caplog": caplog, "teams": teams}
+    fixtures = {name: offered[name] for name in inspect.signature(test).parameters if name in offered}
     plant(monkeypatch, *change)
     with pytest.raises(AssertionError):
         await test(**fixtures) if fixtures else test()
