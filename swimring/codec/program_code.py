@@ -61,10 +61,11 @@ def _has_hooks(owner: object) -> bool:
         functions = (getattr(owner, name, None) for name in ("func", "discriminator"))
         if any(map(callable, functions)) or getattr(owner, "default_factory", None) not in _PLAIN_FACTORIES:
             return True
-    return any(_is_of_program(getattr(owner, name)) for name in _HOOKS if callable(getattr(owner, name, None)))
+    return any(is_of_program(getattr(owner, name)) for name in _HOOKS if callable(getattr(owner, name, None)))
 
 
-def _is_of_program(function: Any) -> bool:
+def is_of_program(function: Any) -> bool:
+    """Return whether a function is neither generated nor a part of a library."""
     is_generated = getattr(getattr(function, "__code__", None), "co_filename", "").startswith(("<string>", "<attrs"))
     return (
         not is_generated and (getattr(function, "__module__", None) or "builtins").partition(".")[0] not in _LIBRARIES
@@ -75,6 +76,6 @@ def _is_computed(kind: type, name: str, factory: object) -> bool:
     """Return whether a field has a factory or a descriptor of the program."""
     described = getattr(kind, name, None)
     has_descriptor = hasattr(described, "__set__") and (
-        isinstance(described, property) or _is_of_program(type(described))
+        isinstance(described, property) or is_of_program(type(described))
     )
     return has_descriptor or factory not in _PLAIN_FACTORIES

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from swimring._internal.durations import Duration, to_seconds
+from swimring._internal.signatures import signature_of
 from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError
 
@@ -73,7 +74,7 @@ def _is_duration(value: object) -> bool:
 def takes_one_argument(function: Callable[..., object]) -> bool:
     """Return whether ``function`` can be called with the node alone."""
     try:
-        inspect.signature(function).bind(None)
+        signature_of(function).bind(None)
     except TypeError:
         return False
     return True

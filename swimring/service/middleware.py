@@ -11,6 +11,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
+from swimring._internal.signatures import signature_of
 from swimring.calls.item_versions import note_middleware
 from swimring.errors import ConfigError
 
@@ -79,6 +80,6 @@ def check_middleware(function: Middleware, *, setting: str) -> None:
     if not inspect.iscoroutinefunction(called):
         raise ConfigError(setting, getattr(plain, "__qualname__", repr(plain)), allowed)
     try:
-        inspect.signature(function).bind(None, None)
+        signature_of(function).bind(None, None)
     except TypeError as error:
         raise ConfigError(setting, f"{getattr(plain, '__qualname__', plain)}: {error}", allowed) from None

@@ -1,0 +1,47 @@
+"""What a route does about a contract, whose classes lack the code of the service and may be out of date."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from swimring.codec import RESULT, classes_in, compile_validator, lacks_serializer, read_input_mark
+from swimring.errors import ConfigError
+from swimring.service import CONTRACTS, for_web, outputs_of
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection
+
+    from swimring.service import BaseEndpoint
+
+T = TypeVar("T")
+
+
+def for_route(endpoint: BaseEndpoint[...], given: Collection[str]) -> BaseEndpoint[...]:
+    """Return the endpoint that the route of ``endpoint`` calls.
+
+    Raises:
+        ConfigError: the route would pass on a value that only the service's code may convert or mask.
+    """
+    advice = "write the contract with --import, or offer a handler of your own, with a class of your own"
+    if read_input_mark(endpoint.signature.receives) is not None:
+        raise ConfigError(f"route of {endpoint}", "items that only the service's code can convert", advice)
+    if lacks_serializer(outputs_of(endpoint)):
+        raise ConfigError(f"route of {endpoint}", "an output for which only the service has the serializer", advice)
+    return for_web(endpoint, given)
+
+
+def without_extra_fields(write: Callable[[Any], T], hint: object) -> Callable[[Any], T]:
+    """Return ``write``, which gets the models of contracts without the fields that ``extra="allow"`` has let in.
+
+    Such a field may be one that a newer service declares and excludes. The models of the program itself keep theirs.
+    """
+    open_models = frozenset(one.kind for one in classes_in(hint) if one.takes_extra)
+    if not open_models:
+        return write
+    outputs = (outputs_of(endpoint) for contract in CONTRACTS for endpoint in contract.endpoints)
+    of_contracts = open_models.intersection(one.kind for output in outputs for one in classes_in(output))
+    if not of_contracts:
+        return write
+    closed = compile_validator(hint, form=replace(RESULT, without_extra=of_contracts))
+    return lambda value: write(closed.load(closed.dump(value)))

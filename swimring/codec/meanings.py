@@ -1,0 +1,96 @@
+"""Whether a value that fits its reader's type also means there what it meant to its writer.
+
+Neither the members of an enum nor the fields of a NamedTuple travel by name, so a reader accepts them in any order::
+
+    the writer    VIEWER = 1, EDITOR = 2               sends EDITOR
+    the reader    VIEWER = 1, ADMIN = 2, EDITOR = 3    reads ADMIN
+
+The invariant: if neither this nor `compatibility` finds anything, a value arrives with its names and values. The
+schemas of a node of release 0.5 lack the keywords that are compared here, which counts as no difference.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from .compatibility import Comparison, members_of
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Iterator, Mapping
+
+    from .compatibility import Misfit
+    from .json_schema import JsonSchema
+
+
+class ChangedMeaning(str):
+    """The reason why a value fits, but means something else."""
+
+    __slots__ = ()
+
+
+class Doubt(str):
+    """The reason why a value may mean something else. Only the authors of the service can decide that."""
+
+    __slots__ = ()
+
+
+class MeaningComparison(Comparison):
+    """A comparison whose misfits also have reasons of the types `ChangedMeaning` and `Doubt`."""
+
+    def __init__(
+        self, of_writer: Mapping[str, Any], of_reader: Mapping[str, Any], *, is_input: bool, reset: Collection[str] = ()
+    ) -> None:
+        """``reset`` names the classes that callers can get, and then send back without their unknown fields."""
+        super().__init__(of_writer, of_reader, is_input=is_input)
+        self._reset = reset
+
+    def misfits(self, written: Any, read: Any, path: str = "") -> Iterator[Misfit]:
+        """Yield the places at which a value of the schema ``written`` does not fit ``read``, or changes its meaning."""
+        yield from super().misfits(written, read, path)
+        sent = list(members_of(written, self._of_writer))
+        accepted = list(members_of(read, self._of_reader))
+        for keyword, what in (("members", "value"), ("positions", "position")):
+            for name, reason in self._moved_names(_names(sent, keyword), _names(accepted, keyword), what):
+                yield f"{path}.{name}", reason
+        if not self._is_input and any("masked" in one for one in sent) and not any("masked" in one for one in accepted):
+            yield path, Doubt("the service hides it from web clients, but a route of the contract shows it")
+
+    def _moved_names(self, ours: dict[str, set[Any]], theirs: dict[str, set[Any]], what: str) -> Iterator[Misfit]:
+        for name, values in ours.items():
+            for value in sorted(values - theirs.get(name, set()), key=repr):
+                read_as = [other for other, its_values in theirs.items() if value in its_values]
+                is_alias = any(value in ours.get(other, ()) for other in read_as)
+                if name in theirs:
+                    other = min(map(repr, theirs[name]))
+                    reason = f"its {what} is {value!r} for {self._writer}, but {other} for {self._reader}"
+                    yield name, ChangedMeaning(reason)
+                elif read_as and not is_alias:
+                    kind = Doubt if isinstance(value, str) else ChangedMeaning  # a text has a meaning of its own
+                    yield name, kind(f"it arrives as {read_as[0]}")
+
+    def _parts(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
+        yield from super()._parts(written, read)
+        if written.get("isOrdered") and read.get("isSet"):
+            yield "", Doubt("it arrives as a set, without its order and its repeated items")
+        if written.get("title") in self._reset and 0 < len(written.get("positions", ())) < read.get("maxItems", 0):
+            yield "", ChangedMeaning("callers that send a result back reset its new items: a NamedTuple cannot grow")
+
+    def _fields(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
+        yield from super()._fields(written, read)
+        if written.get("title") in self._reset:
+            reason = "callers that send a result back reset it: first release the parameter with KeepUnknown"
+            for name in sorted(self._properties(read).keys() - self._properties(written).keys()):
+                yield f".{name}", ChangedMeaning(reason)
+        if self._is_input and written.get("omitsDefaults"):
+            for name, default in written.get("defaults", {}).items():
+                if read.get("defaults", {}).get(name, default) != default:
+                    yield f".{name}", Doubt("callers can leave it out, and the handler has another default")
+
+
+def _names(members: list[JsonSchema], keyword: str) -> dict[str, set[Any]]:
+    """Return the values of each name. Two enums in one union may share a name."""
+    found: dict[str, set[Any]] = {}
+    for member in members:
+        for name, value in member.get(keyword, {}).items():
+            found.setdefault(name, set()).add(value)
+    return found

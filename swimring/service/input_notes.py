@@ -1,0 +1,56 @@
+"""The *input note*: a constant in the header of each call of a handler whose contract marks a parameter.
+
+It names the arguments that the node has to convert, because the caller lacks the code: see
+`swimring.codec.contract_marks`. It is no part of the message, so bodies and the ids of calls do not depend on it.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any
+
+from swimring.codec import Form, InputClasses, ShapeError, decode, encode, read_input_mark
+from swimring.errors import RemoteProtocolError
+
+if TYPE_CHECKING:
+    from collections.abc import Collection, Mapping
+
+
+def write_input_note(parameters: Mapping[str, Any], *, from_web: Collection[str] = ()) -> bytes:
+    """Return the note for the annotations of a handler; nothing if none is marked.
+
+    A program may send back a result, whose class the mark therefore excepts. Arguments ``from_web`` are always raw.
+    """
+    entries = {}
+    for name, hint in parameters.items():
+        returned = read_input_mark(hint)
+        if returned is None:
+            continue
+        classes = InputClasses(hint)
+        excepted = {kind.__name__ for kind in classes.with_code}  # the caller has run their code
+        if name not in from_web:
+            excepted.update(returned)
+        entries[name] = [name in from_web and not classes.has_validators, sorted(excepted)]
+    return encode(entries) if entries else b""
+
+
+def read_input_note(note: bytes) -> dict[str, Form]:
+    """Return the form of each parameter that a note names.
+
+    Raises:
+        ShapeError: the note is malformed.
+    """
+    malformed = ShapeError("a malformed input note in the header", "one that a contract has made")
+    try:
+        entries = decode(note)
+    except RemoteProtocolError as error:
+        raise malformed from error
+    if not isinstance(entries, dict):
+        raise malformed
+    forms = {}
+    for name, entry in entries.items():
+        match entry:
+            case [bool(from_web), [*excepted], *_] if all(type(one) is str for one in excepted):
+                forms[name] = Form(runs_validators=from_web, raw_except=frozenset(excepted))
+            case _:
+                raise malformed
+    return forms
