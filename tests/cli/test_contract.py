@@ -155,3 +155,24 @@ async def test_the_answer_of_another_node_is_not_taken(cluster):
     assert await contract._ask_node(asked.node, asked.node.me, add) is not None
     with pytest.raises(NotJoined, match=f"{other.name} answered in its place"):
         await contract._ask_node(other.node, asked.node.me, add)
+
+
+def test_warnings_go_to_stderr_and_leave_the_status_alone(run, folder):
+    (folder / "taking.py").write_text(
+        PROGRAM.replace('"clear"', '"clear", once=True').replace("count: int", "count: int | Stock")
+    )
+    status, out, err = run("contract", "check", CONTRACT, "taking.py:app")
+    assert (status, out) == (0, "checked 2 handlers, problems: 0\n")
+    assert err == "warning: inventory:clear: it has gained once=True, so it refuses calls without a key\n"
+    status, out, err = run("contract", "write", "taking.py:app")
+    assert (status, "warning" in out) == (0, False)
+    assert err.startswith("warning: inventory:add: argument count: callers can send back a returned Stock")
+
+
+def test_a_contract_that_imports_types_without_their_schemas_is_a_warning(run, folder):
+    written = run("contract", "write", "stock:app", "--import", "stock")[1]
+    (folder / "whole.py").write_text(written)
+    (folder / "cut.py").write_text(written.partition("__swimring_released__")[0])
+    assert run("contract", "check", "whole.py:api", "stock:app")[::2] == (0, "")
+    status, _, err = run("contract", "check", "cut.py:api", "stock:app")
+    assert (status, err.startswith("warning: a change of the types in stock cannot be found")) == (0, True)

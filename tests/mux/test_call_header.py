@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import math
+import struct
+from dataclasses import replace
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
@@ -138,3 +142,37 @@ def test_more_streams_than_the_maximum_are_refused_by_both_sides(names: list[str
     forged = fits[:11] + len(extension).to_bytes(2, "big") + b"c" + extension
     with pytest.raises(RemoteProtocolError, match=r"at most 1024 streams|at most 12,000 bytes"):
         split_request(forged)
+
+
+def with_extension(items, *, flags=0):
+    extension = encode(items)
+    return struct.pack(">BBBIBBHH", flags, 0, 0, 1000, 0, 0, 0, len(extension)) + extension
+
+
+LATER = st.lists(
+    st.recursive(st.none() | st.integers(-9, 2**40) | st.binary() | st.text(), st.lists, max_leaves=4), max_size=3
+)
+
+
+@given(LATER, LATER, st.integers(0, 7))
+def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
+    def message(parent, age):
+        return with_extension(
+            [[], parent, 0, None, [], [b"c" * 8, 2, 1, age, True, b"m" * 8, *of_id], *items], flags=flags << 5
+        )
+
+    header, _ = split_request(message(None, 1000))
+    assert replace(header, traceparent=PARENT, once=replace(header.once, age=2)).to_bytes() == message(PARENT, 2000)
+
+
+def test_a_header_that_would_outgrow_its_bound_is_not_written():
+    header, _ = split_request(with_extension([[], None, 0, None, [], None, None, "x" * 15_980]))
+    for larger in replace(header, traceparent=PARENT), CallHeader(input_note=b"x" * 16_000):
+        with pytest.raises(LocalProtocolError, match="at most 16000"):
+            larger.to_bytes()
+
+
+def test_the_input_note_is_the_seventh_item():
+    header = CallHeader(remaining=1, input_note=b"note")
+    assert header.to_bytes() == with_extension([[], None, 0, None, [], None, b"note"])
+    assert split_request(header.to_bytes())[0] == header

@@ -307,3 +307,12 @@ def test_a_limit_travels_as_the_cause_of_overloaded_which_older_callers_know(kin
     assert decode(record) == [2, "too much", False, 500, [limit], 0, None]
     arrived = decode_failure(record)
     assert (type(arrived), arrived.limit, arrived.retry_after) == (kind, limit, 0.5)
+
+
+def test_the_bases_of_a_declared_error_are_bounded_and_malformed_ones_are_ignored():
+    bases = [("Large", b"x" * 20_000), *((f"Base{number}", b"") for number in range(20))]
+    record = encode_failure(Exception(), executed=True, declare=lambda _error: ("Own", b"", False, bases))
+    assert decode_failure(record)._declared_bases == tuple(bases[1:8])
+    for malformed in 5, [5], [["Base"]], [[b"", "Base"]]:
+        failed = decode_failure(encode([13, "", True, None, ["Own", "", "", None, [], ["Own", b"", False, malformed]]]))
+        assert (failed.declared, failed._declared_bases) == (("Own", b""), ())

@@ -10,12 +10,14 @@ import pytest
 import trio
 
 from swimring import Request, Service
+from swimring.codec import encode
 from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, InvalidRequest, Moved, Unreachable
 from swimring.mux import (
     CallHeader,
     CallKind,
     encode_fields,
 )
+from swimring.rpc import IncomingCall
 from tests.support.calls.direct_client import outsider_at
 from tests.support.simulation.simulated_nodes import Recorder, Shop, key_of, node_at, nodes_at, simulated
 
@@ -155,3 +157,18 @@ async def test_forwarded_calls_without_a_key_avoid_a_node_that_fails(network: Si
             with suppress(HandlerFailed):
                 await outsider.ask(CallHeader(ns="shop", cmd="where"), encode_fields({}))
     assert (begun.count("b"), begun.count("c")) == (1, 19)
+
+
+@simulated
+async def test_the_owner_gets_the_flags_and_items_that_the_forwarder_does_not_know(network, monkeypatch):
+    arrived = []
+    from_event = IncomingCall.from_event
+    monkeypatch.setattr(
+        IncomingCall, "from_event", lambda calls, event: arrived.append(event.header) or from_event(calls, event)
+    )
+    extension = encode([[], None, 0, None, [], None, None, {"tenant": "t1"}])
+    async with nodes_at(network, "ab", Shop().service) as (a, _), outsider_at(network, "a") as outsider:
+        header = CallHeader(ns="shop", cmd="nap", key=key_of(a, "b"), later_flags=0x80, later_extension=extension)
+        await outsider.ask(header, encode_fields({"seconds": 0.1}))
+    found = [(one.hops, one.later_flags, one.later_extension) for one in arrived if one.cmd == "nap"]
+    assert found == [(0, 0x80, extension), (1, 0x80, extension)]

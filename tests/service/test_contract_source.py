@@ -4,7 +4,6 @@ import ast
 import dataclasses
 import enum
 import importlib
-import itertools
 import subprocess
 import sys
 import types
@@ -24,16 +23,10 @@ from swimring import ConfigError, Request, Service, recipes, upgrade
 from swimring.codec import TypeSource, register, type_source
 from swimring.service import breaks, contract_source, description, question_about, requested_description
 from tests.support.values import contract_types
+from tests.support.values.written_contracts import imported
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
-NUMBERS = itertools.count()
-
-
-def imported(source):
-    module = sys.modules[name] = types.ModuleType(name := f"written_{next(NUMBERS)}")
-    exec(source, vars(module))
-    return module
 
 
 def written(service, shared=()):

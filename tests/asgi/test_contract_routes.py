@@ -1,0 +1,230 @@
+"""A route sends only declared fields, and the route of a contract none that the route of its service hides."""
+
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from swimring import ConfigError, Request, Service, asgi
+from swimring.asgi import contract_routes, shown_errors
+from swimring.codec import TypeSource, contract_marks, web_answers
+from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.suite.hypothesis_profiles import examples
+from tests.support.suite.planted_source import plant
+from tests.support.values.written_contracts import contract_of, program, routes_on
+
+HEADS = {
+    "dataclass": "@dataclass\nclass {}:",
+    "checked": "@dataclass\nclass {}:\n def __post_init__(self): ...",
+    "attrs": "@attrs.define\nclass {}:",
+    "typed dict": "class {}(TypedDict):",
+    "model": "class {}(BaseModel):\n _private: str = 'VALUE0'",
+    "open model": "class {}(BaseModel, extra='allow'):\n _private: str = 'VALUE0'",
+    "pydantic dataclass": "@pydantic.dataclasses.dataclass\nclass {}:",
+}
+
+
+def returning(hint, value):
+    return f"@app.on('get')\nasync def get(request: Request) -> {hint}: return {value}"
+
+
+def raising(error):
+    return f"@app.on('get')\nasync def get(request: Request) -> None: raise {error}"
+
+
+def answers(running, *offered):
+    """Return what the route ``get`` of each offered service answers, on a node with the ``running`` services."""
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            (one,) = await cluster.start(1, *running)
+            async with routes_on(one.node, **{f"r{at}": service for at, service in enumerate(offered)}) as web:
+                return [(await web.post(f"/r{at}/{service.name}/get", {})).json for at, service in enumerate(offered)]
+
+    return run_simulation(scenario, seed=1)
+
+
+@pytest.mark.parametrize("kind", HEADS)
+def test_an_answer_lacks_the_fields_that_a_newer_service_has_added(kind):
+    head = HEADS[kind].format("Product") + "\n name: str"
+    api = contract_of(program(head, returning("list[Product]", "[]")))
+    new = program(f"{head}\n cost: int", returning("list[Product]", "[Product(name='tea', cost=7)]"))
+    front = Service("front")
+
+    @front.on("get")
+    async def get(request: Request) -> list[api.Product]:
+        return await request.node.call(api.get)
+
+    assert answers([new.app, front], api.api, front) == [[{"name": "tea"}]] * 2
+
+
+def test_a_model_of_the_program_itself_keeps_its_extra_fields():
+    own = program(HEADS["open model"].format("Tags"), returning("Tags", "Tags(colour='red')"))
+    assert answers([own.app], own.app, contract_of(own).api) == [{"colour": "red"}, {}]
+
+
+ERRORS = {
+    "fields": ("@dataclass\nclass Sold(Exception):\n left: {}", "\n cost: int"),
+    "parameters": ("class Sold(Exception):\n def __init__(self, left: {}): vars(self).update(locals())", ", cost: int"),
+}
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+def test_an_error_lacks_the_fields_that_a_newer_service_has_added(kind):
+    error, cost = ERRORS[kind]
+    rest = "app.error(Sold)", raising("Sold(3, 777)")
+    api = contract_of(program(error.format("int"), *rest))
+    [problem] = answers([program(error.format(f"int{cost}"), *rest).app], api.api)
+    assert (problem["error"], problem["detail"]) == ({"left": 3}, "3")
+
+
+@pytest.mark.parametrize("kind", ERRORS)
+def test_an_error_shows_no_excluded_private_or_secret_field(kind):
+    user = HEADS["open model"].format("User") + "\n hash: str = Field(exclude=True)\n pin: SecretStr"
+    own = program(user, ERRORS[kind][0].format("User"), "app.error(Sold)", raising("Sold(User(hash='H', pin='1'))"))
+    for problem in answers([own.app], own.app, contract_of(own).api):
+        assert (problem["error"], problem["detail"]) == ({"left": {"pin": "**********"}}, "Sold")
+
+
+def test_an_error_that_arrives_as_its_base_shows_no_field_of_its_own_class():
+    base = "@app.error\nclass Refused(Exception): ..."
+    new = program(base, "@app.error\n@dataclass\nclass Sold(Refused): cost: int", raising("Sold(777)"))
+    [problem] = answers([new.app], contract_of(program(base, raising("Refused"))).api)
+    assert (problem["status"], problem["error"], problem["detail"]) == (409, [], "Refused")
+
+
+MASKED = "Annotated[str, PlainSerializer(lambda _: '*')]"
+METHOD = "\n @field_serializer('{}')\n def mask(self, value): return '*'"
+SERIALIZERS = {
+    "annotation": f"Card = list[{MASKED} | None]",
+    "wrapping": "Card = Annotated[str, WrapSerializer(lambda value, write: '*')]",
+    "method": "class Card(BaseModel):\n number: str" + METHOD.format("number"),
+    "inherited": "class Base(BaseModel):" + METHOD.format("*") + "\nclass Card(Base): number: str",
+    "whole": "class Card(BaseModel):\n number: str\n @model_serializer\n def mask(self): return {}",
+    "condition": "class Card(BaseModel): number: str = Field(exclude_if=bool)",
+    "root": "class Card(RootModel[str]):" + METHOD.format("root"),
+    "whole root": "class Card(RootModel[str]):\n @model_serializer\n def mask(self): return '*'",
+    "annotated root": f"Card = RootModel[{MASKED}]",
+    "plain dataclass": "@dataclass\nclass Card:\n number: str" + METHOD.format("number"),
+    "metadata": "@dataclass\nclass Card: number: str = field(metadata={'exclude': True})",
+    "own schema": "class Mask:\n def __get_pydantic_core_schema__(self, kind, make): return make(kind)\n"
+    "Card = Annotated[str, Mask()]",
+    **{f"error with {kind}": f"Card = int\n@app.error\n{error.format(MASKED)}" for kind, (error, _) in ERRORS.items()},
+}
+
+
+@pytest.mark.parametrize("kind", SERIALIZERS)
+def test_an_output_whose_serializer_the_contract_lacks_gets_no_route(kind):
+    stream = "@app.on('each')\nasync def each(request: Request) -> AsyncIterator[Card]: yield"
+    own = program(SERIALIZERS[kind], returning("Card", "None"), stream)
+    asgi.routes(own.app)
+    for endpoint in contract_of(own).api.endpoints:
+        with pytest.raises(ConfigError, match=r"serializer.*--import"):
+            asgi.routes(endpoint)
+
+
+def test_a_serializer_that_is_imported_or_behind_an_excluded_field_or_of_an_input_leaves_the_route():
+    own = program(SERIALIZERS["method"], returning("Card", "Card(number='1')"))
+    assert answers([own.app], contract_of(own, own).api) == [{"number": "*"}]
+    put = "@app.on('put')\nasync def put(request: Request, card: Card) -> User: ..."
+    asgi.routes(
+        contract_of(program(SERIALIZERS["method"], "class User(BaseModel): card: Card = Field(exclude=True)", put)).api
+    )
+
+
+@pytest.mark.parametrize("kind", HEADS)
+def test_an_excluded_field_reaches_programs_but_no_browser(kind):
+    user = HEADS[kind].format("User") + "\n name: str\n hash: Annotated[str, Field(exclude=True)]"
+    own = program(user, returning("User", "User(name='ada', hash='HASH')"))
+    api = contract_of(own)
+    assert answers([own.app], own.app, api.api) == [{"name": "ada"}] * 2
+    assert "HASH" in repr(api.get.load_result(own.get.dump_result(own.User(name="ada", hash="HASH"))))
+
+
+CONTAINERS = [("{}", "{}"), ("list[{}]", "[{}]"), ("dict[str, {}]", "{{'k': {}}}"), ("{} | None", "{}")]
+MARKS = [*["'shown'"] * 6, *["Field(exclude=True)"] * 4, "Field(exclude_if=bool)", "PlainSerializer(lambda _: '*')"]
+
+
+@st.composite
+def services(draw):
+    """Draw the source of a service, whose lines with ``# new`` its released version lacks. Each value is unique."""
+    classes = []
+    hint, value = "str", "'VALUE1'"
+    for level in range(1, draw(st.integers(2, 4))):
+        around, filled = draw(st.sampled_from(CONTAINERS))
+        inner, old, new = (draw(st.sampled_from(MARKS)) for _ in range(3))
+        secret = draw(st.sampled_from(["str", "SecretStr"]))
+        classes += [
+            draw(st.sampled_from(list(HEADS.values()))).format(f"C{level}"),
+            f" inner: Annotated[{around.format(hint)}, {inner}]",
+            f" old: Annotated[{secret}, {old}]",
+            f" new: Annotated[str, {new}]  # new",
+        ]
+        hint = f"C{level}"
+        value = f"{hint}(inner={filled.format(value)}, old={secret}('VALUE{level}1'), new='ADDED')"
+    if error := draw(st.sampled_from([None, None, *ERRORS.values()])):
+        return "\n".join([*classes, "@app.error", error[0].format(hint), raising(f"Sold({value})")])
+    return "\n".join([*classes, returning(hint, value)])
+
+
+@given(services())
+@examples(60)
+def test_the_route_of_a_contract_sends_no_field_that_the_route_of_the_service_hides(source):
+    released = re.sub(r".*# new", "", source)
+    api = contract_of(program(released)).api
+    own = program(source).app
+    try:
+        of_service, of_contract = map(str, answers([own], own, api))
+    except* ConfigError:
+        assert re.search("exclude_if|Serializer", released)
+    else:
+        assert "HandlerFailed" not in of_service + of_contract
+        assert "ADDED" not in of_contract
+        assert set(re.findall(r"VALUE\d+", of_contract)) == set(re.findall(r"VALUE\d+", of_service))
+
+
+@pytest.mark.parametrize(
+    ("function", "right", "wrong", "test", "kind"),
+    [
+        (
+            TypeSource._annotated,
+            "is_excluded(annotation)",
+            "False",
+            test_an_excluded_field_reaches_programs_but_no_browser,
+            "model",
+        ),
+        (
+            web_answers.without_withheld,
+            "form.is_web_answer",
+            "False",
+            test_an_error_shows_no_excluded_private_or_secret_field,
+            "fields",
+        ),
+        (
+            shown_errors.show_error,
+            "_lists_withheld(error)",
+            "False",
+            test_an_error_shows_no_excluded_private_or_secret_field,
+            "fields",
+        ),
+        (
+            contract_routes.without_extra_fields,
+            "in CONTRACTS",
+            "in ()",
+            test_an_answer_lacks_the_fields_that_a_newer_service_has_added,
+            "open model",
+        ),
+        (
+            contract_marks.marked_fields,
+            ', "*"',
+            ",",
+            test_an_output_whose_serializer_the_contract_lacks_gets_no_route,
+            "whole",
+        ),
+    ],
+)
+def test_a_planted_bug_is_found(monkeypatch, function, right, wrong, test, kind):
+    plant(monkeypatch, function, right, wrong)
+    with pytest.raises((AssertionError, pytest.fail.Exception)):
+        test(kind)

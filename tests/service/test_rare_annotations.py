@@ -1,0 +1,90 @@
+"""Annotations of other teams' code: inherited arguments, iterables, recursive aliases, names without a value."""
+
+import sys
+from datetime import datetime
+
+import pytest
+
+from swimring import ConfigError, Serializer
+from swimring.codec import ShapeError, compile_validator, compiler, decode
+from swimring.service import contract_source, description
+from tests.support.values.written_contracts import check, contract_of, program
+
+GET = "@app.on('get')\nasync def get(request: Request) -> Value: ..."
+
+
+@pytest.mark.parametrize(("decorator", "base"), [("@dataclass", ""), ("@attrs.define", ""), ("", "TypedDict, ")])
+def test_a_subclass_inherits_the_arguments_of_its_generic_base(decorator, base):
+    classes = f"""
+    T = TypeVar("T")
+    {decorator}
+    class Page({base}Generic[T]): rows: list[T]
+    {decorator}
+    class Named(Page[int], Generic[T]): name: T
+    {decorator}
+    class Numbers(Named[str]): ...
+    {decorator}
+    class Value(Numbers): ...
+    """
+    own = program(classes, GET)
+    for kind in own.Value, contract_of(own).Value:
+        load = compile_validator(kind).load
+        assert load({"rows": [1], "name": "a"}) == kind(rows=[1], name="a")
+        with pytest.raises(ShapeError, match=r"rows\[0\].*allowed is int"):
+            load({"rows": ["a"], "name": "a"})
+
+
+@pytest.mark.parametrize(("hint", "value"), [("Iterable[int]", "(1,)"), ("Enum('Status', {'A': 'a'}) | str", "'a'")])
+def test_a_hidden_iterable_or_open_enum_is_neither_stored_nor_promised(hint, value):
+    own = program(f"@dataclass\nclass Value: cached: {hint} = field(init=False, default={value})", GET)
+    assert decode(Serializer(own.Value).dump(own.Value())) == {}
+    assert "cached" not in contract_source(own.app) + str(description(own.get))
+
+
+def test_an_iterable_is_refused_as_the_field_of_a_model():
+    with pytest.raises(ConfigError, match=r"Value\.rows.*a list"):
+        program("class Value(BaseModel): rows: Iterable[int]", GET)
+
+
+def test_the_refusal_of_a_naive_datetime_has_advice():
+    with pytest.raises(ShapeError, match=r"replace\(tzinfo=UTC\).*DateTime\(timezone=True\)"):
+        compile_validator(datetime).dump(datetime.fromisoformat("2030-01-01"))
+
+
+def test_a_recursive_alias_is_refused_in_one_line():
+    alias = "type Value = list[Value] | int"
+    if sys.version_info < (3, 12):
+        alias = "Value = type('TypeAliasType', (), {'__name__': 'Value'})()\nValue.__value__ = list[Value] | int"
+    own = program(alias, GET)
+    with pytest.raises(ConfigError, match=r"\A.*an alias that contains itself.*\Z"):
+        contract_source(own.app)
+
+
+def test_writing_compiles_a_class_a_few_times_however_many_defaults_lead_to_it(monkeypatch):
+    own = program("class Value(BaseModel):" + "".join(f"\n f{at}: 'Value | None' = None" for at in range(20)), GET)
+    compiled = []
+    struct = compiler.struct
+    monkeypatch.setattr(compiler, "struct", lambda *given: compiled.append(given) or struct(*given))
+    contract_source(own.app)
+    assert len(compiled) < 10
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations where they stand")
+def test_only_the_annotations_of_values_need_a_value():
+    source = """
+    from swimring.recipes import Workflows
+    @app.on("get")
+    async def get(request: Missing, count: int) -> int: ...
+    @app.middleware
+    async def around(request: Missing, call_next: Missing): ...
+    @app.health_check
+    async def healthy(node: Missing): ...
+    @app.own_keys(int).reminder("wake")
+    async def wake(request: Missing): ...
+    @Workflows("flows").workflow("buy")
+    async def buy(run: Missing, count: int) -> int: ...
+    """
+    own = program(source)
+    assert check(contract_of(own), own) == ([], [])
+    with pytest.raises(ConfigError, match=r"Value.*TYPE_CHECKING"):
+        program(GET)
