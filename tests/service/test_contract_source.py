@@ -23,7 +23,7 @@ from swimring import ConfigError, Request, Service, recipes, upgrade
 from swimring.codec import TypeSource, register, type_source
 from swimring.service import breaks, contract_source, description, question_about, requested_description
 from tests.support.values import contract_types
-from tests.support.values.written_contracts import imported
+from tests.support.values.written_contracts import imported, program
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -93,11 +93,24 @@ def test_each_example_and_recipe_passes_against_its_written_contract(services):
     assert (shop.purchase.once, shop.purchase_result.cmd) == (True, "purchase.result")
 
 
+WITH_MARKS = """
+@app.error
+class Late(Exception):
+    def __str__(self): return "late"
+class User(BaseModel):
+    hash: str = Field(exclude=True)
+    card: Annotated[str, PlainSerializer(len)]
+@app.on("find")
+async def find(request: Request, names: Iterable[Wrapped]) -> User: ...
+"""
+
+
 def test_the_written_modules_pass_the_checkers_as_they_are(request, tmp_path):
     if not request.config.getoption("checkers"):
         pytest.skip("it needs ruff, mypy and pyright: nox -s types")
     for name, service in request.getfixturevalue("services").items():
         (tmp_path / f"{name}_api.py").write_text(contract_source(service) + "\n")
+    (tmp_path / "marked_api.py").write_text(contract_source(program(WITH_MARKS).app) + "\n")
     (tmp_path / "pyrightconfig.json").write_text(f'{{"extraPaths": ["{ROOT}"]}}')
     mypy = "mypy", "--strict", "--config-file=", f"--cache-dir={ROOT / '.mypy_cache' / 'contracts'}", tmp_path
     pyright = "pyright", "--pythonpath", sys.executable, "--project", tmp_path
