@@ -1,6 +1,7 @@
 """The graph of calls in a real Chromium, served by real processes."""
 
 import os
+import re
 import signal
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
@@ -22,6 +23,12 @@ const found = Object.fromEntries(arrows.map((path) => [`${path.dataset.from} ${p
 return arrows.length === arguments[0] && arrows.filter(isRed).length === arguments[1] && found;
 """
 BOXES = "return [...document.querySelectorAll('#graph-card .box')].map((box) => box.innerText.split('\\n'))"
+TOP = "return document.getElementById(arguments[0]).getBoundingClientRect().top"
+FAULTS = """
+const cells = [...document.querySelectorAll("#members td.faults")].filter((cell) => cell.innerText.includes("%"));
+const texts = cells.map((cell) => [cell.parentNode.dataset.key, cell.innerText.replace(/\\s/g, " ")]);
+return cells.length === arguments[0] && Object.fromEntries(texts);
+"""
 UNREADABLE = """
 const graph = document.getElementById("graph"), faults = [], rectOf = (one) => one.getBoundingClientRect();
 if (graph.scrollWidth > graph.clientWidth) faults.push(`the graph is ${graph.scrollWidth} wide`);
@@ -94,3 +101,28 @@ async def test_thirty_services_are_readable_and_names_stay_text():
             markup,
         )
         assert drawn == [0, markup]
+
+
+async def test_an_arrow_turns_red_for_a_canary_with_unreadable_results():
+    async with watching("search", "unreadable", "inventory") as (_, browser):
+        assert await browser.until(ARROWS, 1, 1) == {"inventory search": True}
+        graph, ring = [await browser.run(TOP, card) for card in ("graph-card", "ring-card")]
+        assert graph < ring
+
+
+async def test_an_arrow_is_not_red_for_declared_errors():
+    async with watching("sold_out", "inventory") as (_, browser):
+        await browser.until("return document.querySelector('#traffic [data-label=Errors]')?.innerText > 3")
+        assert await browser.run(ARROWS, 1, 0) == {"inventory search": False}
+
+
+async def test_the_members_show_which_of_them_fails_and_their_memory():
+    async with watching("search", "faulty", "unclear", "inventory") as (_, browser):
+        faults = await browser.until(FAULTS, 3)
+        assert faults == {"search-1": "0 %", "faulty-1": "100 %", "unclear-1": "0 % 100 % unclear"}
+        memory = await browser.run("return document.querySelector('[data-key=faulty-1] .memory').innerText")
+        assert re.fullmatch(r"memory \d\d+\.\d MiB", memory)
+        await browser.run("document.body.classList.add('writable')")  # the orders take the widest column
+        for width in (1200, 390):
+            await browser.show(width=width)
+            assert await browser.run(AUDIT) == []

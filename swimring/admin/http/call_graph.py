@@ -25,7 +25,7 @@ NOISE: Final = 0.1
 
 _OWN_COMMANDS: Final = (REMINDER_COMMAND, JOB, f"{NAMESPACE}.")
 """The beginnings of commands that no client sends."""
-_NUMBERS: Final = ("rate", "calls", "failed")
+_NUMBERS: Final = ("rate", "calls", "failed", "faults")
 
 
 def arrows_of(reports: Iterable[Mapping[str, Any]], handlers: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -39,12 +39,14 @@ def arrows_of(reports: Iterable[Mapping[str, Any]], handlers: Iterable[Mapping[s
         rows = report.get("callers")
         for row in filter(_is_caller_row, rows if isinstance(rows, list) else ()):
             caller = OUTSIDE if row["caller"] == NAMESPACE else row["caller"]  # a built-in command has an operator
-            made[row["ns"], row["cmd"]][caller].update({name: row[name] for name in _NUMBERS})
-    for handler in handlers:
+            made[row["ns"], row["cmd"]][caller].update({name: with_faults(row)[name] for name in _NUMBERS})
+    for handler in map(with_faults, handlers):
         name = handler["ns"], handler["cmd"]
         # Calls that found no handler have no service.
         if not handler["cmd"].startswith(_OWN_COMMANDS) and name != (OTHER, OTHER):
-            rest = Counter(rate=handler["rate"], calls=handler["handled"], failed=handler["failed"])
+            rest = Counter(
+                rate=handler["rate"], calls=handler["handled"], failed=handler["failed"], faults=handler["faults"]
+            )
             rest -= sum(made[name].values(), Counter[str]())
             if rest["calls"] > NOISE * handler["handled"]:
                 made[name][OUTSIDE].update(rest)
@@ -59,10 +61,15 @@ def arrows_of(reports: Iterable[Mapping[str, Any]], handlers: Iterable[Mapping[s
     ]
 
 
+def with_faults(row: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return a row of a report with ``faults``. A release up to 0.5 has no kinds, so each of its errors counts."""
+    return {"faults": row.get("failed"), **row}
+
+
 def _is_caller_row(row: object) -> bool:
     """Check that a row has the form of `CallerTraffic`. Nodes of other versions may send other forms."""
     return (
         isinstance(row, dict)
         and all(isinstance(row.get(name), str) for name in ("caller", "ns", "cmd"))
-        and all(isinstance(row.get(name), int | float) for name in _NUMBERS)
+        and all(isinstance(with_faults(row).get(name), int | float) for name in _NUMBERS)
     )

@@ -31,12 +31,18 @@ class TrafficRows(Traffic):
             cmd = f"{JOB}{key!s}"
             if outcome == "ok" and key in schedule.failing:
                 outcome = "HandlerFailed"
+                self.error_classified("server", ns, cmd, outcome, "fault")
         super().handler_finished(ns, cmd, key, outcome, seconds)
 
     def call_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
         """Count a call that this node made, unless it only runs one of its own reminders."""
         if not cmd.startswith(REMINDER_COMMAND):
             super().call_finished(ns, cmd, key, outcome, seconds)
+
+    def error_classified(self, side: str, ns: str, cmd: str, outcome: str, kind: str) -> None:
+        """Count an error. That of a reminder counts only at its handler."""
+        if side == "server" or not cmd.startswith(REMINDER_COMMAND):
+            super().error_classified(side, ns, cmd, outcome, kind)
 
     def is_awaited(self, ns: str, cmd: str) -> bool:
         """Return whether a caller waits for the one answer of this row. Jobs, reminders and streams last by design."""

@@ -15,23 +15,31 @@ def is_offered(service, node):
     return False
 
 
-def calling(name, *called, every=0.2, fails=False):
-    """Return a service that calls each of ``called`` again and again."""
-    service = Service(name, errors=[LookupError])
+class SoldOut(Exception):
+    pass
+
+
+def calling(name, *called, every=0.2, raises=None, returns=1):
+    """Return a service that calls each of ``called`` again and again, and expects a number."""
+    service = Service(name, errors=[SoldOut])
 
     @service.on(MARKUP)
-    async def serve(request: Request) -> None:
-        if fails:
-            raise LookupError
+    async def serve(request: Request) -> int | str:
+        if raises:
+            raise raises
+        return returns
 
     async def keep_calling(node, other):
+        @Service(other, contract=True).on(MARKUP)
+        async def expected(request: Request) -> int: ...
+
         # A resource opens before its node has joined, and has no event for that.
         while not is_offered(other, node):  # noqa: ASYNC110
             await trio.sleep(every)
         while True:
             await trio.sleep(every)
-            with suppress(CallError, LookupError), trio.move_on_after(2):
-                await node.request({"ns": other, "cmd": MARKUP})
+            with suppress(CallError, KeyError), trio.move_on_after(2):
+                await node.call(expected)
 
     @service.resource
     @asynccontextmanager
@@ -46,6 +54,12 @@ def calling(name, *called, every=0.2, fails=False):
 
 
 orders, inventory, search = calling("orders", "inventory", "search"), calling("inventory", "search"), calling("search")
+
+# Other versions of the search.
+sold_out = calling("search", raises=SoldOut)
+unreadable = calling("search", returns="3 EUR")
+faulty = calling("search", raises=ZeroDivisionError)
+unclear = calling("search", raises=KeyError)
 
 CALLS = {
     "storefront": "cart catalog search accounts recommendations checkout",
@@ -67,4 +81,4 @@ CALLS = {
     "inventory": "warehouse suppliers",
 }
 _NAMES = sorted({*CALLS, *" ".join(CALLS.values()).split(), "archive"})
-thirty = [calling(name, *CALLS.get(name, "").split(), every=1, fails=name == "fraud") for name in _NAMES]
+thirty = [calling(name, *CALLS.get(name, "").split(), every=1, raises=name == "fraud" and OSError) for name in _NAMES]

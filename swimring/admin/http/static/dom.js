@@ -51,6 +51,7 @@ export function colour(name) {
 export const swatch = (name) => h("span", { class: "swatch", "--node": colour(name), "aria-hidden": "true" });
 
 export const percent = (share, digits = 1) => `${(100 * share).toFixed(digits)} %`;
+export const shareOf = (part, all) => (part && part < all / 100 ? "<1 %" : percent(Math.min(1, part / all), 0));
 
 export function seconds(value) {
   if (value === null || value === undefined) return "–";

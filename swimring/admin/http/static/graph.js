@@ -4,7 +4,7 @@
 // gets a lane between its boxes. Each arrow ends at a port of its own, beside which its numbers stand. So no arrow
 // crosses a box, and no two labels overlap. Places depend only on who calls whom, so changing rates move nothing.
 
-import { find, h, keyed, number, percent, s, text } from "./dom.js";
+import { find, h, keyed, number, s, shareOf, text } from "./dom.js";
 
 const OUTSIDE = "", OTHER = "other";
 const BOX = { least: 112, most: 220, high: 62 }, GAP = { least: 84, most: 220 };
@@ -50,7 +50,7 @@ function route(names, arrows) {
   return columns;
 }
 
-const portHeight = (arrow) => (arrow.failed ? 2 * PORT : PORT);
+const portHeight = (arrow) => (arrow.faults ? 2 * PORT : PORT);
 const sum = (items, valueOf) => items.reduce((total, one) => total + valueOf(one), 0);
 
 // Give each box and lane its height and middle, and each arrow its port; return the height of the drawing.
@@ -91,11 +91,10 @@ function pathOf({ way, port, back }, wide, gap) {
 
 const titleOf = (name) => (name === OUTSIDE ? "(outside)" : name);
 const rateOf = (rate) => (rate >= 1000 ? `${Math.round(rate / 1000)}k/s` : `${number(rate >= 10 ? Math.round(rate) : rate)}/s`);
-const errorsOf = ({ failed, calls }) => (failed < calls / 100 ? "<1 %" : percent(Math.min(1, failed / calls), 0));
 const place = (element, sizes) => Object.entries(sizes).forEach(([name, value]) => element.style.setProperty(name, `${value}px`));
 
 function describe(arrow) {
-  const lines = arrow.handlers.map((one) => `${one.cmd}: ${number(one.rate)}/s, ${number(one.failed)} of ${number(one.calls)} failed`);
+  const lines = arrow.handlers.map((one) => `${one.cmd}: ${number(one.rate)}/s, ${number(one.faults)} faults in ${number(one.calls)} calls`);
   return [`${titleOf(arrow.from)} calls ${arrow.to}`, ...lines].join("\n");
 }
 
@@ -136,14 +135,14 @@ export function showGraph(cluster, members) {
   showBoxes(find("graph-boxes"), columns.flat().filter((one) => one.name !== undefined), runBy, (element, one) =>
     place(element, { "--x": one.at * (wide + gap), "--y": one.y - one.high / 2, "--high": one.high }));
   const keyOf = (arrow) => JSON.stringify([arrow.from, arrow.to]), ends = (arrow) => ({ "data-from": arrow.from, "data-to": arrow.to });
-  arrows.sort((a, b) => (a.failed > 0) - (b.failed > 0)); // a red arrow lies above those that share its lane
+  arrows.sort((a, b) => (a.faults > 0) - (b.faults > 0)); // a red arrow lies above those that share its lane
   keyed(find("graph-arrows"), arrows, keyOf, (arrow) => s("path", ends(arrow)), (path, arrow) => {
     path.setAttribute("d", pathOf(arrow, wide, gap));
-    path.setAttribute("class", `${arrow.failed ? "bad" : ""} ${arrow.back ? "back" : ""}`);
+    path.setAttribute("class", `${arrow.faults ? "bad" : ""} ${arrow.back ? "back" : ""}`);
   });
   keyed(find("graph-labels"), arrows, keyOf, (arrow) => h("span", { role: "img", ...ends(arrow) }), (label, arrow) => {
-    text(label, arrow.failed ? `${errorsOf(arrow)}\n${rateOf(arrow.rate)}` : rateOf(arrow.rate));
-    label.className = arrow.failed ? "bad" : "";
+    text(label, arrow.faults ? `${shareOf(arrow.faults, arrow.calls)}\n${rateOf(arrow.rate)}` : rateOf(arrow.rate));
+    label.className = arrow.faults ? "bad" : "";
     label.title = label.ariaLabel = describe(arrow);
     place(label, { "--x": arrow.way.at(-1).at * (wide + gap), "--y": arrow.port });
   });
