@@ -66,26 +66,30 @@ class GossipPinger:
         self._codec = PacketCodec(cluster=cluster, host=SystemHost(), keyring=keyring, sealing=Sealing.REQUIRE)
         self._me = NodeId(f"doctor-{secrets.token_hex(4)}", 1)
 
-    async def ping(self, member: Member, address: Address, others: Sequence[Member]) -> PingReply:
-        """Ping `member`, and let it ping the first 16 of `others`."""
+    async def ping(
+        self, member: Member, address: Address, others: Sequence[Member], *, largest: int = LARGEST
+    ) -> PingReply:
+        """Ping `member` with small datagrams and those of `largest` bytes, and let it ping the first 16 of `others`."""
         reply, others = PingReply(), others[:MOST_TARGETS]
         try:
             async with await anyio.create_connected_udp_socket(address.host, address.port) as udp:
-                for datagram in self._datagrams(member, others):
-                    with suppress(OSError, anyio.BrokenResourceError):
-                        await udp.send(datagram)
-                await self._receive(udp, others, reply)
+                mtu_before = _path_mtu(udp)
+                await self._exchange(udp, self._datagrams(member, others, largest), others, reply)
                 reply.mtu = _path_mtu(udp)
+                if reply.mtu != mtu_before and not reply.large:
+                    # A router has dropped the large pings and reported its limit. Further ones go in fragments.
+                    reply = PingReply(mtu=reply.mtu)
+                    await self._exchange(udp, self._datagrams(member, others, largest), others, reply)
         except (OSError, UnicodeError, anyio.BrokenResourceError, anyio.ClosedResourceError):
             pass  # no process listens there, or the address is invalid: the reply is that of a silent member
         reply.missed -= reply.reached
         return reply
 
-    def _datagrams(self, member: Member, others: Sequence[Member]) -> Iterator[bytes]:
+    def _datagrams(self, member: Member, others: Sequence[Member], largest: int) -> Iterator[bytes]:
         for number in range(1, PINGS + 1):
             yield self._codec.write_datagram(self._envelope(member, Ping(), number))
         for number in range(_FIRST_LARGE, _FIRST_LARGE + PINGS):
-            yield self._codec.write_padded_ping(self._envelope(member, Ping(), number), size=LARGEST)
+            yield self._codec.write_padded_ping(self._envelope(member, Ping(), number), size=largest)
         for number, other in enumerate(list(others) * _RELAY_ATTEMPTS, start=_FIRST_RELAYED):
             request = PingRequest(target=other.id, budget=_RELAY_BUDGET)
             yield self._codec.write_datagram(self._envelope(member, request, number))
@@ -93,7 +97,12 @@ class GossipPinger:
     def _envelope(self, member: Member, message: Message, number: int) -> Envelope:
         return Envelope(source=self._me, incarnation=1, destination=member.id, sequence=number, message=message)
 
-    async def _receive(self, udp: anyio.abc.ConnectedUDPSocket, others: Sequence[Member], reply: PingReply) -> None:
+    async def _exchange(
+        self, udp: anyio.abc.ConnectedUDPSocket, datagrams: Iterator[bytes], others: Sequence[Member], reply: PingReply
+    ) -> None:
+        for datagram in datagrams:
+            with suppress(OSError, anyio.BrokenResourceError):
+                await udp.send(datagram)
         numbers = set[int]()
         with anyio.move_on_after(_PATIENCE):
             while not (reply.small == reply.large == PINGS and len(reply.reached) == len(others)):

@@ -17,6 +17,7 @@ from swimring.swim import (
     KeyMissing,
     Rumour,
     Status,
+    budget_between,
     carries_broadcasts,
     space_for_broadcasts,
     space_for_rumours,
@@ -103,7 +104,7 @@ class PacketSender:
         self._datagrams = datagrams
         self._resolver = resolver
         self._codec = codec
-        self._budget = profile.datagram_budget - codec.overhead
+        self._profile = profile
         self._hinted: dict[Address, float] = {}
         self._sequence = 0
         self._unresolved, self._pending = trio.open_memory_channel[
@@ -194,7 +195,8 @@ class PacketSender:
         )
         if known is None:
             return envelope
-        space = space_for_rumours(envelope, budget=self._budget)
+        budget = budget_between(me.name, to.name, self._profile) - self._codec.overhead
+        space = space_for_rumours(envelope, budget=budget)
         accused = self._accusation_of(known, space)
         if accused is not None:
             first += (accused,)
@@ -210,11 +212,11 @@ class PacketSender:
         )
         if accused or more:
             envelope = envelope.with_rumours((*first, *more))
-        return self._with_broadcasts(envelope, receiver=known.name) if share else envelope
+        return self._with_broadcasts(envelope, receiver=known.name, budget=budget) if share else envelope
 
-    def _with_broadcasts(self, envelope: Envelope, *, receiver: str) -> Envelope:
+    def _with_broadcasts(self, envelope: Envelope, *, receiver: str, budget: int) -> Envelope:
         chosen = self._broadcasting.broadcasts.queue.take(
-            budget=space_for_broadcasts(envelope, budget=self._budget),
+            budget=space_for_broadcasts(envelope, budget=budget),
             limit=self._membership.retransmit_limit,
             receiver=receiver,
         )

@@ -13,9 +13,11 @@ from typing import Final
 
 from swimring._internal.durations import convert_fields
 from swimring.errors import ConfigError
+from swimring.identity import MAX_NAME_CHARACTERS
 
 DATAGRAM_BUDGET: Final = 1400  # fits an Ethernet frame with space for IPv6, UDP and a tunnel
-_SMALLEST_BUDGET: Final = 1300  # the largest record in an ack between members with the longest names, sealed
+SMALLEST_BUDGET: Final = 1232  # fits an MTU of 1,280, the least that IPv6 allows
+_LARGEST_RECORD: Final = 1300  # the largest record in an ack between members with the longest names, sealed
 LARGEST_BROADCAST: Final = 750
 """The most bytes of name and payload, encoded. Sealed and between members with the longest names, a broadcast of this
 size still fits the smallest datagram, so every member can pass it on."""
@@ -89,8 +91,9 @@ class Profile:
             listener that has stopped reading holds that many in memory. Too low: a burst overflows it; with 0 it
             receives nothing.
         datagram_budget: the most bytes in one datagram, its seal included. Too high: refused above 1400, since
-            fragmented datagrams are lost more often. Too low: updates take more packets; refused below 1300, because
-            the record of a member with a long name and much metadata would not fit.
+            fragmented datagrams are lost more often. Too low: updates take more packets; refused below 1232, which
+            fits an MTU of 1280. Between two members whose names have over 188 characters together, a datagram may
+            have up to 1300 bytes in any case.
     """
 
     name: str
@@ -132,8 +135,8 @@ class Profile:
                 raise ConfigError(f"profile.{field.name}", value, "a count is not negative")
         if self.probe_timeout >= self.probe_interval:
             raise ConfigError("profile.probe_timeout", self.probe_timeout, "it is shorter than probe_interval")
-        if not _SMALLEST_BUDGET <= self.datagram_budget <= DATAGRAM_BUDGET:
-            allowed = f"use {_SMALLEST_BUDGET} to {DATAGRAM_BUDGET} bytes"
+        if not SMALLEST_BUDGET <= self.datagram_budget <= DATAGRAM_BUDGET:
+            allowed = f"use {SMALLEST_BUDGET} to {DATAGRAM_BUDGET} bytes"
             raise ConfigError("profile.datagram_budget", self.datagram_budget, allowed)
 
     @property
@@ -227,6 +230,12 @@ class Profile:
 
 
 @functools.lru_cache(maxsize=1024)
+def budget_between(sender: str, receiver: str, profile: Profile) -> int:
+    """Return the most bytes of a datagram between these members. The largest record and broadcast always fit."""
+    spare = 2 * MAX_NAME_CHARACTERS - len(sender) - len(receiver)
+    return max(profile.datagram_budget, _LARGEST_RECORD - spare)
+
+
 def _digits(members: int) -> int:
     return math.ceil(math.log10(max(members, 10) + 1))
 

@@ -52,6 +52,18 @@ def test_a_path_that_blocks_the_largest_datagram_is_bad(
     assert [one.verdict for one in mtu_findings("a", mtu, small=small, large=large)] == verdicts
 
 
+@pytest.mark.parametrize(
+    ("mtu", "large", "verdict", "budget"),
+    [(1280, 5, "good", 1232), (1420, 4, "good", 1372), (1280, 0, "bad", 1232), (None, 0, "bad", 1232)],
+)
+def test_a_small_mtu_comes_with_the_setting_that_fits_it(mtu, large, verdict, budget):
+    [finding] = mtu_findings("a", mtu, small=5, large=large)
+    assert finding.verdict == verdict
+    assert f"datagram_budget={budget} " in finding.found + finding.do
+    [after] = mtu_findings("a", mtu, small=5, large=5, budget=budget)
+    assert (after.verdict, after.found) == ("good", f"datagrams of {budget} bytes pass")
+
+
 def test_a_responsive_member_that_another_suspects_is_a_broken_path() -> None:
     views = {"a": {"a": "alive", "b": "suspect", "gone": "dead"}, "b": {"a": "alive", "b": "alive", "gone": "dead"}}
     (finding,) = reach_findings(views)

@@ -6,6 +6,7 @@ import json
 import re
 import signal
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import TYPE_CHECKING, Any
@@ -16,6 +17,7 @@ import trio
 from swimring import Service
 from swimring.net import SystemHost
 from swimring.node import open_node
+from swimring.swim import Profile
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.network_namespaces import Wires, open_tunnel, open_wires, why_not
@@ -230,3 +232,19 @@ async def test_a_tunnel_with_a_small_mtu_is_found(cluster: str, tells: bool) -> 
             found = await bad("--join", f"{host}:7979", prefix=here)
             assert set(found) == {"mtu"}
             assert ("900 bytes" if tells else "no ping of 1400 bytes") in found["mtu"]["found"]
+
+
+async def test_a_tunnel_of_1280_bytes_that_passes_fragments_is_good(cluster: str) -> None:
+    if (reason := why_not()) is not None:
+        pytest.skip(reason)
+    with trio.fail_after(HANGS), open_tunnel(mtu=1280, tells=True) as (here, there, host):
+        async with nodes_at({"a": (there, host)}, cluster):
+            status, out, _ = await swimring("doctor", "--join", f"{host}:7979", prefix=here)
+            assert (status, "datagram_budget=1232" in out) == (0, True), out
+
+
+async def test_the_large_pings_have_the_size_that_the_profile_of_the_member_allows(cluster: str) -> None:
+    profile = replace(Profile.local(), datagram_budget=1232)
+    async with open_node(cluster=cluster, listen="127.0.0.1:0", join=["127.0.0.1:1"], profile=profile) as node:
+        _, out, _ = await swimring("doctor", "--join", str(node.me.address))
+    assert "datagrams of 1232 bytes pass" in out

@@ -47,7 +47,7 @@ def test_every_constant_says_what_goes_wrong_when_it_is_too_high_and_too_low(fie
         ("gossip_interval", float("inf")),
         ("indirect_probes", -1),
         ("datagram_budget", 1401),
-        ("datagram_budget", 1279),
+        ("datagram_budget", 1231),
     ],
 )
 def test_a_profile_that_cannot_work_is_refused(field: str, value: float) -> None:
