@@ -7,11 +7,14 @@ without a row is closed to other identities.
 from __future__ import annotations
 
 import enum
+import re
 from typing import Final, NamedTuple
 
 NAMESPACE: Final = "swimring"
 MONITORING: Final = "monitoring"
 """The other built-in namespace, for monitors. A service of this name replaces it."""
+MOST_REPORTED: Final = 100
+"""The most calls, parked reminders or suspicions in one answer to ``statistics``."""
 
 
 class Right(enum.Enum):
@@ -45,6 +48,8 @@ class Command(NamedTuple):
     bound: Bound | None = None
     merges_members: bool = False
     """Whether the receiver merges records of members as if they had come by gossip, so the sender needs the secret."""
+    later_fields: tuple[tuple[str, str], ...] = ()
+    """The arguments in its contract that earlier releases refuse, each with its first release."""
 
 
 COMMANDS: Final = {
@@ -88,25 +93,34 @@ COMMANDS: Final = {
     "due_rows": Command("0.6", Right.OWN),
     # Listings and searches
     "list_keys": Command("0.2", Right.SEARCH, merges_members=True),
-    "collect_keys": Command("0.2", Right.SEARCH),
+    "collect_keys": Command("0.2", Right.SEARCH, later_fields=(("may_lag", "0.4"), ("with_starts", "0.5"))),
     "plan_search": Command("0.4", Right.SEARCH),
     "find_states": Command("0.4", Right.SEARCH),
     "find_keys": Command("0.5", Right.SEARCH),
     # The work of an operator on the keys of a service
     "read_state": Command("0.3", Right.OWN),
-    "write_state": Command("0.3", Right.OWN),
-    "read_key": Command("0.4", Right.OWN),
+    "write_state": Command("0.3", Right.OWN, later_fields=(("staged", "0.4"),)),
+    "read_key": Command("0.4", Right.OWN, later_fields=(("with_starts", "0.5"),)),
     "has_records": Command("0.4", Right.OWN),
     "read_records": Command("0.4", Right.OWN),
     "stage_records": Command("0.4", Right.OWN),
     "abandon_records": Command("0.4", Right.OWN),
     "add_starts": Command("0.5", Right.OWN),
+    "restart_key": Command("0.6", Right.OWN),
 }
 
 
 def commands_with(right: Right) -> frozenset[str]:
     """Return the commands that need ``right``."""
     return frozenset(name for name, command in COMMANDS.items() if command.right is right)
+
+
+def is_before(version: str, release: str) -> bool:
+    """Return whether a node that reports ``version`` is older than ``release``, which is 0.4 or later.
+
+    The releases before 0.4 cannot be told apart: they report 0.1.0, or no number.
+    """
+    return [*map(int, re.findall("[0-9]+", version))] < [*map(int, release.split("."))]
 
 
 def max_items(cmd: str) -> int:

@@ -29,7 +29,6 @@ from cyclopts import Parameter
 
 from swimring._internal.error_codes import ErrorCode, code_of, item_of
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import NAMESPACE
 from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
 from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NotJoined
 from swimring.service import (
@@ -40,6 +39,7 @@ from swimring.service import (
     Service,
     StreamingEndpoint,
     TypedCall,
+    builtin_api,
     original_error,
 )
 
@@ -129,15 +129,17 @@ def call(
 
 async def _fetch_schema(mesh: Mesh, options: ClientOptions, message: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return what `describe` of the handler of ``message`` returns, with ``$defs``; nothing if no node tells."""
-    question = {"ns": NAMESPACE, "cmd": "statistics", "about": ["schema"], "of": {"message": message}}
+
+    async def ask(node: Mesh) -> str | None:
+        return (await node.call(builtin_api.statistics, None, about=["schema"], of={"message": message})).get("schema")
+
     found = None
     with suppress(CallError, LocalProtocolError, NotJoined):  # the call itself will show what is wrong
-        answer = await mesh.request(question, idempotent=True)
-        found = answer.get("schema")
+        found = await ask(mesh)
         if found is None and message["ns"] in mesh.services:  # the node that this client has joined does not offer it
             owner = mesh.lookup(message.get("key", ""), message["ns"])
             async with open_client(options, owner, cluster=mesh.cluster) as direct:
-                found = (await direct.request(question, idempotent=True)).get("schema")
+                found = await ask(direct)
     schema: Mapping[str, Any] = json.loads(found or "{}")
     return schema
 

@@ -4,31 +4,33 @@ from __future__ import annotations
 
 import secrets
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import anyio
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import NAMESPACE
 from swimring.errors import CallError, ConfigError, NotJoined
 from swimring.security import NEW_KEY, SALT_SIZE, Keyring, Sealer, read_secret_file, require_seal
+from swimring.service import builtin_api
 
 from .client import open_client
 from .output import print_json, print_table, print_text
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Sequence
 
+    from swimring.client import Mesh
     from swimring.swim import Member
 
 
+_Send: TypeAlias = "Callable[[Mesh], Awaitable[list[str]]]"
 KeyId = Annotated[str, Parameter(help="The key's 8 digits, as in `swimring keys list`.")]
 
 
 def list_keys(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Print the keys of each node; return 1 if a node did not respond."""
-    return _request_all("keys", {}, client, as_json=as_json)
+    return _request_all(lambda mesh: mesh.call(builtin_api.keys, None), client, is_change=False, as_json=as_json)
 
 
 def add(
@@ -40,47 +42,56 @@ def add(
 ) -> int:
     """Install a new key on every node; return 1 if a node failed."""
     key = read_secret_file(new, setting="new")[0]
-    return _request_all("add key", {}, client, new=key, as_json=as_json)
+    require_seal()
+    own = _own_keys(client)
+
+    async def install(mesh: Mesh) -> list[str]:
+        return await mesh.call(builtin_api.add_key, None, _seal(key, own, cluster=mesh.cluster))
+
+    return _request_all(install, client, as_json=as_json)
 
 
 def use(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Make another key the primary one on every node; return 1 if a node failed."""
-    return _request_all("use key", {"identity": key}, client, as_json=as_json)
+    return _request_all(lambda mesh: mesh.call(builtin_api.use_key, None, key), client, as_json=as_json)
 
 
 def remove(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Remove a key from every node; return 1 if a node failed."""
-    return _request_all("remove key", {"identity": key}, client, as_json=as_json)
+    return _request_all(lambda mesh: mesh.call(builtin_api.remove_key, None, key), client, as_json=as_json)
 
 
-def _request_all(
-    cmd: str, fields: Mapping[str, str], client: ClientOptions, *, new: bytes | None = None, as_json: bool
-) -> int:
-    """Send a command to every node and print the keys that each has afterwards; return 1 if a node failed.
-
-    Raises:
-        ConfigError: the options have no secret, or the new key is invalid.
-        NotJoined: no node could be reached.
-    """
+def _own_keys(client: ClientOptions) -> tuple[bytes, ...]:
+    """Return the keys of the secret in the options; raises `ConfigError` without one."""
     client.check()
     own = client.secret_keys()
     if own is None:
         raise ConfigError("secret-file", None, "name the file with the secret of the cluster")
+    return own
+
+
+def _request_all(send: _Send, client: ClientOptions, *, is_change: bool = True, as_json: bool) -> int:
+    """Send a command to every node and print the keys that each has afterwards; return 1 if a node failed.
+
+    Raises:
+        ConfigError: the options have no secret.
+        NotJoined: no node could be reached.
+    """
+    _own_keys(client)
 
     async def run() -> int:
         async with open_client(client) as mesh:
             members = [member for member in mesh.members if member.status.active]
             cluster = mesh.cluster
-        change = dict(fields) if new is None else {"sealed": _seal(new, own, cluster=cluster)}
         replies = _Replies(cluster, client)
         with anyio.move_on_after(client.within):
             async with anyio.create_task_group() as tasks:
                 for member in members:
-                    tasks.start_soon(replies.request, member, {"ns": NAMESPACE, "cmd": cmd, **change})
+                    tasks.start_soon(replies.request, member, send)
         for member in members:
             replies.failures.setdefault(member.name, f"no answer within {client.within:g} s")
         _print_replies(members, replies, as_json=as_json)
-        if cmd != "keys" and not as_json:
+        if is_change and not as_json:
             print_text("In memory only: change the secret files in the same way, for restarts and for absent nodes.")
         return 0 if len(replies.keys) == len(members) else 1
 
@@ -110,17 +121,16 @@ class _Replies:
         self.failures: dict[str, str] = {}
         self._client = client
 
-    async def request(self, member: Member, message: Mapping[str, Any]) -> None:
+    async def request(self, member: Member, send: _Send) -> None:
         try:
             async with open_client(self._client, member, cluster=self.cluster) as mesh:
-                self.keys[member.name] = await mesh.request(message, idempotent=True)
+                self.keys[member.name] = await send(mesh)
         except (CallError, ConfigError, NotJoined, PermissionError) as error:
             self.failures[member.name] = str(error)
 
 
 def _seal(new: bytes, own: tuple[bytes, ...], *, cluster: str) -> bytes:
     """Encrypt the new key under the present one, because the connection may be readable by others."""
-    require_seal()
     minute = int(datetime.now(tz=UTC).timestamp()) // 60
     sealer = Sealer(Keyring(own), cluster=cluster, salt=secrets.token_bytes(SALT_SIZE))
     return sealer.seal(new, minute=minute, purpose=NEW_KEY)

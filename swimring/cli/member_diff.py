@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from swimring.builtin import describe, describe_key_change, describe_status_change, describe_withdrawals
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable, Iterator, Mapping
 
     from swimring.swim import Member
 
@@ -42,7 +42,8 @@ def diff_members(before: Iterable[Member], after: Iterable[Member]) -> list[Memb
 
 
 def _changes(before: Member | None, member: Member) -> Iterator[MemberChange]:
-    new, old = describe(member), {} if before is None else describe(before)
+    new = describe(member)
+    old: Mapping[str, Any] = {} if before is None else describe(before)
     status, name = new["status"], member.name
     if status != old.get("status"):
         kind, text = describe_status_change(old.get("status"), status)

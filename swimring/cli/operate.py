@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING
 
 import anyio
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.builtin import NAMESPACE, describe
+from swimring.builtin import describe
 from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
-from swimring.service import Request, Service
+from swimring.service import builtin_api
 from swimring.swim import LAST_INCARNATION, Status
 
 from .client import open_client, run_with_client
@@ -21,30 +20,22 @@ from .completers import MemberName
 from .output import print_json, print_text
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
     from swimring.client import Mesh
+    from swimring.service import Endpoint
     from swimring.swim import Member
-
-_remote: Final = Service(NAMESPACE)
-
-
-@_remote.on("drain", idempotent=True)
-async def _drain(request: Request) -> AsyncIterator[dict[str, int]]:  # noqa: ARG001
-    """Declare the signature of the built-in handler that the node runs."""
-    raise NotImplementedError
-    yield {}
 
 
 def cordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
     """Make a node give up its keys and stay in the cluster."""
     text = f"{node} takes no keys any more. Undo it with: swimring uncordon {node}"
-    _request(node, "cordon", text, client, as_json=as_json)
+    _request(node, builtin_api.cordon, text, client, as_json=as_json)
 
 
 def uncordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
     """Make a cordoned node take keys again."""
-    _request(node, "uncordon", f"{node} takes keys again", client, as_json=as_json)
+    _request(node, builtin_api.uncordon, f"{node} takes keys again", client, as_json=as_json)
 
 
 def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
@@ -59,7 +50,7 @@ def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
             try:
                 async with cluster.connect(other) as mesh:
                     if member.incarnation != LAST_INCARNATION:  # else it was evicted before
-                        await mesh.request({"ns": NAMESPACE, "cmd": "evict", "name": node}, idempotent=True)
+                        await mesh.call(builtin_api.evict, None, node)
                     gone = await mesh.wait_gone(node)
             except (Unreachable, NotJoined, ConnectionLost):
                 continue
@@ -82,7 +73,7 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
         with _ProgressBar(node) as bar:
             done = False
             try:
-                async with cluster.connect(member) as mesh, mesh.open(_drain) as progress:
+                async with cluster.connect(member) as mesh, mesh.open(builtin_api.drain) as progress:
                     async for hand_off in progress:
                         bar.update(hand_off)
                 done = True
@@ -134,7 +125,7 @@ class _ProgressBar:
     def __exit__(self, *_: object) -> None:
         self._progress.stop()
 
-    def update(self, hand_off: dict[str, int]) -> None:
+    def update(self, hand_off: builtin_api.KeysLeft) -> None:
         self.total = hand_off["total"]
         self._progress.update(self._task, total=self.total or None, completed=self.total - hand_off["left"])
 
@@ -162,7 +153,7 @@ class _Cluster:
             raise ConfigError("node", name, f"name one that takes part in cluster {self.mesh.cluster}: {names}")
         return member
 
-    async def wait_spread(self, record: dict[str, Any]) -> None:
+    async def wait_spread(self, record: builtin_api.MemberRow) -> None:
         """Wait until the reporting node shows the share of keys in ``record``, which a member has just answered.
 
         The member answers before it gossips. Without this wait, `swimring members` could show the member as it was
@@ -193,12 +184,14 @@ class _Cluster:
             ) from error
 
 
-def _request(name: str, cmd: str, text: str, client: ClientOptions, *, as_json: bool) -> None:
+def _request(
+    name: str, command: Endpoint[[], builtin_api.MemberRow], text: str, client: ClientOptions, *, as_json: bool
+) -> None:
     """Send a command to one node, wait until its effect has spread, and print `text` or the node's record as JSON."""
 
     async def run(cluster: _Cluster) -> None:
         async with cluster.connect(cluster.member(name)) as mesh:
-            member: dict[str, Any] = await mesh.request({"ns": NAMESPACE, "cmd": cmd}, idempotent=True)
+            member = await mesh.call(command, None)
         if member["name"] != name:
             raise CallError(
                 f"{member['name']} has taken the address {member['address']} of {name}: the state of {name} is unknown"

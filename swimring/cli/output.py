@@ -42,6 +42,18 @@ def print_text(text: str, *, wrap: bool = False) -> None:
         sys.stdout.flush()
 
 
+def show_progress(text: str) -> None:
+    """Replace the last line of stderr, if that is a terminal."""
+    if sys.stderr.isatty():
+        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)  # noqa: T201 - stdout has the data
+
+
+def report(text: str) -> None:
+    """Print a line to stderr, in the place of the progress."""
+    show_progress("")
+    print(escape_control(text), file=sys.stderr)  # noqa: T201 - the same
+
+
 def encodes_all() -> bool:
     """Whether stdout can encode every character."""
     return (getattr(sys.stdout, "encoding", None) or "utf-8").lower().startswith("utf")

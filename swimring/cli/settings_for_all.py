@@ -6,6 +6,7 @@ import math
 import shlex
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from cyclopts import Parameter
@@ -13,8 +14,8 @@ from cyclopts import Parameter
 from swimring.admin.config import Kind, parse_value
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.admin.options.quantities import Duration, check_above_zero
-from swimring.builtin import NAMESPACE
 from swimring.errors import ConnectionLost, NoSuchHandler, NotJoined, Unreachable
+from swimring.service import builtin_api
 from swimring.state import read_settings
 
 from .client import open_client, run_with_client
@@ -59,7 +60,8 @@ def list_settings(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = F
     """Print the values that are in force."""
 
     async def run(mesh: Mesh) -> None:
-        table = read_settings((await _ask(mesh, client, {"cmd": "settings", "table": {}}))["table"])
+        merged = await builtin_api.send(partial(_ask, mesh, client), builtin_api.settings, {})
+        table = read_settings(merged["table"])
         now = int(datetime.now(UTC).timestamp() * 1000)
         found = {name: entry for name, entry in table.items() if entry.is_in_force(now)}
         if as_json:
@@ -97,7 +99,9 @@ def _read_value(name: str, text: str) -> str | float:
 
 def _change(fields: dict[str, Any], text: str, client: ClientOptions, *, as_json: bool) -> None:
     async def run(mesh: Mesh) -> None:
-        await _ask(mesh, client, {"cmd": "set for all", **fields})
+        await builtin_api.send(
+            partial(_ask, mesh, client), builtin_api.set_for_all, fields["name"], fields["value"], fields.get("lasts")
+        )
         active = (member for member in mesh.members if member.status.active)
         ignoring = [member.name for member in active if member.metadata.serving_state.level < _LEVEL]
         if as_json:
@@ -122,13 +126,12 @@ def _doubt(name: str, mesh: Mesh) -> str | None:
     return None
 
 
-async def _ask(mesh: Mesh, client: ClientOptions, fields: dict[str, Any]) -> Any:
+async def _ask(mesh: Mesh, client: ClientOptions, message: dict[str, Any]) -> Any:
     """Return the answer of the first member that knows settings for all.
 
     Raises:
         NotJoined: there is none.
     """
-    message = {"ns": NAMESPACE, **fields}
     with suppress(NoSuchHandler):
         return await mesh.request(message, idempotent=True)
     for member in mesh.members:

@@ -5,20 +5,18 @@ from __future__ import annotations
 import tempfile
 from collections import Counter
 from dataclasses import replace
-from typing import IO, TYPE_CHECKING, Any, Final, TypeAlias
+from typing import IO, TYPE_CHECKING, Any, Final
 
 from swimring.codec import decode, encode
 from swimring.errors import CallError, InvalidRequest, LocalProtocolError, NoSuchHandler
+from swimring.service import builtin_api
 from swimring.state import Mark, read_mark, read_reminders, split_mark
 
 from .key_lines import key_to_line
 from .state_file import Entry, RecordsLine, RecordsSummary
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
-
-Ask: TypeAlias = "Callable[[dict[str, Any]], Awaitable[Any]]"
-"""Sends one command of the namespace ``swimring``, and returns its answer."""
+    from collections.abc import Iterator
 
 _ATTEMPTS: Final = 5
 _IN_MEMORY: Final = 1024 * 1024
@@ -28,27 +26,28 @@ _ITEM_BYTES: Final = 256
 """What an item counts for besides its value, so that a command has at most a thousand."""
 
 
-async def read_key(ask: Ask, service: str, key: bytes) -> tuple[Entry, Mark] | None:
+async def read_key(ask: builtin_api.Ask, service: str, key: bytes) -> tuple[Entry, Mark] | None:
     """Return the line of a key without its records, and the mark of those; None if the key has no state.
 
     Raises:
         CallError: as ``ask``; or the key has records, and a node that cannot read them.
     """
-    fields = {"service": service, "of": key}
     try:
-        found = await ask({"cmd": "read_key", **fields})
+        found = await builtin_api.send(ask, builtin_api.read_key, service, key)
+        # Only deleted keys need the field, which release 0.4 refuses.
+        found = found or await builtin_api.send(ask, builtin_api.read_key, service, key, with_starts=True)
     except NoSuchHandler as error:
-        if (found := await ask({"cmd": "read_state", **fields})) is None:
+        if (stored := await builtin_api.send(ask, builtin_api.read_state, service, key)) is None:
             return None
-        reminders, mark = split_mark(read_reminders(found[1], now=0.0))
+        reminders, mark = split_mark(read_reminders(stored.reminders, now=0.0))
         if mark is not None and mark.life:
             raise CallError(f"key {key_to_line(key)} has records, and {error.reason}") from error
-        return Entry(key=key, state=found[0], reminders=[one.to_wire(now=0.0) for one in reminders]), Mark()
+        return Entry(key=key, state=stored.state, reminders=[one.to_wire(now=0.0) for one in reminders]), Mark()
     if found is None:
         return None
-    state, reminders, wire, answers, *_ = found
-    mark = read_mark(wire)
-    return Entry(key=key, state=state, reminders=reminders, answers=answers if mark.receipts else None), mark
+    mark = read_mark(found.mark)
+    answers = found.answers if mark.receipts else None
+    return Entry(key=key, state=found.state, reminders=found.reminders, answers=answers), mark
 
 
 class ExportedKey:
@@ -66,7 +65,7 @@ class ExportedKey:
             self._file.close()
             self._file = None
 
-    async def read(self, ask: Ask, service: str, *, with_receipts: bool) -> None:
+    async def read(self, ask: builtin_api.Ask, service: str, *, with_receipts: bool) -> None:
         """Read the key as of one checkpoint.
 
         Raises:
@@ -90,15 +89,17 @@ class ExportedKey:
         text = f"the export is not complete: records of key {key_to_line(self._key)} were replaced or deleted while"
         raise CallError(f"{text} they were read, {_ATTEMPTS} times. Repeat it when that key is quiet")
 
-    async def _read_all(self, ask: Ask, service: str, mark: Mark, *, receipts: bool) -> int | None:
+    async def _read_all(self, ask: builtin_api.Ask, service: str, mark: Mark, *, receipts: bool) -> int | None:
         """Keep all records, or all receipts, and return their number; None if they do not fit ``mark`` any more."""
-        fields = {"service": service, "of": self._key, "mark": mark.to_wire(), "receipts": receipts}
-        count, after = 0, b""
+        read = builtin_api.receipt_page if receipts else builtin_api.record_page
+        count = 0
+        after: bytes | None = b""
         while after is not None:
-            if (portion := await ask({"cmd": "read_records", **fields, "after": after})) is None:
+            page = await builtin_api.send(ask, read, service, self._key, mark=mark.to_wire(), after=after)
+            if page is None:
                 return None
-            items, after, *_ = portion
-            if items:
+            after = page.after
+            if items := [list(item) for item in page.items]:
                 self._file = self._file or tempfile.SpooledTemporaryFile(_IN_MEMORY)  # noqa: SIM115 - see `close`
                 raw = encode([[], items] if receipts else [items, []])
                 self._file.write(len(raw).to_bytes(4) + raw)
@@ -124,9 +125,11 @@ class ImportedKey:
         number: the number of its first line.
     """
 
-    def __init__(self, ask: Ask, service: str, key: bytes, number: int, *, replace: bool) -> None:
+    def __init__(self, ask: builtin_api.Ask, service: str, key: bytes, number: int, *, replace: bool) -> None:
         self.key, self.number = key, number
-        self._ask, self._fields, self._replace = ask, {"service": service, "of": key}, replace
+        self._ask = ask
+        self._service = service
+        self._replace = replace
         self._waiting: list[tuple[str, list[Any], int]] = []
         self._counts = Counter[str]()
         self._last_ids: dict[str, int] = {}
@@ -162,15 +165,23 @@ class ImportedKey:
                 portion[kind].append(item)
                 bytes_left -= size
             try:
-                message = {"cmd": "stage_records", **self._fields, "life": self._life, "replace": self._replace}
-                self._life = await self._ask({**message, **portion})
+                self._life = await builtin_api.send(
+                    self._ask,
+                    builtin_api.stage_records,
+                    self._service,
+                    self.key,
+                    life=self._life,
+                    records=portion["records"],
+                    receipts=portion["receipts"],
+                    replace=self._replace,
+                )
             except InvalidRequest as error:
                 self._refusal = error
             except LocalProtocolError as error:  # it is too large to be sent
                 self._refusal = InvalidRequest(str(error))
 
-    async def finish(self, entry: Entry) -> dict[str, Any] | None:
-        """Check the records against the line of their key; return the fields that switch the key to them.
+    async def finish(self, entry: Entry) -> builtin_api.Staged | None:
+        """Check the records against the line of their key; return what switches the key to them.
 
         The result is None if the key exists and is skipped.
 
@@ -191,9 +202,9 @@ class ImportedKey:
         if self._life is None:
             return None
         last_ids = None if entry.records is None else dict(summary.last_ids)
-        return {"staged": [self._life, summary.count, last_ids, entry.answers]}
+        return builtin_api.Staged(self._life, summary.count, last_ids, entry.answers)
 
     async def abandon(self) -> None:
         """Let the sweep remove what was staged. That must not follow a switch whose result is unknown."""
         if self._life:
-            await self._ask({"cmd": "abandon_records", **self._fields, "life": self._life})
+            await builtin_api.send(self._ask, builtin_api.abandon_records, self._service, self.key, life=self._life)

@@ -12,9 +12,9 @@ from rich.console import Console
 from swimring._internal.control_characters import escape_line
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.admin.options.quantities import Duration, check_above_zero
-from swimring.builtin import NAMESPACE
 from swimring.calls import describe_not_offered
 from swimring.errors import CallError, ConfigError, NoSuchHandler, NotJoined
+from swimring.service import builtin_api
 from swimring.swim import withdrawn_services
 
 from .client import open_client, run_with_client
@@ -167,7 +167,7 @@ class _HandlerReports:
         from swimring.admin.http import gauges_of, handlers_of, load_of  # noqa: PLC0415
 
         members = [member for member in self._mesh.members if member.status.active]
-        reports: dict[str, dict[str, Any]] = {}
+        reports: dict[str, builtin_api.NodeReport] = {}
         with anyio.move_on_after(self._client.within):
             async with anyio.create_task_group() as tasks:
                 for member in members:
@@ -186,11 +186,11 @@ class _HandlerReports:
             if (numbers := report.get("ownership"))
         }
 
-    async def _query(self, member: Member, reports: dict[str, dict[str, Any]]) -> None:
-        message = {"ns": NAMESPACE, "cmd": "statistics", "about": ["traffic", "load", "ownership"]}
+    async def _query(self, member: Member, reports: dict[str, builtin_api.NodeReport]) -> None:
+        parts = ["traffic", "load", "ownership"]
         try:
             async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
-                reports[member.name] = await mesh.request(message, idempotent=True)
+                reports[member.name] = await mesh.call(builtin_api.statistics, None, about=parts)
         except (CallError, ConfigError, NotJoined):
             return  # `refresh` lists the node as silent
 

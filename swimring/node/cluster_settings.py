@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from swimring.identity import NodeId
     from swimring.net import Host
     from swimring.placement import Rebalancer
+    from swimring.service import builtin_api
     from swimring.state import ClusterSetting, SettingValue
     from swimring.swim import Metadata
 
@@ -115,7 +116,7 @@ class SettingsForAll:
                 for other in self._rng.sample(others, min(_GIVEN_TO, len(others))):
                     nursery.start_soon(self._exchange, other)
 
-    def answer(self, table: object) -> dict[str, Any]:
+    def answer(self, table: object) -> builtin_api.MergedSettings:
         """Merge the table of another node; return the result, and the checksum from before.
 
         Raises:

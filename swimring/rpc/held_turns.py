@@ -33,6 +33,11 @@ def held_turns() -> tuple[int, ...]:
     return turns if turns and is_below(handler) else ()
 
 
+def turns_of(handler: trio.lowlevel.Task) -> tuple[int, ...]:
+    """Return the turns that cannot end before the handler in another task."""
+    return handler.context.get(_held, (None, ()))[1]
+
+
 def current_handler() -> trio.lowlevel.Task | None:
     """Return the task of the handler that cannot end before the current task, if `hold_turns` was called there."""
     handler, _ = _held.get()

@@ -146,8 +146,8 @@ def test_find_names_a_damaged_row_and_prints_the_others(state, monkeypatch):
 
 
 def test_a_search_without_an_answer_in_time_ends_with_status_1(state, monkeypatch):
-    bounded = state_find.bounded
-    monkeypatch.setattr(state_find, "bounded", lambda _within: bounded(0))  # for the search, and not for joining
+    client = state_find.StateClient
+    monkeypatch.setattr(state_find, "StateClient", lambda mesh, within: client(mesh, within=0))  # not for joining
     status, out, err = state("find", "chats", "user=ada")
     assert (status, out, "no answer within" in err) == (1, "", True)
 

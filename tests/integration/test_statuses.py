@@ -23,7 +23,15 @@ from tests.cli import test_contract, test_state_check
 from tests.support.system.command_table import COMMANDS
 from tests.support.system.processes import HELLO, Serving, environment, nodes_of
 
-from . import test_demo, test_new, test_records_commands, test_state_command, test_state_copy, test_workflows
+from . import (
+    test_demo,
+    test_new,
+    test_records_commands,
+    test_state_command,
+    test_state_copy,
+    test_stuck_commands,
+    test_workflows,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -44,6 +52,10 @@ ELSEWHERE = {
     **dict.fromkeys(
         ["state show", "state delete", "state export", "state import"],
         test_state_command.test_an_import_skips_keys_that_exist_unless_it_replaces_them,
+    ),
+    **dict.fromkeys(
+        ["calls", "state restart"],
+        test_stuck_commands.test_hung_calls_are_listed_oldest_first_and_end_by_the_key_that_is_printed,
     ),
     "state find": test_records_commands.test_find_prints_the_keys_with_their_states,
     "state check": test_state_check.test_the_output_is_bounded_and_a_prefix_selects_keys,

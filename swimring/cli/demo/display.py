@@ -15,6 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 from rich.table import Table
 
 from swimring.errors import CallError
+from swimring.service import builtin_api
 from swimring.swim import MemberFailed, Status
 
 if TYPE_CHECKING:
@@ -131,7 +132,7 @@ class Display:
         for name in self._owners():
             try:
                 with trio.move_on_after(_REFRESH_EVERY):
-                    info = await self._node.peer(name).request({"ns": "swimring", "cmd": "info"})
+                    info = await self._node.peer(name).call(builtin_api.info, None)
                     calls[name] = info["counters"]["calls"]
             except CallError:
                 continue  # the node is being killed

@@ -21,6 +21,7 @@ from swimring.codec import decode
 from swimring.errors import NotJoined, SwimringError
 from swimring.net import SystemHost
 from swimring.node import Node, open_node
+from swimring.service import builtin_api
 
 from . import word_count
 from .corpus import count_sequentially, differences, source_files
@@ -267,12 +268,12 @@ class _WordCount:
         return sorted(self._node.ring(word_count.app).nodes)
 
     async def _members_seen_by(self, owner: str) -> str:
-        rows = await self._node.peer(owner).request({"ns": "swimring", "cmd": "members"})
+        rows = await self._node.peer(owner).call(builtin_api.members, None)
         return ", ".join(f"{row['name']} {row['status']}" for row in rows)
 
     async def _counters(self) -> Counter[str]:
         counters = Counter(self._node.counters())
         for owner in self._owners():
-            info = await self._node.peer(owner).request({"ns": "swimring", "cmd": "info"})
+            info = await self._node.peer(owner).call(builtin_api.info, None)
             counters.update(info["counters"])
         return counters

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, StateUnavailable, StorageError
 from swimring.identity import check_name
 from swimring.ownership.open_records import NUMBER_SIZE, RECEIPT_LASTS
+from swimring.service import builtin_api
 from swimring.state import HEAD, LIFE_SIZE, MAX_STATE_BYTES, Mark, RecordEdit, Span, place_of, read_place, span_of
 from swimring.storage import PAGE_ROWS, Existing
 
@@ -93,8 +94,8 @@ class RecordTransfer:
         lives, warning = await self._reads.run(lambda storage: storage.read_lives(service, None))
         return bool(lives.items) or warning is not None  # a standby may not have the first ones yet
 
-    async def read_records(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
-        """Return the next ``[name, id, value]`` of ``mark``, and the place behind which more may follow.
+    async def read_records(self, state_key: StateKey, mark: Mark, after: bytes) -> builtin_api.RecordPage | None:
+        """Return the next records of ``mark``, and the place behind which more may follow.
 
         The result is None if the server is behind ``mark``, and in the place of the last portion if the key has changed
         by more than appends since ``mark``. The export then reads the key again.
@@ -105,24 +106,27 @@ class RecordTransfer:
         items, edge = portion
         if edge is None and not await self._is_unchanged(state_key, mark):
             return None
-        records = [(*read_place(item.place), item.value) for item in items]
-        return [[[*one] for one in records if isinstance(one[1], str) or one[1] <= mark.last_ids.get(one[0], 0)], edge]
+        records = [builtin_api.StoredRecord(*read_place(item.place), item.value or b"") for item in items]
+        marked = [one for one in records if isinstance(one.id, str) or one.id <= mark.last_ids.get(one.name, 0)]
+        return builtin_api.RecordPage(marked, edge)
 
     async def _is_unchanged(self, state_key: StateKey, mark: Mark) -> bool:
         # The row decides, and not the owner: a save can be committed, and so be seen, before the owner learns of that.
         now, _ = await self._reads.run(lambda storage: _read_mark(storage, state_key))
         return (now.life, now.rewrites) == (mark.life, mark.rewrites)
 
-    async def read_last(self, state_key: StateKey, mark: Mark, name: str) -> list[Any]:
-        """Return the last few ``[name, id, value]`` of one name."""
+    async def read_last(self, state_key: StateKey, mark: Mark, name: str) -> list[builtin_api.StoredRecord]:
+        """Return the last few records of one name."""
         portion = await self._read(state_key, mark, mark.life, span_of(name, limit=_SHOWN, reverse=True))
         if portion is None:
             reason = "the server that answers does not have the records of this state yet: repeat the command"
             raise StateUnavailable(reason, owner=self._context.me)
-        return [[*read_place(item.place), item.value] for item in reversed(portion.items)]
+        return [
+            builtin_api.StoredRecord(*read_place(item.place), item.value or b"") for item in reversed(portion.items)
+        ]
 
-    async def read_receipts(self, state_key: StateKey, mark: Mark, after: bytes) -> list[Any] | None:
-        """Return the next ``[call, answer, end]`` of ``mark``, and the place behind which more may follow.
+    async def read_receipts(self, state_key: StateKey, mark: Mark, after: bytes) -> builtin_api.ReceiptPage | None:
+        """Return the next receipts of ``mark``, and the place behind which more may follow.
 
         The result is None if the server is behind ``mark``.
         """
@@ -133,11 +137,11 @@ class RecordTransfer:
         now = self._context.wall_ms() / 1000
         # A later receipt may be that of a call whose effect the exported state lacks.
         receipts = [
-            [item.place, item.value[NUMBER_SIZE:], now + (item.ends_in or 0.0)]
+            builtin_api.StoredReceipt(item.place, item.value[NUMBER_SIZE:], now + (item.ends_in or 0.0))
             for item in items
             if item.value and int.from_bytes(item.value[:NUMBER_SIZE]) <= mark.receipt_count
         ]
-        return [receipts, edge]
+        return builtin_api.ReceiptPage(receipts, edge)
 
     # ---------------------------------------------------------------------------------------------------------- import
 

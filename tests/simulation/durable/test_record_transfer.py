@@ -48,7 +48,7 @@ async def stage(node, lines, key=b"k"):
 
 async def switch(node, imported, entry: Entry):
     fields = {"service": "chats", "of": imported.key, "state": entry.state, "reminders": entry.reminders}
-    message = {"cmd": "write_state", **fields, "replace": True, **await imported.finish(entry)}
+    message = {"cmd": "write_state", **fields, "replace": True, "staged": list(await imported.finish(entry))}
     await asking(node)(message)
     return message
 

@@ -6,12 +6,13 @@ from contextlib import suppress
 import pytest
 import trio
 
-from swimring import CallError, InvalidRequest, Reminder, Request, Service
+from swimring import CallError, DeadlineExceeded, InvalidRequest, Reminder, Request, Service
 from swimring._internal.error_codes import is_deadlock
 from swimring.asgi.problems import describe
 from swimring.ownership import deadlocks
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.recipes.workflows.run_state import Pending
+from swimring.service import builtin_api
 from swimring.testing import sometimes
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
 
@@ -338,13 +339,18 @@ async def test_a_bank_without_cycles_has_no_victim(cluster, seed):
 async def test_a_reminder_runs_behind_many_that_call_a_hung_key(cluster, nodes, waiters, at_once, after):
     bank = Bank(durable=True, reminders_at_once=at_once, idle=20)
     node = await start(cluster, nodes, bank.app)
+
+    async def hang():
+        with pytest.raises(DeadlineExceeded, match="restarted"):
+            await node.call(bank.add, "shop", 0, 3600)
+
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(node.call, bank.add, "shop", 0, 3600)
+        nursery.start_soon(hang)
         await together((node.call, bank.pay, f"k{number}", ["shop"]) for number in range(waiters))
         await node.call(bank.pay, "eve", ["fay"], after=after)
         await trio.sleep(after + 90)
-        nursery.cancel_scope.cancel()
-    assert ("eve", "only") in bank.credited
+        assert ("eve", "only") in bank.credited
+        await node.call(builtin_api.restart_key, None, "bank", b"shop")
     await trio.sleep(30)
     assert await bank.balances(node, ["shop", "fay"]) == [waiters, 1]
     assert bank.most_running == at_once * nodes

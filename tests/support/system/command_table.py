@@ -29,7 +29,7 @@ NEEDED = {
     "keys add": ["FILE"], "state list": ["hello"], "state export": ["hello"], "state show": ["hello", "k"],
     "state delete": ["hello", "k"], "state import": [str(Path(__file__).parents[2] / "storage/samples/export-1.jsonl")],
     "state find": ["hello"], "contract write": ["examples/hello.py:app"], "contract check": ["examples/hello.py:app"],
-    "state copy": ["old.sqlite", "new.sqlite"],
+    "state copy": ["old.sqlite", "new.sqlite"], "state restart": ["hello", "k"],
     "config set": ["log-level", "debug"], "config unset": ["log-level"], "state check": ["examples/hello.py:app"],
     "certificate": ["orders"],
     "workflows list": ["orders"], "workflows show": ["orders", "o1"], "workflows retry": ["orders", "o1"],

@@ -1,0 +1,472 @@
+"""The contract of swimring's own commands, as far as one package sends them and another answers.
+
+Callers use it like any contract, ``mesh.call(builtin_api.evict, None, name)``, or through `send`. The handlers return
+its types. They are not registered with `Service.implements`, which would compile them all at the start of each node: a
+test makes that comparison, also with the contracts of earlier releases.
+
+Nodes and callers of all releases meet in a roll. So an answer only grows: a named tuple, which travels as an array, by
+a last field with a default, and a map by a field that is not required. An argument travels only if the caller passes
+it. `swimring._internal.commands` has the first release of each command and argument.
+"""
+
+# ruff: noqa: ARG001 - a contract has no code
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import Any, Final, NamedTuple, NotRequired, ParamSpec, TypeAlias, TypedDict, TypeVar
+
+from swimring._internal.commands import COMMANDS, NAMESPACE
+from swimring.errors import InvalidResult, NoSuchHandler, RemoteProtocolError
+
+from .endpoint import Endpoint, Handler, Request
+from .service import InternalService
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+Ask: TypeAlias = Callable[[dict[str, Any]], Awaitable[Any]]
+"""Sends one message, which may be repeated, and returns its answer in wire values."""
+
+api: Final = InternalService(NAMESPACE, contract=True)
+
+
+async def send(ask: Ask, command: Endpoint[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
+    """Send a command through ``ask``, and return its answer.
+
+    Raises:
+        NoSuchHandler: the node lacks the command. The text names the release that it needs.
+        RemoteProtocolError: the answer is malformed.
+    """
+    try:
+        answer = await ask(command.message(args, kwargs))
+    except NoSuchHandler as error:
+        node = f"a member that {error.owner} has asked" if error.maybe_executed else error.owner
+        needs = f"this command needs {COMMANDS[str(command.cmd)].since}"
+        text = f"{node} runs an earlier release, and {needs}: update it first"
+        raise NoSuchHandler(text, owner=error.owner) from error
+    return read_answer(command, answer)
+
+
+def read_answer(command: Endpoint[..., R], answer: object) -> R:
+    """Return the answer of a command in its type; raises `RemoteProtocolError` if it is malformed."""
+    try:
+        return command.load_result(answer)
+    except InvalidResult as error:
+        raise RemoteProtocolError(f"malformed answer: {error.reason}") from error
+
+
+# -------------------------------------------------------------------------------------------------- members and reports
+
+
+class MemberRow(TypedDict):
+    """A member in plain words. ``lag`` is the delay of its timers in seconds."""
+
+    name: str
+    address: str
+    status: str
+    generation: int
+    incarnation: int
+    services: list[str]
+    withdrawn: NotRequired[list[str]]
+    weight: int
+    takes: str
+    zone: str
+    lag: NotRequired[float | None]
+
+
+class NodeInfo(TypedDict):
+    """The names of a node, and its counts of calls."""
+
+    name: str
+    cluster: str
+    counters: dict[str, int]
+
+
+class KeysLeft(TypedDict):
+    """The progress of a hand-off."""
+
+    total: int
+    left: int
+
+
+class CallRow(TypedDict):
+    """A call that runs or waits. ``since`` is its age in seconds, and ``where`` ends with its innermost line."""
+
+    ns: str
+    cmd: str
+    key: str | bytes | None
+    peer: str
+    since: float
+    left: float | None
+    where: list[str]
+    children: list[dict[str, Any]]
+
+
+class ParkedRow(TypedDict):
+    """A parked reminder. ``next_in`` is the seconds until its next attempt; None if it waits for an operator."""
+
+    service: str
+    key: bytes
+    name: str
+    id: str
+    next_in: float | None
+
+
+class NodeReport(TypedDict, total=False):
+    """The state of a node. It has the parts from ``running`` on only if the caller asks for them, and may see them."""
+
+    name: str
+    version: str
+    wall: int
+    lag: float
+    health: int
+    owned: dict[str, float]
+    ring_version: int
+    connections: int
+    streams: int
+    blocked: int
+    calling: int
+    handling: int
+    hand_off: KeysLeft
+    gauges: dict[str, dict[str, float]]
+    suspicions: list[dict[str, Any]]
+    datagram_budget: int
+    access: dict[str, bool]
+    running: list[CallRow]
+    parked_reminders: list[ParkedRow]
+    ownership: dict[str, Any] | None
+    replicas: int | None
+    schema: str | None
+    traffic: list[dict[str, Any]]
+    load: list[dict[str, Any]]
+
+
+@api.on("follow", idempotent=True)
+async def follow(request: Request, *, changes: bool = True, lost: str = "") -> AsyncIterator[dict[str, Any]]:
+    """Yield all members, and then each change."""
+    raise NotImplementedError
+    yield
+
+
+@api.on("members", idempotent=True)
+async def members(request: Request) -> list[MemberRow]:
+    """Return every known member."""
+    raise NotImplementedError
+
+
+@api.on("info", idempotent=True)
+async def info(request: Request) -> NodeInfo:
+    """Return the name, the cluster and the counters of the node."""
+    raise NotImplementedError
+
+
+@api.on("statistics", idempotent=True)
+async def statistics(
+    request: Request, *, about: list[str] | None = None, of: dict[str, Any] | None = None
+) -> NodeReport:
+    """Return the state of the node; ``about`` names optional parts, and ``of`` has details for them."""
+    raise NotImplementedError
+
+
+@api.on("brought", idempotent=True)
+async def brought(request: Request) -> None:
+    """Wait until the node has offered all copies that are due elsewhere."""
+
+
+# ----------------------------------------------------------------------------------------------------- orders to a node
+
+
+class MergedSettings(TypedDict):
+    """The settings for all nodes, and the checksum of those that the node ``had`` before."""
+
+    table: dict[str, Any]
+    had: str
+
+
+@api.on("keys", idempotent=True)
+async def keys(request: Request) -> list[str]:
+    """Return the ids of the keys of the secret, the primary one first. So do the next three commands."""
+    raise NotImplementedError
+
+
+@api.on("add key", idempotent=True)
+async def add_key(request: Request, sealed: bytes) -> list[str]:
+    """Add a key, which is encrypted with one that the node has."""
+    raise NotImplementedError
+
+
+@api.on("use key", idempotent=True)
+async def use_key(request: Request, identity: str) -> list[str]:
+    """Make a key the primary one."""
+    raise NotImplementedError
+
+
+@api.on("remove key", idempotent=True)
+async def remove_key(request: Request, identity: str) -> list[str]:
+    """Remove a key."""
+    raise NotImplementedError
+
+
+@api.on("cordon", idempotent=True)
+async def cordon(request: Request) -> MemberRow:
+    """Take no keys until ``uncordon``."""
+    raise NotImplementedError
+
+
+@api.on("uncordon", idempotent=True)
+async def uncordon(request: Request) -> MemberRow:
+    """Take keys again."""
+    raise NotImplementedError
+
+
+@api.on("drain", idempotent=True)
+async def drain(request: Request) -> AsyncIterator[KeysLeft]:
+    """Hand off all keys, and leave."""
+    raise NotImplementedError
+    yield
+
+
+@api.on("evict", idempotent=True)
+async def evict(request: Request, name: str) -> MemberRow:
+    """Declare another member dead; return it as it was."""
+    raise NotImplementedError
+
+
+@api.on("settings", idempotent=True)
+async def settings(request: Request, table: dict[str, Any]) -> MergedSettings:
+    """Merge the caller's settings for all nodes. An empty ``table`` only reads."""
+    raise NotImplementedError
+
+
+@api.on("set for all", idempotent=True)
+async def set_for_all(request: Request, name: str, value: Any = None, lasts: float | None = None) -> None:
+    """Change a setting for all nodes, or unset it without a ``value``."""
+
+
+# ------------------------------------------------------------------------------------------------ listings and searches
+
+
+class KeyPage(NamedTuple):
+    """Some keys of a listing. As in each kind of page, ``after`` asks for the next one, and is None in the last."""
+
+    keys: list[bytes]
+    after: bytes | None
+    may_repeat: bool = False
+    """Whether a later page may have these keys again, because they move from memory into the storage."""
+    warning: str | None = None
+    """Why the page may be out of date."""
+
+
+class FoundKey(NamedTuple):
+    """A key with its encoded state, which is empty if it was not asked for or cannot be read."""
+
+    key: bytes
+    state: bytes
+
+
+class FoundPage(NamedTuple):
+    """Some keys of a range of an index."""
+
+    items: list[FoundKey]
+    after: bytes | None
+
+
+class SearchPlan(NamedTuple):
+    """A range of the index ``name``."""
+
+    name: str
+    first: bytes
+    end: bytes
+
+
+@api.on("collect_keys", idempotent=True)
+async def collect_keys(
+    request: Request, service: str, after: bytes, prefix: bytes, *, may_lag: bool = False, with_starts: bool = False
+) -> KeyPage:
+    """Return the next keys of a service."""
+    raise NotImplementedError
+
+
+@api.on("plan_search", idempotent=True)
+async def plan_search(
+    request: Request, service: str, *, where: dict[str, str], order: str, start: str | None, stop: str | None
+) -> SearchPlan:
+    """Return the range for a search whose values are texts."""
+    raise NotImplementedError
+
+
+@api.on("find_states", idempotent=True)
+async def find_states(
+    request: Request, service: str, index: str, *, first: bytes, end: bytes, limit: int, reverse: bool
+) -> FoundPage:
+    """Return the keys and states in a range of an index."""
+    raise NotImplementedError
+
+
+@api.on("find_keys", idempotent=True)
+async def find_keys(
+    request: Request, service: str, index: str, *, first: bytes, end: bytes, limit: int, reverse: bool
+) -> FoundPage:
+    """Return the keys in a range of an index."""
+    raise NotImplementedError
+
+
+# ----------------------------------------------------------------------------------- the work of an operator on one key
+
+WireReminders: TypeAlias = list[list[Any]]
+"""Reminders as `StoredReminder.to_wire` returns them, due at seconds since 1970."""
+
+
+class StoredState(NamedTuple):
+    """The last checkpoint of a key, as release 0.3 reads it."""
+
+    state: bytes
+    reminders: WireReminders
+
+
+class StoredKey(NamedTuple):
+    """The last checkpoint of a key. ``warning`` says why it may be out of date."""
+
+    state: bytes
+    reminders: WireReminders
+    mark: list[Any]
+    answers: bytes
+    warning: str | None = None
+
+
+class StoredRecord(NamedTuple):
+    """One record of a key, with its encoded value."""
+
+    name: str
+    id: int | str
+    value: bytes
+
+
+class StoredReceipt(NamedTuple):
+    """The answer of one call, and its ``end`` in seconds since 1970."""
+
+    call: bytes
+    answer: bytes
+    end: float
+
+
+class RecordPage(NamedTuple):
+    """Some records of a key."""
+
+    items: list[StoredRecord]
+    after: bytes | None
+
+
+class ReceiptPage(NamedTuple):
+    """Some receipts of a key."""
+
+    items: list[StoredReceipt]
+    after: bytes | None
+
+
+class Staged(NamedTuple):
+    """The records and receipts that an import has staged for a key: see `RecordTransfer`."""
+
+    life: bytes
+    records: int
+    """How many there have to be."""
+    last_ids: dict[str, int] | None
+    """None if the key has only receipts."""
+    answers: bytes | None
+    """The answers in the row, which complete its receipts; None if the key has no receipts."""
+
+
+class Restarted(NamedTuple):
+    """How many reminders a restart has revived, dropped and left parked."""
+
+    revived: int
+    dropped: int
+    parked: int
+
+
+@api.on("read_state", idempotent=True)
+async def read_state(request: Request, service: str, of: bytes) -> StoredState | None:
+    """Return the last checkpoint of a key without records, if it has a state."""
+    raise NotImplementedError
+
+
+@api.on("read_key", idempotent=True)
+async def read_key(request: Request, service: str, of: bytes, *, with_starts: bool = False) -> StoredKey | None:
+    """Return the last checkpoint of a key, if it has a state."""
+    raise NotImplementedError
+
+
+@api.on("write_state", idempotent=True)
+async def write_state(
+    request: Request, service: str, of: bytes, *, state: bytes, reminders: WireReminders, replace: bool,
+    staged: Staged | None = None,
+) -> bool:  # fmt: skip
+    """Give a key a state, or delete it with an empty one. Return whether it had one, which needs ``replace``."""
+    raise NotImplementedError
+
+
+@api.on("add_starts", idempotent=True)
+async def add_starts(request: Request, service: str, of: bytes, *, starts: WireReminders) -> None:
+    """Give a key those of these starts of runs that it lacks."""
+
+
+@api.on("restart_key", idempotent=True)
+async def restart_key(
+    request: Request, service: str, of: bytes, *, parked: bool = False, drop: tuple[str, str] | None = None
+) -> Restarted:
+    """End the running calls of a key. ``parked`` revives reminders, and ``drop`` removes one by name and id."""
+    raise NotImplementedError
+
+
+@api.on("has_records", idempotent=True)
+async def has_records(request: Request, service: str) -> bool:
+    """Return whether a key of ``service`` may have records or receipts."""
+    raise NotImplementedError
+
+
+@api.on("read_records", idempotent=True)
+async def read_records(
+    request: Request, service: str, of: bytes, *, mark: list[Any], after: bytes = b"", receipts: bool = False,
+    last_of: str | None = None,
+) -> list[Any] | None:  # fmt: skip
+    """Return one of three kinds of arrays, as the arguments ask. Callers use the next three, which have their types."""
+    raise NotImplementedError
+
+
+def _reading(**fixed: object) -> Callable[[Handler[P, R]], Endpoint[P, R]]:
+    """Declare one use of ``read_records``. It is outside of `api`, where a command has one type of result."""
+    return InternalService(NAMESPACE, contract=True).on({"cmd": "read_records", **fixed}, idempotent=True)
+
+
+@_reading()
+async def record_page(request: Request, service: str, of: bytes, *, mark: list[Any], after: bytes) -> RecordPage | None:
+    """Return the next records; None if they do not fit ``mark`` any more."""
+    raise NotImplementedError
+
+
+@_reading(receipts=True)
+async def receipt_page(
+    request: Request, service: str, of: bytes, *, mark: list[Any], after: bytes
+) -> ReceiptPage | None:
+    """Return the next receipts; None if the storage is behind ``mark``."""
+    raise NotImplementedError
+
+
+@_reading()
+async def last_records(
+    request: Request, service: str, of: bytes, *, mark: list[Any], last_of: str
+) -> list[StoredRecord]:
+    """Return the last few records of one name."""
+    raise NotImplementedError
+
+
+@api.on("stage_records", idempotent=True)
+async def stage_records(
+    request: Request, service: str, of: bytes, *, life: bytes, records: list[StoredRecord],
+    receipts: list[StoredReceipt], replace: bool,
+) -> bytes | None:  # fmt: skip
+    """Store records for a later ``write_state``, and return their life; None if the key would not be replaced."""
+    raise NotImplementedError
+
+
+@api.on("abandon_records", idempotent=True)
+async def abandon_records(request: Request, service: str, of: bytes, *, life: bytes) -> None:
+    """Let the sweep remove staged records."""
