@@ -34,6 +34,12 @@ def test_a_subclass_inherits_the_arguments_of_its_generic_base(decorator, base):
             load({"rows": ["a"], "name": "a"})
 
 
+def test_a_base_with_any_number_of_arguments_is_left_alone():
+    base = "import typing\n@dataclass\nclass Row(Generic[*typing.TypeVarTuple('Ts')]): count: int"
+    kind = program(base, "@dataclass\nclass Value(Row[int, str]): ...").Value
+    assert compile_validator(kind).load({"count": 1}) == kind(1)
+
+
 @pytest.mark.parametrize(("hint", "value"), [("Iterable[int]", "(1,)"), ("Enum('Status', {'A': 'a'}) | str", "'a'")])
 def test_a_hidden_iterable_or_open_enum_is_neither_stored_nor_promised(hint, value):
     own = program(f"@dataclass\nclass Value: cached: {hint} = field(init=False, default={value})", GET)
@@ -77,7 +83,7 @@ def test_only_the_annotations_of_values_need_a_value():
     async def get(request: Missing, count: int) -> int: ...
     @app.middleware
     async def around(request: Missing, call_next: Missing): ...
-    @app.health_check
+    @app.health_check(every=5)
     async def healthy(node: Missing): ...
     @app.own_keys(int).reminder("wake")
     async def wake(request: Missing): ...
