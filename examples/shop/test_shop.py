@@ -1,5 +1,6 @@
 """Money is conserved, whatever the seed breaks.
 
+pytest examples/shop --swimring-explore                    # one purchase, with a fault at each of its steps
 pytest examples/shop --swimring-seeds 100                  # simulated
 HOLD_FOR=90 pytest examples/shop --swimring-real-faults    # on processes, where the test really sleeps that long
 """
@@ -35,6 +36,18 @@ async def bank(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
         monkeypatch.setenv("BANK", url.replace(interface, host))
         yield bank
         nursery.cancel_scope.cancel()
+
+
+async def test_a_purchase_is_paid_once(cluster: Cluster, bank: Bank) -> None:
+    node = (await cluster.start(3, *shop.services))[0].node
+    await cluster.settled()
+    await node.call(shop.create, "concert", cents=PRICE, rows=1, columns=20)
+    for customer in CUSTOMERS:
+        await node.call(shop.credit, customer, BUDGET)
+    await shop.purchase.start(node, "order", "concert", "A1", "tok_4242", "ada")
+    await shop.confirmed.send(node, "order", True)  # noqa: FBT003 - the value of the signal
+    assert await shop.purchase.result(node, "order") is not None
+    await check_books(node, bank)
 
 
 async def test_money_is_conserved(cluster: Cluster, bank: Bank) -> None:

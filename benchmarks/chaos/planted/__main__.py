@@ -1,7 +1,11 @@
-"""Find each planted bug from seed 0 on, reduce it, and paste the report: ``nox -s chaos -- planted``.
+"""Search for planted bugs: ``nox -s chaos -- planted``.
 
-The run fails if a bug needs more than 200 seeds, three steps or a minute of reduction, if the pasted lines give another
-result, or if a mended program fails.
+The first table has the power of the search: the processor time in which an exploration, and a sweep, find each of 16
+bugs. The run fails if both miss more than two bugs.
+
+The second table has the reduction: eight more bugs are found from seed 0 on and reduced, and their reports are pasted.
+The run fails if a bug needs more than 200 seeds, three steps or a minute of reduction, or if the pasted lines give
+another result. In both parts, no mended program may fail.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -17,6 +21,9 @@ from timeit import default_timer
 
 from tests.support.suite.pytest_process import ROOT, run_pytest
 from tests.support.suite.reduction_reports import Report
+
+from .power import BUGS
+from .power.measure import measure
 
 SEEDS, MOST_STEPS = 200, 3
 PROGRAMS = (
@@ -65,17 +72,22 @@ def try_bug(name: str, folder: Path, *, first_seed: int, mended_seeds: int) -> l
 def main() -> int:
     """Try the chosen bugs; return 1 if one misses a target."""
     parser = argparse.ArgumentParser(prog="nox -s chaos -- planted", description=__doc__)
-    parser.add_argument("--only", choices=[*PROGRAMS, "carts"], nargs="+", help="the bugs to try, by default all")
+    names = [*BUGS, *PROGRAMS, "carts"]
+    parser.add_argument("--only", choices=names, default=names, nargs="+", help="the bugs to try, by default all")
+    parser.add_argument("--no-twins", action="store_true", help="leave out the mended programs of the first table")
     parser.add_argument("--first-seed", type=int, default=0, help="the seed at which the search begins")
     parser.add_argument("--mended-seeds", type=int, default=SEEDS, help="the number of seeds for each mended form")
     given = parser.parse_args()
-    print(f"{'bug':18} seeds steps seconds  left")
     wrong = []
-    for name in given.only or [*PROGRAMS, "carts"]:
+    if measured := [name for name in given.only if name in BUGS]:
+        wrong += [f"WRONG: {text}" for text in measure(measured, with_twins=not given.no_twins)]
+    if reduced := [name for name in given.only if name not in BUGS]:
+        print(f"{'bug':18} seeds steps seconds  left")
+    for name in reduced:
         with tempfile.TemporaryDirectory(prefix="swimring-bug-") as folder:
             found = try_bug(name, Path(folder), first_seed=given.first_seed, mended_seeds=given.mended_seeds)
         wrong += [f"WRONG: {name}: {text}" for text in found]
-    print(*wrong or ["all bugs were found and reduced"], sep="\n")
+    print(*wrong or ["all targets are met"], sep="\n")
     return 1 if wrong else 0
 
 

@@ -8,7 +8,8 @@ import os
 import sysconfig
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Final
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 import trio
@@ -197,9 +198,24 @@ def find_waiting_call(primitive: str) -> CallSite | None:
     return None
 
 
+_DRIVERS: Final = {"run_in_steps": "running", "_releasing": "program"}
+"""Generators of swimring that resume a coroutine by hand, each with the variable that holds that coroutine."""
+
+
+def await_frames(task: trio.lowlevel.Task) -> list[tuple[FrameType, int]]:
+    """Return the frames in which ``task`` waits, the outermost first, each with its line."""
+    frames = list(task.iter_await_frames())  # unlike `cr_await`, this leads through async generators
+    inner = frames
+    while inner and (code := inner[-1][0].f_code).co_name in _DRIVERS and code.co_filename.startswith(_SWIMRING):
+        driven: Any = SimpleNamespace(coro=inner[-1][0].f_locals[_DRIVERS[code.co_name]])
+        inner = list(trio.lowlevel.Task.iter_await_frames(driven))
+        frames += inner
+    return frames
+
+
 def runs_code_of_user(task: trio.lowlevel.Task) -> bool:
     """Return whether ``task`` waits inside of a function of the user."""
-    return any(origin_of(frame.f_code.co_filename) is Origin.USER for frame, _ in task.iter_await_frames())
+    return any(origin_of(frame.f_code.co_filename) is Origin.USER for frame, _ in await_frames(task))
 
 
 _processes: Final = trio.lowlevel.RunVar[dict[str | None, CallSite]]("swimring_starts_of_processes")
@@ -223,7 +239,7 @@ def find_start_of_process(primitive: str) -> CallSite | None:
 
 def _find_in(task: trio.lowlevel.Task, primitive: str) -> CallSite | None:
     called = primitive
-    for frame, line in reversed(list(task.iter_await_frames())):
+    for frame, line in reversed(await_frames(task)):
         if origin_of(frame.f_code.co_filename) is Origin.USER:
             return _call_site(frame, called, line=line)
         if origin_of(frame.f_code.co_filename) in {Origin.OURS, Origin.LIBRARY}:

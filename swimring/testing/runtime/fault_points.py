@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
-from .call_sites import Origin, origin_of
+from .call_sites import Origin, await_frames, origin_of
 from .task_gate import host_of
 
 if TYPE_CHECKING:
@@ -136,7 +136,7 @@ class FaultPoints(trio.abc.Instrument):
             return ()
         lines = []
         caller: FrameType | None = None
-        for frame, line in task.iter_await_frames():  # unlike `cr_await`, this leads through async generators
+        for frame, line in await_frames(task):
             origin = origin_of(frame.f_code.co_filename)
             if origin is Origin.LIBRARY:
                 package = package_of(frame)
