@@ -1,0 +1,553 @@
+"""The rules of an exploration, on programs that are as small as each rule allows. Bugs are planted at the end."""
+
+import shlex
+from contextlib import nullcontext
+from contextvars import ContextVar
+from functools import partial
+
+import anyio
+import httpx
+import pytest
+import trio
+from trio import sleep as imported_sleep
+
+from swimring import CallError, HandlerFailed, Request, Service, Unreachable, issue_certificate
+from swimring.calls import OutgoingCall
+from swimring.errors import ConfigError
+from swimring.testing import InvariantBroken, dice, open_sim_cluster, run_simulation
+from swimring.testing.clusters import sim_cluster
+from swimring.testing.exploration.explored_cluster import ExploredCluster
+from swimring.testing.exploration.patient_router import PatientCalls, _PatientRouter
+from swimring.testing.exploration.search import Search, _Agenda
+from swimring.testing.exploration.timetable import Timetable
+from swimring.testing.exploration.trials import KINDS, PointFault, Trial, TrialRun
+from swimring.testing.plugin import _leaves
+from swimring.testing.runtime import fault_points
+from swimring.testing.runtime.fault_points import FaultPoints
+from tests.support.suite.planted_source import plant
+from tests.support.suite.pytest_process import ROOT
+
+
+def errors_of(test, run):
+    async def main():
+        async with run.open_cluster() as cluster:
+            await test(cluster)
+
+    try:
+        run_simulation(main, seed=0)
+    except Exception as error:  # noqa: BLE001 - the search judges it
+        return [*_leaves(error)]
+    return []
+
+
+def explore(test, most_trials=100):
+    search = Search(partial(errors_of, test), most_trials=most_trials)
+    search.run()
+    return search
+
+
+def summary_of(test, most_trials=1):
+    return "\n".join(explore(test, most_trials).summary())
+
+
+def replay(test, *faults):
+    """Assert that ``test`` survives the faults, and return the points that it has passed."""
+    run = TrialRun(Trial(faults=tuple(map(PointFault.read, faults)), recovers_within=4))
+    assert errors_of(test, run) == []
+    assert not run.missed
+    return run.cluster._points.passed
+
+
+async def start(cluster, *services, count=1):
+    nodes = await cluster.start(count, *services)
+    await cluster.settled()
+    return nodes[0].node
+
+
+def counter(keys=None, **promise):
+    app = Service("counter")
+    counts = app.own_keys(int, **({"durable": True} if keys is None else keys))
+
+    @app.on("add", **promise)
+    async def add(request: Request, by: int = 1) -> int:
+        counts.of(request).state += by
+        return counts.of(request).state
+
+    return app, add
+
+
+async def work(done):
+    await trio.sleep(0.01)
+    done.append("first")
+    await trio.sleep(0.01)
+    done.append("second")
+    await trio.sleep_forever()
+
+
+# -------------------------------------------------------------------------------------------------------------- points
+
+
+def test_a_handler_without_await_has_points_at_its_commit_and_its_answer():
+    app, add = counter(once=True)
+
+    async def test(cluster):
+        await (await start(cluster, app)).call(add, "a")
+
+    assert [*replay(test)] == ["after a commit of counter", "at the answer of counter add"]
+
+
+@pytest.mark.parametrize("one_at_a_time", [True, False])
+def test_points_are_named_by_lines_within_functions_also_in_generators(one_at_a_time):
+    app = Service("shop")
+    app.own_keys(int, one_at_a_time=one_at_a_time)
+
+    async def pages():
+        await trio.sleep(0.01)
+        yield
+
+    @app.on("order", once=True)
+    async def order(request: Request) -> None:
+        async for _ in pages():
+            await trio.sleep(0.01)
+
+    async def test(cluster):
+        await (await start(cluster, app)).call(order, "a")
+
+    assert replay(test).keys() == {"at order+2 > pages+1", "at order+3", "after order+3", "at the answer of shop order"}
+
+
+def test_a_program_passes_no_point_before_it_has_started():
+    async def program(task_status):
+        await trio.sleep(1)
+        task_status.started()
+        await trio.sleep(1)
+        await trio.sleep(1)
+
+    async def test(cluster):
+        await (await cluster.run("a", program)).wait()
+
+    assert [*replay(test)] == ["at program+4"]
+
+
+@pytest.mark.parametrize("kind", ["crash", "pause", "freeze"])
+def test_the_fault_begins_before_the_next_step_of_a_task_that_is_ready(kind):
+    steps = []
+
+    async def program():
+        await trio.sleep(1)
+        await trio.lowlevel.checkpoint()
+        steps.append(trio.current_time())
+
+    async def test(cluster):
+        await cluster.run("a", program)
+        await trio.sleep(2)
+
+    replay(test, f"{kind} at program+2 #1")
+    assert steps == [pytest.approx(16 if kind == "pause" else 2.1)]
+
+
+def test_an_error_while_points_are_counted_is_not_swallowed(monkeypatch):
+    monkeypatch.setattr(fault_points, "await_frames", lambda task: 1 / 0)
+    [error] = errors_of(lambda cluster: trio.sleep(1), TrialRun(Trial()))
+    assert isinstance(error, ZeroDivisionError)
+
+
+def test_watching_changes_no_run_and_a_plain_test_is_not_watched():
+    app, add = counter(once=True)
+
+    async def main(is_watched):
+        async with open_sim_cluster() as cluster:
+            with cluster._watching_points() if is_watched else nullcontext():
+                node = await start(cluster, app, count=2)
+                await node.call(add, "a")
+                began = trio.current_time()
+                await trio.sleep(1)
+            assert trio.current_time() == began + 1
+            assert sorted(member.name for member in node.members) == ["n1", "n2"]
+            assert bool(cluster._points.passed) == is_watched
+        return cluster.network.trace.digest
+
+    assert run_simulation(main, False, seed=1) == run_simulation(main, True, seed=1)
+
+
+def test_the_text_of_a_fault_is_read_back_and_any_other_text_is_refused():
+    rng = dice("faults")
+    for _ in range(500):
+        name = "".join(rng.choices("aü <>#1+'", k=rng.randint(1, 12)))
+        fault = PointFault(rng.choice([*KINDS]), f"at {name}", rng.randint(1, 99))
+        assert PointFault.read(shlex.split(str(Trial(faults=(fault,))))[1]) == fault
+    for text in "", "crash", "crash at a+1", "crash at a+1 #0", "meteor at a+1 #1", f"crash at a+1 #{'9' * 5000}":
+        with pytest.raises(ConfigError, match="such as 'crash at"):
+            PointFault.read(text)
+
+
+# --------------------------------------------------------------------------------------------------- the test's calls
+
+
+def test_a_node_stays_itself_while_it_is_down_and_a_call_with_once_counts_once():
+    app, add = counter(once=True)
+
+    async def test(cluster):
+        node = await start(cluster, app)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, add, "a")
+            await cluster.nodes[0]._ended.wait()
+            assert cluster.nodes[0].node is node
+        assert (await node.call(add, "a"), node.name) == (2, "n1")
+
+    replay(test, "crash after a commit of counter #1")
+
+
+def test_the_repetitions_of_a_call_with_once_share_one_id():
+    app, add = counter(once=True)
+
+    async def test(cluster):
+        node = await start(cluster, app)
+        assert await node.call(add, "a") == 1
+
+    replay(test, "partition after a commit of counter #1")
+
+
+def test_a_plain_call_that_may_have_run_is_not_repeated():
+    app = Service("mail")
+    sent = []
+
+    @app.on("send")
+    async def send(request: Request) -> None:
+        sent.append(request.key)
+        await trio.sleep(0.01)
+
+    async def test(cluster):
+        sent.clear()
+        await (await start(cluster, app)).call(send, "a")
+        assert sent == ["a"]
+
+    assert "1 undecided, because the test ends with ConnectionLost; such as --swimring-fault 'crash" in summary_of(test)
+
+
+@pytest.mark.parametrize(
+    ("has_had_fault", "streams", "seconds"), [(True, {}, 45), (False, {}, 0), (True, {"a": b""}, 0)]
+)
+def test_a_call_without_streams_is_repeated_for_45_seconds_after_a_fault(has_had_fault, streams, seconds):
+    async def refuse(call):
+        raise Unreachable("refused")
+
+    async def main():
+        calls = PatientCalls(Timetable({}), has_had_fault=lambda: has_had_fault, sends_late=False)
+        with pytest.raises(Unreachable):
+            await calls.make(refuse, OutgoingCall(streams=streams))
+        return trio.current_time()
+
+    assert run_simulation(main, seed=0) == seconds
+
+
+def test_the_extra_member_knows_the_rings_when_start_returns():
+    app, _ = counter()
+
+    async def test(cluster):
+        await cluster.start(1, Service("other"))
+        await cluster.start(2, app)
+        [member] = cluster._extra_members.values()
+        assert sorted(member.node.ring("counter").nodes) == ["n2", "n3"]
+
+    replay(test)
+
+
+def test_each_call_has_the_certificate_of_its_node(tmp_path):
+    access = tmp_path / "access.toml"
+    access.write_text((ROOT / "examples" / "mesh" / "access.toml").read_text())
+    tls = {name: issue_certificate(name, access=access, folder=tmp_path) for name in ("counter", "guest")}
+    app, add = counter(once=True)
+
+    async def test(cluster):
+        [own] = await cluster.start(1, app, tls=tls["counter"])
+        [guest] = await cluster.start(1, Service("guest"), tls=tls["guest"])
+        await cluster.settled()
+        assert await own.node.call(add, "a") == 1
+        with pytest.raises(CallError, match="guest may not call"):
+            await guest.node.call(add, "a")
+
+    replay(test, "crash after a commit of counter #1")
+
+
+@pytest.mark.parametrize("sleep", [lambda seconds: trio.sleep(seconds), imported_sleep, anyio.sleep])  # noqa: PLW0108, ASYNC105
+def test_sleeps_of_the_test_last_until_after_the_fault_and_its_handshakes_do_not(sleep):
+    async def test(cluster):
+        done = []
+        await cluster.run("bank", trio.serve_tcp, lambda stream: stream.aclose(), 80)
+        await cluster.run("a", work, done)
+        with trio.move_on_after(1):
+            await trio.sleep_forever()
+        with trio.socket.socket() as socket:
+            await socket.connect(("bank", 80))
+        await sleep(0)
+        assert trio.current_time() < 2
+        await sleep(1)
+        assert trio.current_time() == pytest.approx(0.01 + 15 + 4)
+
+    replay(test, "pause at work+3 #1")
+
+
+# ------------------------------------------------------------------------------------------------------------ verdicts
+
+
+def test_each_kind_is_tried_at_every_point_before_any_point_is_passed_again():
+    agenda = _Agenda()
+    agenda.add({"a": 5, "b": 1})
+    kinds = "crash", "partition", "pause", "freeze"
+    expected = [f"{kind} {point} #1" for kind in kinds for point in "ab"] + [f"{kind} a #2" for kind in kinds]
+    assert [str(*agenda.pop()) for _ in range(len(agenda))] == expected
+
+
+def test_pairs_of_faults_do_not_crowd_out_single_ones():
+    agenda = _Agenda()
+    agenda.add({"a": 1})
+    agenda.add(dict.fromkeys("bcdefg", 1), after=agenda.pop())
+    assert [len(agenda.pop()) for _ in range(6)] == [1, 2, 1, 2, 1, 2]
+
+
+def with_work(check):
+    async def test(cluster):
+        done = []
+        await cluster.run("a", work, done)
+        await trio.sleep(1)
+        await check(done)
+
+    return test
+
+
+def test_a_test_passes_if_it_survives_and_the_summary_counts_what_was_left():
+    async def check(done):
+        assert "second" in done
+
+    search = explore(with_work(check), 3)
+    assert (search.failure, search.no_verdict) == (None, "")
+    assert search.summary() == ["3 of 3 faults survived", "5 more were left: raise --swimring-explore-faults"]
+
+
+def test_the_first_failure_ends_the_search_and_names_its_line():
+    async def check(done):
+        assert done == ["first", "second"]
+
+    assert explore(with_work(check)).summary() == [
+        f"fails with a crash at test_exploration.py:{work.__code__.co_firstlineno + 3}",
+        "to see it again: --swimring-fault 'crash at work+3 #1'",
+    ]
+
+
+def test_a_point_of_recovery_gets_a_second_fault():
+    async def program(disk):
+        await trio.sleep(0.01)
+        if disk.pop("has paid", False):
+            await trio.sleep(0.01)
+        else:
+            disk["payments"] += 1
+        disk["has paid"] = True
+        await trio.sleep_forever()
+
+    async def test(cluster):
+        disk = {"payments": 0}
+        await cluster.run("a", program, disk)
+        await trio.sleep(1)
+        assert disk["payments"] == 1
+
+    assert [*map(str, explore(test).failure.trial.faults)] == ["crash at program+7 #1", "crash at program+3 #1"]
+
+
+@pytest.mark.parametrize(("recovers_in", "verdict"), [(30, "1 of 1 faults survived"), (50, "fails with a crash")])
+def test_a_program_has_45_seconds_to_recover(recovers_in, verdict):
+    async def program(done):
+        await trio.sleep(recovers_in if done else 0.01)
+        await work(done)
+
+    async def test(cluster):
+        done = []
+        await cluster.run("a", program, done)
+        await trio.sleep(0.001)
+        done.append("has begun")
+        await trio.sleep(1)
+        assert "second" in done
+
+    assert verdict in summary_of(test)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_bug"),
+    [
+        (ConnectionResetError(), False),
+        (trio.TooSlowError(), False),
+        (httpx.ReadError(""), False),
+        (HandlerFailed(type_name="httpx.ReadError", message=""), False),
+        (KeyError(), True),
+        (InvariantBroken("rule", 0, []), True),
+        (ExceptionGroup("", [OSError(), AssertionError()]), True),
+    ],
+)
+def test_an_error_that_only_reports_the_fault_leaves_a_trial_undecided(error, is_bug):
+    async def check(done):
+        if len(done) > 2:
+            raise error
+
+    search = explore(with_work(check), 1)
+    assert (search.failure is not None, not search.no_verdict) == (is_bug, is_bug)
+
+
+@pytest.mark.parametrize("mistake", [NameError, UnboundLocalError, AttributeError, TypeError, AssertionError])
+def test_an_error_of_programming_in_a_handler_is_a_failure(mistake):
+    async def test(cluster):
+        app = Service("shop")
+        attempts = []
+
+        @app.on("order", idempotent=True)
+        async def order(request: Request) -> None:
+            if attempts:
+                raise mistake
+            attempts.append(request.key)
+            await trio.sleep(0.01)
+
+        await (await start(cluster, app)).call(order, "a")
+
+    assert "fails with a crash" in summary_of(test)
+
+
+def test_a_test_that_fails_from_a_longer_sleep_is_undecided():
+    async def check(done):
+        assert trio.current_time() < 2
+
+    assert "1 undecided, because the test fails, but it does so from the delay alone" in summary_of(with_work(check))
+
+
+@pytest.mark.parametrize("late", ["request", "answer"])
+def test_a_test_that_fails_from_a_late_request_or_answer_is_undecided(late):
+    async def test(cluster):
+        app = Service("clock")
+        times = []
+
+        @app.on("stamp", idempotent=True)
+        async def stamp(request: Request) -> None:
+            times.append(trio.current_time())
+            await trio.sleep(0.01)
+
+        node = await start(cluster, app)
+        began = trio.current_time()
+        await node.call(stamp, "a")
+        assert (times[-1] - began if late == "request" else trio.current_time() - times[0]) < 0.2
+
+    assert "from the delay alone" in summary_of(test)
+
+
+@pytest.mark.parametrize(
+    ("keys", "kind", "need_not_survive"),
+    [
+        ({}, "crash", True),
+        ({"replicas": 1}, "crash", False),
+        ({"replicas": 1, "sync": False}, "freeze", True),
+        ({"replicas": 1}, "partition", True),
+        ({"replicas": 1}, "pause", True),
+        ({"durable": True}, "partition", False),
+    ],
+)
+def test_keys_in_memory_have_to_survive_only_as_many_kills_as_they_have_copies(keys, kind, need_not_survive):
+    app, add = counter(keys, idempotent=True)
+
+    async def test(cluster):
+        await (await start(cluster, app, count=2)).call(add, "a")
+        assert not cluster.history.faults
+
+    search = Search(partial(errors_of, test), most_trials=1)
+    search._try(Trial(faults=(PointFault(kind, "at the answer of counter add", 1),)))
+    assert (search.failure is None) == need_not_survive == ("keys in memory" in "".join(search._undecided))
+
+
+def test_a_trial_that_hangs_is_undecided():
+    async def check(done):
+        await trio.sleep(1_000 if len(done) > 2 else 0)
+
+    assert "1 undecided, because the test hangs for 180 s" in summary_of(with_work(check))
+
+
+def test_a_trial_that_misses_its_point_is_undecided():
+    programs = [work, work]
+
+    async def test(cluster):
+        if programs:
+            await cluster.run("a", programs.pop(), [])
+        await trio.sleep(1)
+
+    assert "1 undecided, because the test does not reach the point again" in summary_of(test)
+
+
+def test_a_fault_as_the_test_ends_does_not_count():
+    async def test(cluster):
+        await cluster.run("a", work, [])
+        with trio.move_on_after(0.05):
+            await trio.sleep_forever()
+
+    assert explore(test).no_verdict == "no fault falls before its end"
+
+
+def test_a_test_without_points_has_no_verdict():
+    assert explore(lambda cluster: trio.sleep(1)).no_verdict == "no fault falls before its end"
+
+
+@pytest.mark.parametrize("fault", [lambda cluster: cluster.loss(0.1), lambda cluster: cluster.network.loss(0.1)])
+def test_a_test_with_faults_of_its_own_is_not_explored(fault):
+    async def test(cluster):
+        with fault(cluster):
+            await trio.sleep(1)
+
+    assert "faults of its own" in explore(test).no_verdict
+
+
+# -------------------------------------------------------------------------------------------------------- planted bugs
+
+PLANTED = {
+    "no point at answers": (
+        FaultPoints.answered, "self._reach(", "(",
+        test_a_handler_without_await_has_points_at_its_commit_and_its_answer,
+    ),
+    "a walk that stops at generators": (
+        FaultPoints._lines_of, "origin = origin_of(",
+        "if frame.f_code.co_flags & 0x200: break\n        origin = origin_of(",
+        partial(test_points_are_named_by_lines_within_functions_also_in_generators, True),
+    ),
+    "a new id for a repeated call": (
+        _PatientRouter.request_once, " or self._calls.new_id()", "",
+        test_the_repetitions_of_a_call_with_once_share_one_id,
+    ),
+    "a plain call is repeated": (
+        PatientCalls._repeat, "not may_have_run", "True",
+        test_a_plain_call_that_may_have_run_is_not_repeated,
+    ),
+    "no control run": (
+        Search._why_undecided, "(False, True)", "()",
+        test_a_test_that_fails_from_a_longer_sleep_is_undecided,
+    ),
+    "no wait for the rings": (
+        ExploredCluster._wait_for_rings, "if one.running", "if False",
+        test_the_extra_member_knows_the_rings_when_start_returns,
+    ),
+    "a pass without trials": (
+        Search.run, "<= self._counted", "< self._counted",
+        test_a_test_without_points_has_no_verdict,
+    ),
+    "a changed trace of a plain test": (
+        FaultPoints._reach, "self.passed[point] += 1", "self.passed[point] += 1; self._gate.hold(host, 0.01)",
+        test_watching_changes_no_run_and_a_plain_test_is_not_watched,
+    ),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_fails_its_test(bug, monkeypatch):
+    *change, test = PLANTED[bug]
+    plant(monkeypatch, *change)
+    with pytest.raises(AssertionError):
+        test()
+
+
+def test_an_extra_member_in_a_plain_test_is_noticed(monkeypatch):
+    planted = ContextVar("planted", default=partial(ExploredCluster, wrap_router=lambda router: router))
+    monkeypatch.setattr(sim_cluster, "create_cluster", planted)
+    with pytest.RaisesGroup(AssertionError, flatten_subgroups=True):
+        test_watching_changes_no_run_and_a_plain_test_is_not_watched()
