@@ -1,5 +1,6 @@
 """The rules of an exploration, on programs that are as small as each rule allows. Bugs are planted at the end."""
 
+# ruff: noqa: ASYNC105 - a lambda returns the sleep, and its caller awaits it
 import shlex
 from contextlib import nullcontext
 from contextvars import ContextVar
@@ -11,7 +12,7 @@ import pytest
 import trio
 from trio import sleep as imported_sleep
 
-from swimring import CallError, HandlerFailed, Request, Service, Unreachable, issue_certificate
+from swimring import HandlerFailed, Request, Service, Unreachable, issue_certificate
 from swimring.calls import OutgoingCall
 from swimring.errors import ConfigError
 from swimring.testing import InvariantBroken, dice, open_sim_cluster, run_simulation
@@ -25,7 +26,6 @@ from swimring.testing.plugin import _leaves
 from swimring.testing.runtime import fault_points
 from swimring.testing.runtime.fault_points import FaultPoints
 from tests.support.suite.planted_source import plant
-from tests.support.suite.pytest_process import ROOT
 
 
 def errors_of(test, run):
@@ -126,7 +126,7 @@ def test_a_program_passes_no_point_before_it_has_started():
     async def test(cluster):
         await (await cluster.run("a", program)).wait()
 
-    assert [*replay(test)] == ["at program+4"]
+    assert [*replay(test)] == ["at program+4", "after program+4"]
 
 
 @pytest.mark.parametrize("kind", ["crash", "pause", "freeze"])
@@ -165,7 +165,7 @@ def test_watching_changes_no_run_and_a_plain_test_is_not_watched():
             assert trio.current_time() == began + 1
             assert sorted(member.name for member in node.members) == ["n1", "n2"]
             assert bool(cluster._points.passed) == is_watched
-        return cluster.network.trace.digest
+        return cluster.network.trace.digest, began
 
     assert run_simulation(main, False, seed=1) == run_simulation(main, True, seed=1)
 
@@ -255,7 +255,10 @@ def test_the_extra_member_knows_the_rings_when_start_returns():
 
 def test_each_call_has_the_certificate_of_its_node(tmp_path):
     access = tmp_path / "access.toml"
-    access.write_text((ROOT / "examples" / "mesh" / "access.toml").read_text())
+    access.write_text("""
+        identities = { counter = "spiffe://test.example/counter", guest = "spiffe://test.example/guest" }
+        services = { counter.run_by = "counter", guest.run_by = "guest" }
+    """)
     tls = {name: issue_certificate(name, access=access, folder=tmp_path) for name in ("counter", "guest")}
     app, add = counter(once=True)
 
@@ -264,13 +267,13 @@ def test_each_call_has_the_certificate_of_its_node(tmp_path):
         [guest] = await cluster.start(1, Service("guest"), tls=tls["guest"])
         await cluster.settled()
         assert await own.node.call(add, "a") == 1
-        with pytest.raises(CallError, match="guest may not call"):
+        with pytest.raises(PermissionError, match="guest may not call"):
             await guest.node.call(add, "a")
 
     replay(test, "crash after a commit of counter #1")
 
 
-@pytest.mark.parametrize("sleep", [lambda seconds: trio.sleep(seconds), imported_sleep, anyio.sleep])  # noqa: PLW0108, ASYNC105
+@pytest.mark.parametrize("sleep", [lambda seconds: trio.sleep(seconds), imported_sleep, anyio.sleep])  # noqa: PLW0108
 def test_sleeps_of_the_test_last_until_after_the_fault_and_its_handshakes_do_not(sleep):
     async def test(cluster):
         done = []
@@ -459,6 +462,18 @@ def test_keys_in_memory_have_to_survive_only_as_many_kills_as_they_have_copies(k
     assert (search.failure is None) == need_not_survive == ("keys in memory" in "".join(search._undecided))
 
 
+def test_a_trial_that_kills_a_program_whose_result_the_test_needs_is_undecided():
+    async def client():
+        await trio.sleep(1)
+        await trio.sleep(1)
+        return 7
+
+    async def test(cluster):
+        assert await (await cluster.run("a", client)).wait() == 7
+
+    assert "1 undecided, because the test ends with ChildProcessError" in summary_of(test)
+
+
 def test_a_trial_that_hangs_is_undecided():
     async def check(done):
         await trio.sleep(1_000 if len(done) > 2 else 0)
@@ -547,7 +562,7 @@ def test_a_planted_bug_fails_its_test(bug, monkeypatch):
 
 
 def test_an_extra_member_in_a_plain_test_is_noticed(monkeypatch):
-    planted = ContextVar("planted", default=partial(ExploredCluster, wrap_router=lambda router: router))
+    planted = ContextVar("planted", default=partial(ExploredCluster, wrap_router=lambda router: router))  # noqa: B039
     monkeypatch.setattr(sim_cluster, "create_cluster", planted)
     with pytest.RaisesGroup(AssertionError, flatten_subgroups=True):
         test_watching_changes_no_run_and_a_plain_test_is_not_watched()

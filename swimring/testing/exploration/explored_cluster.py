@@ -18,11 +18,12 @@ from swimring.testing.clusters.sim_cluster import RINGS_WITHIN, NodeSetup, SimCl
 from swimring.testing.runtime.task_gate import current_host
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Awaitable, Callable
 
     from swimring.node import Node
     from swimring.rpc.call_router import NodeRouter
     from swimring.service import Service
+    from swimring.testing.network.network import SimProcess
 
 _OF_ONE_NODE: Final = frozenset({"expect", "instruments", "state", "unix_socket"})
 """The settings of a node that its extra member does not share."""
@@ -47,7 +48,7 @@ class _ExploredNode(SimNode):
         # The test's tasks have no host, except those that a call has detached into the extra member.
         if member is None or not member.running or current_host() not in {None, member.name}:
             return own()
-        return self._cluster.wrap_router(member.node._get_router())
+        return self._cluster._wrap_router(member.node._get_router())
 
 
 class _ExtraMember(SimNode):
@@ -63,7 +64,9 @@ class ExploredCluster(SimCluster):
     def __init__(self, *args: Any, wrap_router: Callable[[NodeRouter], object], **settings: Any) -> None:
         """Send each call of the test by what ``wrap_router`` makes of the router of an extra member."""
         super().__init__(*args, **settings)
-        self.wrap_router = wrap_router
+        self._wrap_router = wrap_router
+        self.killed: list[str] = []
+        """The host of each kill by the exploration."""
         self._extra_members: dict[int, SimNode] = {}
 
     async def start(self, count: int, *services: Service, **settings: Any) -> list[SimNode]:
@@ -73,6 +76,23 @@ class ExploredCluster(SimCluster):
             await self._start_extra_member(started[0])
         await self._wait_for_rings()
         return started
+
+    async def run(self, host: str, function: Callable[..., Awaitable[Any]], *args: Any) -> SimProcess:
+        """Start a program as `SimCluster.run` does. Waiting for its result raises `ChildProcessError` after a kill.
+
+        Such a program is a part of the test, like a client. Its missing result would look like a bug.
+        """
+        process = await super().run(host, function, *args)
+        wait = process.wait
+
+        async def wait_for_result() -> Any:
+            result = await wait()
+            if host in self.killed:
+                raise ChildProcessError(f"the exploration has killed {host}, whose result the test needs")
+            return result
+
+        vars(process)["wait"] = wait_for_result
+        return process
 
     async def _start_extra_member(self, node: SimNode) -> None:
         settings = {name: value for name, value in node.setup.settings.items() if name not in _OF_ONE_NODE}

@@ -88,7 +88,7 @@ class TrialRun:
         unprotected: the services whose keys in memory need not survive the faults.
     """
 
-    cluster: SimCluster
+    cluster: ExploredCluster
     timetable: Timetable
     calls: PatientCalls
 
@@ -119,7 +119,9 @@ class TrialRun:
         )
         async with AsyncExitStack() as blocks:
             token = create_cluster.set(partial(ExploredCluster, wrap_router=self.calls.through))
-            self.cluster = cluster = await blocks.enter_async_context(open_sim_cluster(**settings))
+            cluster = await blocks.enter_async_context(open_sim_cluster(**settings))
+            assert isinstance(cluster, ExploredCluster)
+            self.cluster = cluster
             create_cluster.reset(token)
             blocks.enter_context(cluster._watching_points())
             trio.lowlevel.add_instrument(self.timetable)
@@ -139,12 +141,12 @@ class TrialRun:
 
     async def _inject(self, nursery: trio.Nursery) -> None:
         cluster = self.cluster
-        kills = 0
         for fault in self.trial.faults:
             host = await cluster._points.wait(partial(self._is_due, fault))
             self.began.append(trio.current_time())
-            kills += fault.kind in _KILLS
-            self.unprotected |= self._unprotected_on(host, fault.kind, kills)
+            if fault.kind in _KILLS:
+                cluster.killed.append(host)
+            self.unprotected |= self._unprotected_on(host, fault.kind)
             cluster.history.note_fault(f"{host} is {cluster._points.describe(fault.point)}")
             step = FaultStep(0, fault.kind, (host,), KINDS[fault.kind], isolates=True)
             nursery.start_soon(cluster._run_step, step, cluster._everyone())
@@ -153,13 +155,13 @@ class TrialRun:
     def _is_due(self, fault: PointFault, _host: str, point: str) -> bool:
         return point == fault.point and self.cluster._points.passed[point] >= fault.number
 
-    def _unprotected_on(self, host: str, kind: str, kills: int) -> set[str]:
+    def _unprotected_on(self, host: str, kind: str) -> set[str]:
         by_node = {node.name: node._copies_in_memory() for node in self.cluster.nodes}
         unprotected = set()
         for service, copies in by_node.pop(host, {}).items():
             others = sum(service in services for services in by_node.values())
             # In a partition or a pause, another node serves the same keys, and the writes of one side are lost.
-            may_lose = kills > min(copies, others) if kind in _KILLS else others > 0
+            may_lose = len(self.cluster.killed) > min(copies, others) if kind in _KILLS else others > 0
             if may_lose:
                 unprotected.add(service)
         return unprotected

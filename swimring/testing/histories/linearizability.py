@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from swimring._internal.await_frames import await_frames
 from swimring.errors import CallError, ConfigError
 from swimring.testing.runtime.killed_tasks import after_this_step, time_of_process
 from swimring.testing.runtime.task_gate import current_host
@@ -175,7 +176,7 @@ class _FirstCall:
         after_this_step(self._note_wait)
 
     def _note_wait(self) -> None:
-        self._has_waited, self._frame = True, _call_among(self._task.iter_await_frames())
+        self._has_waited, self._frame = True, _call_among(await_frames(self._task))
 
     def has_raised(self, error: CallError) -> bool:
         return not self._has_waited or self._frame is _call_among(traceback.walk_tb(error.__traceback__))

@@ -8,11 +8,12 @@ import os
 import sysconfig
 from dataclasses import dataclass, replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 from weakref import ReferenceType, WeakKeyDictionary, ref
 
 import trio
+
+from swimring._internal.await_frames import await_frames
 
 from .task_gate import acting_task, current_host, parent_host, this_thread
 
@@ -196,21 +197,6 @@ def find_waiting_call(primitive: str) -> CallSite | None:
             return found
         task = starter
     return None
-
-
-_DRIVERS: Final = {"run_in_steps": "running", "_releasing": "program"}
-"""Generators of swimring that resume a coroutine by hand, each with the variable that holds that coroutine."""
-
-
-def await_frames(task: trio.lowlevel.Task) -> list[tuple[FrameType, int]]:
-    """Return the frames in which ``task`` waits, the outermost first, each with its line."""
-    frames = list(task.iter_await_frames())  # unlike `cr_await`, this leads through async generators
-    inner = frames
-    while inner and (code := inner[-1][0].f_code).co_name in _DRIVERS and code.co_filename.startswith(_SWIMRING):
-        driven: Any = SimpleNamespace(coro=inner[-1][0].f_locals[_DRIVERS[code.co_name]])
-        inner = list(trio.lowlevel.Task.iter_await_frames(driven))
-        frames += inner
-    return frames
 
 
 def runs_code_of_user(task: trio.lowlevel.Task) -> bool:

@@ -19,7 +19,9 @@ from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
-from .call_sites import Origin, await_frames, origin_of
+from swimring._internal.await_frames import await_frames
+
+from .call_sites import Origin, origin_of
 from .task_gate import host_of
 
 if TYPE_CHECKING:

@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import trio
 
+from swimring._internal.await_frames import await_frames
+
 from .trio_internals import scheduler
 
 if TYPE_CHECKING:
@@ -143,7 +145,7 @@ class _HeldTasks(trio.abc.Instrument):
 
     def _end_start(self, task: trio.lowlevel.Task) -> None:
         """Let a living nursery close although ``task`` waits in its ``start``."""
-        for frame, _ in task.iter_await_frames():
+        for frame, _ in await_frames(task):
             if frame.f_code is trio.Nursery.start.__code__ and "old_nursery" in frame.f_locals:  # else it has not begun
                 nursery = frame.f_locals["self"]
                 if not is_killed(nursery.parent_task):

@@ -135,7 +135,8 @@ async def test_schedule(cluster):
     node = await start(cluster, jobs)
     await jobs.start(node, "report")
     await trio.sleep(1)
-    assert (await jobs.status(node, "report")).saved == "written"
+    status = await jobs.status(node, "report")
+    assert (status.running, status.last.error) == (None, "")
 
 
 async def test_workflows(cluster):

@@ -1,0 +1,71 @@
+"""Steps of `random_faults` wait for a point of their node."""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+import trio
+
+from swimring import Service
+from swimring.testing import FAULT_KINDS, FaultStep
+from swimring.testing.clusters.fault_plans import Plan, Scenario, plan_faults
+from swimring.testing.failures.reduction import Reduction
+
+
+async def tick(_node=None):
+    while True:
+        for _ in range(10):
+            await trio.sleep(0.02)
+            await trio.sleep(0.02)
+        await trio.sleep(0.001)
+
+
+async def fall_silent():
+    await trio.sleep(0.5)
+    await trio.sleep_forever()
+
+
+def hits(cluster):
+    return [fault.text for fault in cluster.history.faults if " is at " in fault.text]
+
+
+def test_drawn_steps_have_aims_which_their_text_and_a_reduction_keep_and_equality_ignores():
+    steps = plan_faults(["n1"], 60, kinds=FAULT_KINDS, at_most=1, seed=1)
+    assert all(step.aim for step in steps)
+    assert [(one.aim, one.isolates) for one in eval(repr(steps))] == [(one.aim, one.isolates) for one in steps]
+    assert steps == [replace(step, aim=0) for step in steps]
+    reduction = Reduction(lambda scenarios: [one if one.plans[0].steps else None for one in scenarios])
+    *_, last = reduction.of_scenario(Scenario((Plan(tuple(steps), 60),), ()))
+    assert [step.aim for step in last.plans[0].steps] == [steps[0].aim]
+
+
+async def test_a_rare_point_is_hit_as_often_as_a_frequent_one(cluster):
+    await cluster.run("a", tick)
+    await cluster.run_faults([FaultStep(number, "pause", ("a",), 0.01, aim=number) for number in range(1, 46)])
+    counts = Counter(hits(cluster))
+    assert (len(counts), counts.total()) == (3, 45)
+    assert min(counts.values()) >= 8
+
+
+@pytest.mark.parametrize(
+    ("aim", "following", "lasting", "expected"),
+    [(0, [], 20, (1, 3)), (7, [], 20, (3, 5)), (7, [], 4, (1.5, 3.5)), (7, [5], 20, (2, 4)), (7, [], 3, (2, 3))],
+)
+async def test_a_step_waits_in_vain_only_so_long_that_the_plan_keeps_its_length(
+    cluster, aim, following, lasting, expected
+):
+    await cluster.run("a", fall_silent)
+    steps = [FaultStep(1, "pause", ("a",), 2, aim=aim), *(FaultStep(at, "loss", ("a",), 1) for at in following)]
+    await cluster.run_faults(steps, lasting=lasting)
+    assert [(one.began, one.ended) for one in cluster.history.periods if one.kind == "pause"] == [expected]
+    assert trio.current_time() == lasting
+
+
+@pytest.mark.parametrize("durable", [True, False])
+async def test_no_step_is_aimed_while_any_node_has_keys_in_memory(cluster, durable):
+    app = Service("counter")
+    app.own_keys(int, durable=durable)
+    await cluster.start(1, beside=tick)
+    await cluster.start(1, app)
+    await cluster.run_faults([FaultStep(1, "pause", ("n1",), 0.1, aim=7)])
+    assert bool(hits(cluster)) == durable
