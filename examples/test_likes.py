@@ -1,4 +1,4 @@
-"""The test of README: ``pytest examples/test_likes.py``."""
+"""A crash under the service of README: ``pytest examples/test_likes.py``."""
 
 from examples.likes import app, like
 from swimring.testing import SimCluster

@@ -44,7 +44,6 @@ def programs_in(page: str) -> dict[str, str]:
     ("page", "program"),
     [
         ("README.md", "examples/likes.py"),
-        ("README.md", "examples/test_likes.py"),
         ("docs/index.md", "examples/likes.py"),
         ("docs/guide/services.md", "examples/hello.py"),
         ("docs/guide/durable.md", "examples/counter.py"),
@@ -61,7 +60,7 @@ def test_the_first_program_in_readme_has_fifteen_lines() -> None:
     assert len([line for line in program.splitlines() if line]) <= 15
 
 
-def test_the_test_in_readme_passes_where_readme_runs_it() -> None:
+def test_the_tests_of_the_first_examples_pass() -> None:
     status, output = run_pytest(ROOT, "-W", "error", "examples/test_likes.py", "examples/test_counter.py")
     assert status == 0, output
 

@@ -7,7 +7,7 @@ import pytest
 
 from swimring.testing.exploration import explorer
 from tests.support.suite.planted_source import plant
-from tests.support.suite.pytest_process import run_pytest
+from tests.support.suite.pytest_process import ROOT, run_pytest
 
 pytest_plugins = ["pytester"]
 
@@ -155,3 +155,9 @@ def test_a_failure_of_an_installed_product_under_xdist_repeats_in_a_new_process(
     status, second = run_pytest(tmp_path, *shlex.split(re.search(r"PYTHONHASHSEED=\d+ pytest (.*)", first)[1]))
     assert status == 1
     assert re.search("<Trace of .*", first)[0] in second
+
+
+def test_recipes_and_examples_survive_their_first_faults():
+    tests = "tests/simulation/recipes/test_plain_uses.py", "examples/shop/test_shop.py::test_a_purchase_is_paid_once"
+    status, output = run_pytest(ROOT, *tests, "--swimring-explore", "--swimring-explore-faults=3")
+    assert status == 0, output

@@ -30,7 +30,10 @@ if TYPE_CHECKING:
 
     from .timetable import Wait
 
-KINDS: Final = {"crash": 0.1, "partition": 15.0, "pause": 15.0, "freeze": 0.1}
+_DOWN_FOR: Final = 0.1
+_SILENT_FOR: Final = 15.0
+"""Seconds in which the other nodes declare a silent one dead, and take its keys."""
+KINDS: Final = {"crash": _DOWN_FOR, "partition": _SILENT_FOR, "pause": _SILENT_FOR, "freeze": _DOWN_FOR}
 """The kinds of faults with their seconds, in the order in which they are tried."""
 RECOVERS_WITHIN: Final = 45.0
 """Seconds after the end of a fault by which a sound program has caught up with its work."""
