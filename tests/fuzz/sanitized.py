@@ -12,8 +12,8 @@ import os
 import secrets
 import subprocess
 import sys
-import sysconfig
 from importlib.abc import MetaPathFinder
+from importlib.machinery import EXTENSION_SUFFIXES
 from importlib.util import spec_from_file_location
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -38,7 +38,7 @@ class SanitizedCodec(MetaPathFinder):
     """Finds the files that were compiled with the sanitizer."""
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        file = Path(os.environ[COMPILED], name.replace(".", "/") + sysconfig.get_config_var("EXT_SUFFIX"))
+        file = Path(os.environ[COMPILED], name.replace(".", "/") + EXTENSION_SUFFIXES[0])
         return spec_from_file_location(name, file) if name in MODULES else None
 
 

@@ -331,6 +331,7 @@ class Side:
             assert len(call.ends) == 1, call
             assert not (call.arrived and "refused" in call.ends)
         given_up = self.reset_here | self.other.reset_here | self.forgotten
+        given_up |= self.reset_there  # a session itself resets the streams whose offer has crossed its CANCEL
         for stream in self.out.keys() - given_up:
             assert self.out[stream].ended, stream
             assert self.out[stream].received == self.out[stream].sent

@@ -1,0 +1,172 @@
+"""The class of generated routes in FastAPI: it refuses pages of other sites, and chooses who answers a request.
+
+A small JSON request is answered by the `dependency_plan` of its route, inside all middleware. FastAPI answers the rest.
+
+Invariant: that choice is made before a dependency or a validator has run, so none of them runs twice.
+"""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Final
+from urllib.parse import urlsplit
+
+from fastapi import HTTPException, Request, Response
+from fastapi.exceptions import RequestValidationError
+from fastapi.routing import APIRoute
+from starlette.routing import Match
+
+from swimring.codec import read_json
+from swimring.errors import CallError, ConfigError, NodeClosed
+
+from .dependency_plan import plan_for
+from .handler_fields import mistake
+from .heavy_input import is_small
+from .json_types import ExactRequest
+from .problems import CallProblem, describe, mistakes
+from .request_bodies import LimitedBody
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+
+    from fastapi.requests import HTTPConnection
+    from starlette.types import Message, Receive, Scope, Send
+
+    from .result_route import ResultRoute
+
+_NO_JSON: Final = "the body is JSON: send Content-Type: application/json, as curl --json does"
+
+
+def read_origins(origins: Iterable[str]) -> frozenset[str]:
+    """Return ``origins`` as browsers send them, or raise a `ConfigError`."""
+    if isinstance(origins, str):
+        raise ConfigError("origins", origins, "give a list, even if it is one")
+    found = set()
+    for origin in origins:
+        parts = urlsplit(origin.lower())
+        if not (parts.scheme and parts.netloc) or parts.path.strip("/") or "*" in origin:
+            raise ConfigError("origins", origin, "scheme, host and port of a page, such as http://localhost:5173")
+        default_port = {"http": ":80", "https": ":443"}.get(parts.scheme, "")  # browsers leave it out
+        found.add(f"{parts.scheme}://{parts.netloc.removesuffix(default_port)}")
+    return frozenset(found)
+
+
+def check_site(connection: HTTPConnection, allowed: frozenset[str]) -> CallProblem | None:
+    """Return the refusal for a request that a page of another site has sent, with the cookies of this one."""
+    headers = connection.headers
+    site = headers.get("sec-fetch-site")
+    if site in {"same-origin", "none"}:
+        return None
+    origin = headers.get("origin", "").lower()
+    # Sec-Fetch-Site decides, since proxies change Host. WebSockets and plain HTTP off localhost lack it.
+    is_own = site is None and (not origin or origin.partition("://")[2] == headers.get("host", "").lower())
+    if is_own or origin in allowed:
+        return None
+    text = f"pages of {origin or 'other sites'} may not call this: see origins= of asgi.routes"
+    return CallProblem("PermissionError", 403, text, "permission_denied", maybe_executed=False)
+
+
+class CallRoute(APIRoute):
+    """Refuses what must not reach FastAPI, and answers the errors that it would answer badly."""
+
+    origins: frozenset[str]
+
+    @cached_property
+    def _call(self) -> ResultRoute:
+        """What answers a POST. FastAPI makes the routes itself, so this comes with the function of the route."""
+        call: ResultRoute = vars(self.endpoint)["call"]
+        return call
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        """Refuse most other paths at once. FastAPI asks each route in turn, and a service may have a hundred."""
+        return super().matches(scope) if self.path in scope["path"] else (Match.NONE, {})
+
+    async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a request, by the plan if that is possible."""
+        plan = plan_for(self, scope) if scope["method"] == "POST" and self.methods == {"POST"} else None
+        request = ExactRequest(scope, receive)
+        if plan is None or not _announces_small_json(request.headers) or check_site(request, self.origins) is not None:
+            return await super().handle(scope, receive, send)
+        try:
+            first = await receive()
+        except Exception as error:  # noqa: BLE001 - of a middleware; FastAPI decides the answer
+            return await super().handle(scope, _beginning_with(error, receive), send)
+        if (sent := _read_whole_object(first)) is None:
+            return await super().handle(scope, _beginning_with(first, receive), send)
+        request._body = first["body"]  # noqa: SLF001 - where Starlette keeps a body that was read
+        try:
+            response = await self._call.respond_by_plan(plan, request, sent)
+        except (RequestValidationError, CallError, NodeClosed) as error:
+            response = self._refuse(error)
+        return await response(scope, receive, send)
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        """Return the function for the requests that FastAPI answers."""
+        handle = super().get_route_handler()
+
+        async def respond(request: Request) -> Response:
+            body = LimitedBody(request)
+            request = ExactRequest(request.scope, body.receive)
+            if (problem := check_site(request, self.origins)) is not None:
+                return problem.to_response()
+            try:
+                if request.method == "POST" and not _is_json(request.headers) and await request.body():
+                    raise HTTPException(415, _NO_JSON)
+                return await handle(request)
+            except (RequestValidationError, CallError, NodeClosed) as error:
+                return self._refuse(error)
+            finally:
+                body.release()
+
+        return respond
+
+    def _refuse(self, error: Exception) -> Response:
+        """Answer the error of a call that a dependency has made. For wrong input, raise one that quotes none of it."""
+        if isinstance(error, RequestValidationError):
+            raise RequestValidationError(mistakes(self._with_missing_fields(error.errors()))) from None
+        problem = describe(error, self.path)
+        return CallProblem(problem.title, problem.status, problem.detail, problem.code, False).to_response()  # noqa: FBT003
+
+    def _with_missing_fields(self, found: Iterable[Mapping[str, Any]]) -> Iterator[Mapping[str, Any]]:
+        """Name the required fields of a missing body, of which FastAPI says only that it is missing."""
+        for one in found:
+            if (one["type"], tuple(one["loc"])) == ("missing", ("body",)):
+                yield from (mistake("body", name, one["msg"], "missing") for name in self._call.required)
+            else:
+                yield one
+
+
+def _announces_small_json(headers: Mapping[str, str]) -> bool:
+    size = headers.get("content-length", "0")
+    kind = headers.get("content-type", "").partition(";")[0]
+    return kind == "application/json" and size.isdecimal() and is_small(float(size))
+
+
+def _read_whole_object(message: Message) -> dict[str, Any] | None:
+    """Return the JSON object of a small body that is complete in its first message; None for any other body."""
+    body = message.get("body", b"")
+    if message.get("more_body") or not is_small(len(body)):
+        return None
+    try:
+        sent = read_json(body)
+    except (ValueError, RecursionError):
+        return None
+    return sent if type(sent) is dict else None
+
+
+def _beginning_with(first: Message | Exception, receive: Receive) -> Receive:
+    """Return ``receive`` with its first outcome put back."""
+    left = [first]
+
+    async def receive_again() -> Message:
+        message = left.pop() if left else await receive()
+        if isinstance(message, Exception):
+            raise message
+        return message
+
+    return receive_again
+
+
+def _is_json(headers: Mapping[str, str]) -> bool:
+    kind = headers.get("content-type", "").partition(";")[0].strip().lower()
+    return kind == "application/json" or (kind.startswith("application/") and kind.endswith("+json"))

@@ -1,0 +1,168 @@
+"""The route of a handler with one result: a POST with its fields as a JSON object."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from fastapi import Body, Request, Response
+from fastapi.exceptions import RequestValidationError
+from pydantic import TypeAdapter, ValidationError
+
+from swimring.calls import EncodedMessage
+from swimring.codec import json_form
+from swimring.errors import HandlerFailed, InvalidResult
+from swimring.service import (
+    Endpoint,
+    original_error,
+    raise_as_declared,
+)
+
+from .departures import CLIENT_LEFT
+from .handler_fields import HandlerFields, as_dependencies_set, parameter
+from .heavy_input import HeavyObject, convert
+from .json_types import JsonType
+from .problems import CallProblem, describe, invalid
+from .program_state import departures_of, in_trace, mesh
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from swimring.identity import Key
+    from swimring.service import TypedCaller
+
+    from .dependency_plan import DependencyPlan
+
+_MAX_NAME: Final = 255
+_NAMED: Final = "idempotency_key"
+"""The parameter through which a handler takes the name of a call, for the calls that it makes itself."""
+# The route reads these two itself: as parameters of FastAPI they would cost a tenth of a request.
+_KEY: Final[dict[str, Any]] = {
+    "name": "key",
+    "in": "query",
+    "description": "The call goes to the node that owns it.",
+    "schema": {"type": "string"},
+}
+_NAME_HEADER: Final = {
+    "name": "Idempotency-Key",
+    "in": "header",
+    "description": "Any unique text. The same request with the same text counts once within a minute.",
+    "schema": {"type": "string", "minLength": 1, "maxLength": _MAX_NAME},
+}
+
+
+class ResultRoute:
+    """Answers the requests for one handler with one result."""
+
+    def __init__(self, endpoint: Endpoint[..., Any], given: Mapping[str, Callable[..., Any]], within: float) -> None:
+        """Make `respond`, the function for FastAPI."""
+        self._endpoint, self._within = endpoint, within
+        self._fields = HandlerFields(endpoint, given, of_header=_NAMED)
+        self._passes_name = _NAMED in endpoint.signature.fields
+        self._takes_name = endpoint.once or self._passes_name
+        self._needs_key = endpoint.once or endpoint.shared
+        self.parameters: Final = [_KEY | {"required": self._needs_key}] * (not self._fields.gives_key)
+        self.parameters.extend([_NAME_HEADER] * self._takes_name)
+        self.result: Final = JsonType(endpoint.signature.result)
+        self._body_type = self._fields.as_one_type()
+
+        async def respond(request: Request, shared: Response, body: dict[str, Any], **arguments: Any) -> Response:
+            return as_dependencies_set(await self._respond(request, body, arguments), shared)
+
+        # With a parameter for each field, FastAPI would ignore unknown ones.
+        self.required: Final = [name for name, (_, is_required) in self._fields.of_client.items() if is_required]
+        body = parameter("body", Annotated[self._body_type, Body()], *(() if self.required else ({},)))
+        vars(respond)["call"] = self
+        self._fields.sign(respond, [parameter("request", Request), parameter("shared", Response), body])
+        self.respond: Final = respond
+
+    async def respond_by_plan(self, plan: DependencyPlan, request: Request, sent: dict[str, Any]) -> Response:
+        """Do what FastAPI does with `respond`. The login comes first, so no validator sees the body of a stranger."""
+        arguments, wrong = await plan.run(request)
+        try:
+            body = self._read_body(sent)
+        except RequestValidationError as error:
+            wrong += error.errors()
+        if wrong:
+            raise RequestValidationError(wrong)
+        return await self._respond(request, body, arguments)
+
+    async def _respond(self, request: Request, body: dict[str, Any], arguments: dict[str, Any]) -> Response:
+        endpoint = self._endpoint
+        if is_heavy := type(body) is HeavyObject:
+            body = await convert(partial(self._read_body, body), runs_program_code=endpoint.runs_program_code)
+        if wrong := self._fields.check_query(request, self._fields.key_in_url) + self._fields.check_body(body):
+            raise RequestValidationError(wrong)
+        key, name = self._fields.read_key(request, arguments), request.headers.get("idempotency-key")
+        if (problem := self._check(key, name)) is not None:
+            return problem.to_response()
+        caller, fields = (await mesh(request)).within(self._within), body | self._fields.read_given(arguments)
+        departures = departures_of(request)
+        try:
+            if name is not None and self._takes_name:
+                sent = await request.json() if await request.body() else {}
+                naming = partial(self._name_with_content, name, sent, fields)
+                name = await convert(naming, runs_program_code=endpoint.runs_program_code) if is_heavy else naming()
+                caller = caller.repeated_as(name, compare_fields=False)
+                if self._passes_name:
+                    fields[_NAMED] = name
+            with in_trace(request), departures.cancelling(request.receive):
+                calling = self._call_heavy(caller, key, fields) if is_heavy else caller.call(endpoint, key, **fields)
+                result = await calling
+                return Response(self.result.write(result), media_type="application/json")
+        except Exception as error:  # noqa: BLE001 - each error of a call has an answer
+            problem = describe(error, endpoint)
+            if problem.status == 413 and endpoint.once and getattr(error, "key", None) == key:
+                problem = replace(problem, maybe_executed=False)  # the owner has undone all changes of the call
+            return problem.to_response(getattr(error, "retry_after", None))
+        return Response(status_code=CLIENT_LEFT)
+
+    @cached_property
+    def _body(self) -> TypeAdapter[dict[str, Any]]:
+        return TypeAdapter(self._body_type)
+
+    def _read_body(self, body: dict[str, Any]) -> dict[str, Any]:
+        """Check a body as FastAPI does."""
+        try:
+            return self._body.validate_python(dict(body), from_attributes=True)
+        except ValidationError as error:
+            raise RequestValidationError([{**one, "loc": ("body", *one["loc"])} for one in error.errors()]) from None
+
+    async def _call_heavy(self, caller: TypedCaller, key: Key | None, fields: Mapping[str, Any]) -> Any:
+        """Do what `TypedCaller.call` does, in stages."""
+        endpoint = self._endpoint
+        message = await convert(partial(endpoint.message, (), fields), runs_program_code=endpoint.runs_program_code)
+        encoded = await convert(partial(EncodedMessage, message | {"key": key}), runs_program_code=False)
+        try:
+            answer = await caller.request(encoded, idempotent=endpoint.idempotent, once=endpoint.once)
+        except Exception as error:
+            if isinstance(failed := original_error(error), HandlerFailed):
+                raise_as_declared(failed, endpoint.errors)
+            raise
+        try:
+            return endpoint.load_result(answer)
+        except InvalidResult as error:
+            caller._report_unreadable(encoded, error)  # noqa: SLF001 - programs have no use for it
+            raise
+
+    def _check(self, key: Key | None, name: str | None) -> CallProblem | None:
+        if key is None and self._needs_key:
+            return invalid("this handler has a state for each key: add ?key=NAME to the URL")
+        if name is not None and not (self._takes_name or self._endpoint.idempotent):
+            return invalid("Idempotency-Key: this handler has no once=True, so a repeated call would run again")
+        if name is not None and not 0 < len(name) <= _MAX_NAME:
+            return invalid(f"Idempotency-Key: from 1 to {_MAX_NAME} characters")
+        return None
+
+    def _name_with_content(self, name: str, sent: object, fields: Mapping[str, Any]) -> str:
+        """Return a name that differs for another body or user, so that no client gets the answer of another.
+
+        It follows from the JSON and not from the values, whose defaults may differ each time, as a new UUID does.
+        """
+        named = {_NAMED: name, **fields} if self._passes_name else fields
+        message = self._endpoint.message((), named) if self._fields.given else {}
+        given = {field: json_form(message[field]) for field in self._fields.given}
+        return hashlib.blake2b(json.dumps([name, sent, given], sort_keys=True).encode(), digest_size=16).hexdigest()
