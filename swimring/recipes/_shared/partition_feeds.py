@@ -16,6 +16,7 @@ import trio
 from swimring import HandlerFailed, LocalProtocolError, NodeClosed, SwimringError
 
 from .backoff import Backoff
+from .rights import is_lasting_refusal
 from .topic_filters import FilterTree, partitions_of
 from .topic_log import merge
 
@@ -244,6 +245,9 @@ class FeedHub(Generic[L]):
             except Exception as error:  # noqa: BLE001 - what middleware raises concerns the readers, not the node
                 if isinstance(error, HandlerFailed) or not isinstance(error, SwimringError):  # else the owner is lost
                     for log in (*feed.waiting, *feed.logs):
+                        log.fail(error)
+                elif is_lasting_refusal(error):  # readers that have begun go on when that node is gone
+                    for log in [one for one in feed.waiting if not one.ready.is_set()]:
                         log.fail(error)
                 if feed.known is not None:
                     backoff.reset()

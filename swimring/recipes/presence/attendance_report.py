@@ -11,6 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from swimring import ConnectionLost, HandlerFailed, NodeClosed, SwimringError
+from swimring.recipes._shared.rights import is_lasting_refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -62,6 +63,8 @@ class Report:
         self._failure: tuple[Exception, TracebackType | None] | None = None
         """Why nothing can be reported. Each raise adds to the traceback, and all blocks of a node may raise it."""
         self._failed = self._loop.event()
+        self._refusal: SwimringError | None = None
+        """Set while the other node is refused. That ends waits for a confirmation, but no block that has begun."""
 
     def put(self, entry: Entry) -> None:
         """Report a new entry, or another value of one."""
@@ -83,11 +86,15 @@ class Report:
         """
         await self._wait_settled()
         self.check()
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
 
     async def _wait_settled(self) -> None:
         puts = self._puts
         while self._failure is None and self._confirmed < puts:
             await self._news.wait()
+            if self._refusal is not None:
+                return
 
     async def end(self, entry: Entry) -> None:
         """Report that the block of an entry has ended; return when this is confirmed, or cannot be."""
@@ -121,10 +128,18 @@ class Report:
                 except SwimringError as error:  # the other node is lost or leaves
                     if not (self._is_patient or isinstance(error, ConnectionLost)):
                         raise
+                    if is_lasting_refusal(error):
+                        self._publish(refusal=error)
                 if self._entries:
                     await self._loop.sleep_until(self._loop.now() + self._backoff.next_pause())
         except Exception as error:  # noqa: BLE001 - it is raised in the blocks whose entries these are
             self.fail(error)
+
+    def _publish(self, *, refusal: SwimringError | None) -> None:
+        """Wake the tasks that wait for a confirmation."""
+        self._refusal = refusal
+        self._news.set()
+        self._news = self._loop.event()
 
     def fail(self, error: Exception) -> None:
         """Raise ``error`` in the blocks whose entries these are."""
@@ -154,6 +169,5 @@ class Report:
                 if entry.payload is None and self._entries[entry.id] is entry:
                     del self._entries[entry.id]
             self._confirmed = puts
-            news, self._news = self._news, self._loop.event()
-            news.set()
+            self._publish(refusal=None)
         await channel.result()

@@ -128,6 +128,17 @@ class Teams:
         (other := self.folder / "other.toml").write_text(f'identities.{name} = "{spiffe_id}"')
         return replace(issue_certificate(name, access=other, folder=self.folder, **options), access=None)
 
+    @allow("the nodes read their certificates from files")
+    def renew(self, name):
+        """Issue a certificate with the first id that the file has for ``name``."""
+        return issue_certificate(name, access=self.file, folder=self.folder)
+
+    @allow("the nodes read the file")
+    def with_file(self, tls, text):
+        """The settings of a process with a file of its own, which `write` does not change."""
+        (file := self.folder / f"own-{len(list(self.folder.iterdir()))}.toml").write_text(text)
+        return replace(tls, access=file)
+
 
 @pytest.fixture
 def teams(tmp_path):

@@ -1,0 +1,71 @@
+"""What recipes need to know about an access file.
+
+The name of a recipe's method is a right, which allows what the method returns and no more. Some methods are fastest
+with a command that shows more: ``statuses`` lists keys, and ``people`` reads a stream of changes. A caller without the
+right to that *wide* command asks a *narrow* handler, which does the same work on a node of the service.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from swimring import HandlerFailed, NoSuchHandler, ServiceDown
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Collection
+
+    from swimring import Caller, Request, Service
+
+T = TypeVar("T")
+
+FIND: Final = "swimring.find"
+
+
+def is_access_refusal(error: BaseException) -> bool:
+    """Return whether the access file of the called node has refused a call, so that no handler has run."""
+    failed = error if isinstance(error, HandlerFailed) else error.__cause__
+    if not isinstance(failed, HandlerFailed):
+        return False
+    return failed.type_name == "swimring.access.AccessRefused" and not failed.maybe_executed
+
+
+def is_lasting_refusal(error: BaseException) -> bool:
+    """Return whether a call needs a node that is refused, so that waiting does not help."""
+    return getattr(error, "_swimring_code", None) == "refused"
+
+
+def _rights(caller: Caller, service: str, *identity: str) -> frozenset[str] | None:
+    """Return the rights that the caller's own file lists; None on a node of the service."""
+    rights_in = getattr(getattr(caller, "origin", caller), "_rights_in", None)  # a program's own caller has neither
+    rights: frozenset[str] | None = frozenset() if rights_in is None else rights_in(service, *identity)
+    return rights
+
+
+def sender_lacks(request: Request, service: str, rights: Collection[str]) -> bool:
+    """Return whether the file limits the sender of ``request`` to other rights than these."""
+    listed = _rights(request.node, service, request.caller)
+    return bool(listed and listed.isdisjoint(rights))
+
+
+async def within_rights(
+    caller: Caller,
+    service: Service,
+    *,
+    wide: Callable[[], Awaitable[T]],
+    needs: Collection[str],
+    narrow: Callable[[], Awaitable[T]],
+) -> T:
+    """Return the result of ``wide``, or of ``narrow`` if the caller has none of the rights that ``wide`` ``needs``."""
+    listed = _rights(caller, service.name)
+    if not listed or not listed.isdisjoint(needs):
+        try:
+            return await wide()
+        except PermissionError as error:  # a caller without the file finds out only by the refusal
+            if listed is None or not is_access_refusal(error):  # the narrow handler would call itself
+                raise
+    try:
+        return await narrow()
+    except ServiceDown:
+        raise
+    except NoSuchHandler:  # a node of an earlier release, which may not enforce the file yet
+        return await wide()
