@@ -6,6 +6,7 @@ import ssl
 import stat
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
@@ -312,3 +313,10 @@ def test_long_names_with_the_same_beginning_get_different_subjects(tmp_path):
     issued = [issue_certificate(name, access=file, folder=tmp_path) for name in names]
     assert len({x509.load_pem_x509_certificate(one.cert.read_bytes()).subject for one in issued}) == len(names)
     assert Certificates(issued[-1]).access.me == names[-1]
+
+
+def test_first_uses_at_the_same_time_share_one_authority(folder):
+    names = ["orders", "inventory", "batch", "ops"] * 2
+    with ThreadPoolExecutor(len(names)) as threads:
+        issued = list(threads.map(lambda name: issue_certificate(name, access="access.toml", folder=folder), names))
+    assert [Certificates(one).access.me for one in issued] == names

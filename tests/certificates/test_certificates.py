@@ -7,16 +7,21 @@ import dataclasses
 import logging
 import ssl
 import traceback
+from contextlib import suppress
+from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import trio
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
-from swimring.certificates import Certificates, TlsMode
+from swimring.certificates import Certificates, TlsMode, are_credentials_refused
 from swimring.errors import ConfigError
-from tests.support.access.certificate_authority import LONG_AGO, Authority
+from swimring.node.certificate_expiry import warn_of_expiry
+from tests.support.access.certificate_authority import LONG_AGO, Authority, sign, store
 
 
 def serial(certificates: Certificates) -> int:
@@ -153,3 +158,78 @@ def test_unusable_files_change_nothing_and_cause_one_warning(tmp_path: Path, cap
     with pytest.raises(ConfigError, match="no such file"):
         certificates.reload()
     assert serial(certificates) == serial(Certificates(other))
+
+
+def make_chain(folder, *, root_days=1000, intermediate_days=1000, trusts="intermediate"):
+    """Return the settings of production, and those of staging. Each has an intermediate authority below one root."""
+    root = sign("root", None, days=root_days, is_authority=True)
+    made = []
+    for name in ("production", "staging"):
+        intermediate = sign(name, root, days=intermediate_days, is_authority=True)
+        anchor = intermediate if (name, trusts) == ("production", "intermediate") else root
+        made.append(store(folder / name, [sign("node", intermediate, days=1000), intermediate], [anchor]))
+    return made
+
+
+def shake_hands(accepting, dialling):
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    sides = [Certificates(dialling).dialling(back, there, "host"), Certificates(accepting).accepting(there, back)]
+    for side in sides * 2:
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+
+
+def test_an_intermediate_authority_is_trusted_alone_and_admits_no_sister(tmp_path):
+    production, staging = make_chain(tmp_path)
+    shake_hands(production, production)
+    for sides in (production, staging), (staging, production):
+        with pytest.raises(ssl.SSLCertVerificationError) as refused:
+            shake_hands(*sides)
+        assert are_credentials_refused(refused.value)
+    shake_hands(*make_chain(tmp_path, trusts="root"))  # which is why the manual says to leave the root out
+
+
+@pytest.mark.parametrize(
+    ("chain", "expiring"),
+    [
+        ({"intermediate_days": 10}, ["production"]),
+        ({"intermediate_days": 10, "trusts": "root"}, ["production"]),
+        ({"root_days": 10, "trusts": "root"}, ["root"]),
+        ({"root_days": 10}, []),
+    ],
+)
+async def test_a_node_warns_of_the_earliest_end_in_its_chain(tmp_path, caplog, autojump_clock, chain, expiring):
+    certificates = Certificates(make_chain(tmp_path, **chain)[0])
+    issued = datetime.now(UTC).timestamp()
+    with trio.move_on_at(8.5 * 86_400):
+        await warn_of_expiry(certificates, SimpleNamespace(wall_ms=lambda: 1000 * (issued + trio.current_time())))
+    text = "the authority {!r} above the certificate of this node expires in 2.0 days: renew it"
+    assert caplog.messages == [text.format(name) for name in expiring]
+
+
+def test_files_that_could_not_be_used_are_tried_again_without_a_change_or_a_further_warning(tmp_path, caplog):
+    authority = Authority(tmp_path)
+    certificates = Certificates(authority.issue())
+    first = serial(certificates)
+    key = Path(authority.issue().key)
+    key.chmod(0o666)
+    assert serial(certificates) == serial(certificates) == first
+    key.chmod(0o600)  # as the passing of time, this changes neither size nor time of the file
+    assert serial(certificates) != first
+    assert [one.event for one in caplog.records if one.levelno > logging.INFO] == ["certificates.refused"]
+
+
+def test_only_the_removal_of_an_authority_outdates_earlier_handshakes(tmp_path):
+    authority = Authority(tmp_path)
+    certificates = Certificates(authority.issue())
+    alone = authority.file.read_bytes()
+    first, _ = certificates.for_dialling("host")
+    authority.issue()
+    authority.trust_also(Authority(tmp_path, "other"))
+    second, _ = certificates.for_dialling("host")
+    authority.file.write_bytes(b"# a comment\r\n" + authority.file.read_bytes().replace(b"\n", b"\r\n"))
+    certificates.reload()
+    assert [certificates._why_outdated(one) for one in (first, second)] == ["", ""]
+    authority.file.write_bytes(alone)
+    certificates.reload()
+    assert [certificates._why_outdated(one) for one in (first, second)] == ["", "an authority was removed"]

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 FIND: Final = "swimring.find"
+_ACCESS_REFUSED: Final = "swimring.access.AccessRefused"
 
 
 def is_access_refusal(error: BaseException) -> bool:
@@ -26,7 +27,13 @@ def is_access_refusal(error: BaseException) -> bool:
     failed = error if isinstance(error, HandlerFailed) else error.__cause__
     if not isinstance(failed, HandlerFailed):
         return False
-    return failed.type_name == "swimring.access.AccessRefused" and not failed.maybe_executed
+    return failed.type_name == _ACCESS_REFUSED and not failed.maybe_executed
+
+
+def _lacks_right(error: PermissionError) -> bool:
+    """Return whether an access file has refused the call, or the search that the called node has passed on."""
+    passed_on = error.__cause__.remote_cause if isinstance(error.__cause__, HandlerFailed) else None
+    return is_access_refusal(error) or (passed_on is not None and passed_on.type_name == _ACCESS_REFUSED)
 
 
 def is_lasting_refusal(error: BaseException) -> bool:
@@ -61,7 +68,7 @@ async def within_rights(
         try:
             return await wide()
         except PermissionError as error:  # a caller without the file finds out only by the refusal
-            if listed is None or not is_access_refusal(error):  # the narrow handler would call itself
+            if listed is None or not _lacks_right(error):  # the narrow handler would call itself
                 raise
     try:
         return await narrow()

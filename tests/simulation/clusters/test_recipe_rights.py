@@ -6,14 +6,15 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from swimring import Request, Service, StateUnavailable, recipes
+from swimring import Request, Service, recipes
 from swimring.recipes import WorkflowRun
 from swimring.recipes.workflows.run_state import Waiter
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the fixture
 
-LONG = 2 * 3600
+LONG = 3700
+"""Seconds, more than the longest deadline of a call."""
 
 
 async def load(key: str) -> int:
@@ -24,7 +25,7 @@ def make_recipes():
     made = SimpleNamespace(
         cache=recipes.Cache("cache", int, load=load, fresh_for=1),
         values=recipes.KeyValue("values", int),
-        locks=recipes.Locks("locks"),
+        locks=recipes.Locks("locks", lease=90),
         room=recipes.Presence("room", str),
         registry=recipes.Registry("registry"),
         jobs=recipes.Schedule("jobs"),
@@ -179,7 +180,7 @@ BLOCKS = {
     "news": {"subscribe": subscribe, "listen": subscribe},
     "flows": {"watch": watch_run, "ship.result": result},
 }
-"""The methods that last. Each awaits ``trouble``, which returns a node of the service after the crashes and the wait."""
+"""The methods that last. Each awaits ``trouble``, which returns a node of the service after crashes and a wait."""
 
 
 def test_the_tables_have_each_method_that_takes_a_caller():
@@ -198,7 +199,7 @@ def allow(teams, name, rights, **others):
 
 
 @pytest.mark.parametrize("name", SERVICES)
-async def test_each_method_outlasts_crashes_and_hours_with_only_its_own_right(cluster, teams, caplog, name):
+async def test_each_method_outlasts_crashes_and_an_hour_with_only_its_own_right(cluster, teams, caplog, name):
     blocks = BLOCKS.get(name, {})
     holders = {f"only{number}": right for number, right in enumerate(blocks)}
     allow(teams, name, [], **holders)
@@ -229,7 +230,7 @@ async def test_each_method_outlasts_crashes_and_hours_with_only_its_own_right(cl
                 one.crash()
                 await call_each()
                 await one.restart()
-                await cluster.settled()
+                await trio.sleep(10)  # until it has its copies again
             await trio.sleep(LONG)
             await call_each()
             is_over.set()
@@ -269,16 +270,19 @@ async def test_a_narrow_right_returns_what_the_service_itself_gets(cluster, team
     match name:
         case "locks":
             async with R.locks.hold(owner, "k"):
-                return await compare()
+                await compare()
         case "registry":
             async with R.registry.announce(owner, "k", "host:1", tags={"role": "primary"}):
-                return await compare()
+                await compare()
         case "values":
             await R.values.put(owner, "k", 1)
+            await compare()
         case "flows":
             for number in range(101):  # more than a page
                 await R.ship.start(owner, number)
-    await compare()
+            await compare()
+        case "jobs":
+            await compare()
 
 
 WIDER = {
@@ -330,7 +334,7 @@ async def test_a_name_that_the_program_has_registered_means_only_that_handler(cl
     assert [await caller.call(one, "k") for one in handlers] == ["own"] * 2
     with pytest.raises(PermissionError):
         await scores.top(caller, "k", 1)
-    with pytest.raises((PermissionError, StateUnavailable), match="may not list"):
+    with pytest.raises(PermissionError, match="may not list"):
         await collect(scores.keys(caller))
 
 

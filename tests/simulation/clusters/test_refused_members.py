@@ -151,7 +151,9 @@ async def test_a_pause_and_the_collection_of_tombstones_end_beside_a_revoked_nod
         if text != revoking:  # correcting the file is enough for all keys to go on
             await values.put_many(node, dict.fromkeys(KEYS, 1))
             await values.delete_many(node, KEYS)
-    await owners[0].pause(3)
+    owners[0].pause()
+    await trio.sleep(3)
+    owners[0].resume()
     assert 0 not in [await outcome(node.call(get, key)) for key in KEYS]
     await trio.sleep(200)
     assert len(cluster.running) == 3
@@ -161,10 +163,10 @@ async def test_a_block_of_own_waits_for_the_eviction_and_raises_nothing(cluster,
     (owner,), revoked = await with_revoked(cluster, teams, 1, leaders := Service("leaders"))
     key = owned_by(owner.node, owner.name, service=leaders.name)[0]
     with trio.move_on_after(10) as waiting:
-        await enter(owner.node.own(key, service=leaders.name))
+        await enter(owner.node.own(key, int, service=leaders.name))
     assert waiting.cancelled_caught
     await owner.node.evict(revoked.name)
-    assert await outcome(enter(owner.node.own(key, service=leaders.name))) is None
+    assert await outcome(enter(owner.node.own(key, int, service=leaders.name))) is None
 
 
 async def test_no_block_of_a_recipe_waits_for_a_revoked_node(cluster, teams):
@@ -266,7 +268,7 @@ async def test_a_service_passes_to_another_identity_without_a_lost_key(cluster, 
     for old in owners:
         (new,) = await cluster.start(1, inventory, tls=teams["orders"])
         await cluster.settled()
-        await old.stop()
+        await old.drain()
     await reload_all(RUN_BY_ORDERS)
     assert {await new.node.call(get, key) for key in KEYS} == {7}
 

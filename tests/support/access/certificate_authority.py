@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
 import trustme
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from swimring.certificates import TlsSettings
 from swimring.testing import allow
@@ -41,3 +45,27 @@ class Authority:
         key.touch(mode=0o600)
         key.write_bytes(signed.private_key_pem.bytes())
         return TlsSettings(cert=cert, key=key, ca=settings.pop("ca", self.file), **settings)
+
+
+def sign(name, issuer, *, days, is_authority=False):
+    """Return a certificate and its key. ``issuer`` is such a pair, or None. trustme cannot date an authority."""
+    key = ec.generate_private_key(ec.SECP256R1())
+    subject = x509.Name.from_rfc4514_string(f"CN={name}")
+    signer, signing_key = (subject, key) if issuer is None else (issuer[0].subject, issuer[1])
+    begins = datetime.now(UTC) - timedelta(minutes=1)
+    builder = x509.CertificateBuilder(
+        signer, subject, key.public_key(), x509.random_serial_number(), begins, begins + timedelta(days)
+    )
+    builder = builder.add_extension(x509.BasicConstraints(is_authority, None), critical=True)
+    return builder.sign(signing_key, SHA256()), key
+
+
+def store(folder, chain, authorities):
+    """Write results of `sign` as cert-manager does, and return the settings that use them."""
+    folder.mkdir(exist_ok=True)
+    tls = TlsSettings(cert=folder / "tls.crt", key=folder / "tls.key", ca=folder / "ca.crt")
+    tls.key.touch(mode=0o600)
+    tls.key.write_bytes(chain[0][1].private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+    for file, signed in (tls.cert, chain), (tls.ca, authorities):
+        file.write_bytes(b"".join(one.public_bytes(Encoding.PEM) for one, _ in signed))
+    return tls
