@@ -65,14 +65,15 @@ class Deployment:
     def options(self, name):
         return [f"--tls-{part}={getattr(self.tls[name], part)}" for part in ("cert", "key", "ca", "access")]
 
-    async def reload(self, words, names=NODES):
-        """Send SIGHUP, and wait until each node has logged ``words`` once more."""
-        nodes = [self.nodes[name] for name in names]
-        for node in nodes:
-            node.said = ""
-            node.signal(signal.SIGHUP)
-        for node in nodes:
-            await node.wait_said(words)
+    async def reload(self, names=NODES):
+        """Send SIGHUP. A handshake then makes sure that each node has read its files."""
+        for name in names:
+            self.nodes[name].signal(signal.SIGHUP)
+            async with await self.connect(name):
+                pass
+
+    async def connect(self, name):
+        return connect(await self.nodes[name].wait_address(), tls=self.tls["ops"])
 
 
 class Load:
@@ -117,7 +118,7 @@ async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_
         seed = "127.0.0.1:1"
         for name in reversed(NODES):
             arguments = ["--name", name, "--listen", "127.0.0.1:0", "--join", seed, "--admin", "off"]
-            environ = {**environment(), "SWIMRING_SECRET": SECRET, "COLUMNS": "500"}
+            environ = {**environment(), "SWIMRING_SECRET": SECRET}
             files.nodes[name] = await stack.enter_async_context(
                 started("run", "tests.support.access.tally:app", *arguments, *files.options(name), environ=environ)
             )
@@ -131,31 +132,31 @@ async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_
             first_connections = set(mesh._pool._all)
 
             files.renew("v1", "old")
-            await files.reload("the certificates have changed: new")
+            await files.reload()
             await load.go_on()
             assert all(one.usable for one in first_connections)
 
             files.list_ids("v2", "v1")
-            await files.reload("the access file has changed")
+            await files.reload()
             files.renew("v2", "old")
-            await files.reload("the certificates have changed: new")
+            await files.reload()
             await load.wait_until(lambda: not any(one.usable for one in first_connections))
             await load.go_on()
             files.list_ids("v2")
-            await files.reload("the access file has changed")
+            await files.reload()
             await load.go_on()
 
             files.issue("ops", "v2", "next")
             files.trust("old", "next")
             files.trust("old", "next", file="both.pem")
-            await files.reload("the certificates have changed: new")
+            await files.reload()
             stale = replace(files.issue("ops", "v2", "old"), ca=tmp_path / "both.pem", access=None)
             async with connect(seed, tls=stale) as former_operator:
                 files.renew("v2", "next")
-                await files.reload("the certificates have changed: new")
+                await files.reload()
                 await former_operator.call(tally_of, "k")
                 files.trust("next")
-                await files.reload("the certificates have changed: new")
+                await files.reload()
                 await load.go_on()
                 with (
                     trio.fail_after(HANGS),
@@ -166,7 +167,7 @@ async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_
             assert load.errors == []
 
             files.list_ids("v2", without="n3")
-            await files.reload("the access file has changed", NODES[:2])
+            await files.reload(NODES[:2])
             await load.go_on()
             assert any("swimring evict n3" in str(error) for error in load.errors)
             load.is_stopped = True
@@ -175,6 +176,9 @@ async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_
         assert status == 0, err
         await files.nodes["n3"].wait_ended()
         await mesh.wait_gone("n3")
+        for name in NODES[:2]:
+            async with await files.connect(name) as view:
+                await view.wait_gone("n3")
         in_doubt = Counter(error.key for error in load.errors if error.maybe_executed)
         keys = {*load.acknowledged, *(error.key for error in load.errors)}
         for key, outcome in (await mesh.call_many(bump, keys)).items():
