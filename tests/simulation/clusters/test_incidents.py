@@ -1,0 +1,380 @@
+"""Each example alert fires in its incident, and none in a healthy cluster, judged by promtool on emitted metrics."""
+
+import functools
+import itertools
+import random
+import re
+import shutil
+from contextlib import suppress
+
+import pytest
+import trio
+
+from swimring import CallError, NodeView, Reminder, Request, Service, open_node
+from swimring.client import connect
+from swimring.recipes import Step, WorkflowRun, Workflows
+from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.monitoring.prometheus import RULES, Prometheus
+
+pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool: apt install prometheus")
+
+MINUTE = 60
+SITUATIONS = {}
+"""By name: the scenario, and all alerts that fire in it."""
+
+
+def situation(name, alerts="", **arguments):
+    def register(scenario):
+        SITUATIONS[name] = functools.partial(scenario, **arguments), set(alerts.split())
+        return scenario
+
+    return register
+
+
+# ------------------------------------------------------------------------------------------------------------- calls
+
+
+class SoldOut(Exception):
+    pass
+
+
+async def answer(rng):
+    await trio.sleep(0.05)
+    return 1
+
+
+async def bug(rng):
+    return 1 // 0
+
+
+async def key_error(rng):
+    return {}["price"]
+
+
+async def some_key_errors(rng):
+    return await (key_error if rng.random() < 0.4 else answer)(rng)
+
+
+async def sold_out(rng):
+    if rng.random() < 0.5:
+        raise rng.choice([SoldOut(), ExceptionGroup("all items", [SoldOut()])])
+    return 1
+
+
+async def hang(rng):
+    await trio.sleep_forever()
+
+
+async def unreadable(rng):
+    return "3 EUR"
+
+
+api = Service("shop", contract=True, errors=[SoldOut])
+
+
+@api.on("buy", idempotent=True)
+async def buy(request: Request) -> int: ...
+
+
+class Shop:
+    """A version of the service. A test deploys another one by setting ``behaviour``."""
+
+    def __init__(self, behaviour=answer, cmd="buy"):
+        self.behaviour = behaviour
+        self.app = Service("shop", errors=[SoldOut])
+        rng = random.Random(1)
+
+        @self.app.on(cmd, idempotent=True)
+        async def handle(request: Request) -> int | str:
+            return await self.behaviour(rng)
+
+
+async def keep_buying(caller, every=3, keys=(None, "tea", None, "rice", None, "salt")):
+    for key in itertools.cycle(keys):
+        with suppress(CallError, KeyError, SoldOut, ExceptionGroup, trio.TooSlowError, TimeoutError):
+            await caller.within(2).call(buy, key)
+        await trio.sleep(every)
+
+
+async def keep_buying_as_client(*arguments):
+    async with connect("n1:7979") as mesh:
+        await keep_buying(mesh, *arguments)
+
+
+async def start_caller(prometheus, tasks):
+    [caller] = await prometheus.start(1)
+    tasks.start_soon(keep_buying, caller.node)
+
+
+@situation("a bug everywhere", "CallsFail HandlersFail", new=bug)
+@situation("a bug everywhere, and clients call", "HandlersFail", new=bug, by_client=True)
+@situation("KeyError everywhere, and clients call", "ErrorsRise", new=key_error, by_client=True, after=13)
+@situation("handlers hang", "CallsFail HandlersFail HandlersTimeOut", new=hang)
+@situation("an unreadable result", "CallsFail", new=unreadable)
+@situation("half of the calls are sold out", new=sold_out, after=13)
+@situation("a steady 40 % of KeyError", old=some_key_errors, new=some_key_errors, by_client=True, after=16)
+@situation("a bug for one minute", new=bug, lasting=1)
+async def deploy(prometheus, tasks, *, new, old=answer, by_client=False, after=1, lasting=10):
+    shop = Shop(old)
+    await prometheus.start(2, shop.app)
+    if by_client:
+        tasks.start_soon(keep_buying_as_client)
+    else:
+        await start_caller(prometheus, tasks)
+    await trio.sleep(after * MINUTE)
+    shop.behaviour = new
+    await trio.sleep(lasting * MINUTE)
+    shop.behaviour = old
+    await trio.sleep((10 - lasting) * MINUTE)
+
+
+@situation("a bug in a canary of 1 %", "HandlersFail", new=bug, after=0)
+@situation("KeyError in a canary of 1 %", "ErrorsRise", new=key_error, after=13)
+async def canary(prometheus, tasks, *, new, after):
+    await prometheus.start(1, Shop().app, weight=99)
+    with trio.move_on_after(after * MINUTE):
+        await keep_buying_as_client(10)
+    await prometheus.start(1, Shop(new).app)
+    tasks.start_soon(keep_buying_as_client, 0.3, [None])
+    await trio.sleep(10 * MINUTE)
+
+
+@situation("a handler was removed", "CallsFail")
+async def removed_handler(prometheus, tasks):
+    await prometheus.start(1, Shop(cmd="purchase").app)
+    await start_caller(prometheus, tasks)
+    await trio.sleep(10 * MINUTE)
+
+
+@situation("callers cancel")
+async def cancellations(prometheus, tasks):
+    [node] = await prometheus.start(1, Shop(hang).app)
+    for _ in range(2 * MINUTE):
+        async with trio.open_nursery() as call:
+            call.start_soon(node.node.call, buy)
+            await trio.sleep(5)
+            call.cancel_scope.cancel()
+
+
+@situation("a health check fails", "ServiceWithdrawn")
+async def failing_check(prometheus, tasks):
+    app = Shop().app
+
+    @app.health_check(every=10)
+    async def is_well(node: NodeView) -> bool:
+        return node.name != "n1"
+
+    await prometheus.start(2, app)
+    await trio.sleep(13 * MINUTE)
+
+
+# ----------------------------------------------------------------------------------------------------------- members
+
+
+@situation("an idle cluster", crashes=0)
+@situation("one crash", crashes=1, is_idle=False)
+@situation("an idle service is gone", "ServiceWithoutNodes", crashes=2, minutes=4)
+@situation("no node is left to scrape", "ServiceWithoutNodes", crashes=3, minutes=3)
+async def crash(prometheus, tasks, *, crashes, is_idle=True, minutes=12):
+    nodes = [*await prometheus.start(2, Shop().app), *await prometheus.start(1)]
+    if not is_idle:
+        tasks.start_soon(keep_buying, nodes[-1].node)
+    await trio.sleep(1.5 * MINUTE)
+    for node in nodes[:crashes]:
+        node.crash()
+    await trio.sleep(minutes * MINUTE)
+
+
+@situation("a roll")
+async def roll(prometheus, tasks):
+    carts = Carts()
+    await start_caller(prometheus, tasks)
+    nodes = await prometheus.start(2, Shop().app, carts.app, join=["n1:7979"])
+    await carts.call(nodes[0], "fill", keys=10)
+    for _ in range(8):
+        await trio.sleep(70)
+        nodes += await prometheus.start(1, Shop().app, carts.app, join=["n1:7979"])
+        await nodes.pop(0).drain()
+
+
+@situation("a partition", "RingsDisagree SplitBrain")
+async def partition(prometheus, tasks):
+    first, *others = await prometheus.start(3, Shop().app)
+    with prometheus.cluster.partition(first, others):
+        await trio.sleep(7 * MINUTE)
+
+
+@situation("a member stalls in each minute", "MemberFlapping", stall=20, times=11, every=MINUTE)
+@situation("a loop is blocked in each second", "LoopLags", stall=0.6, times=4 * MINUTE, every=1)
+async def stalls(prometheus, tasks, *, stall, times, every):
+    node, _ = await prometheus.start(2, profile="lan")
+    for _ in range(times):
+        node.pause()
+        await trio.sleep(stall)
+        node.resume()
+        await trio.sleep(every - stall)
+
+
+async def run_stranger(network, host, *join):
+    settings = {"name": host, "listen": f"{host}:7979", "join": join, "profile": "wan", "insecure": True}
+    async with open_node(cluster="other", network=network.at(host), host=network.host(host), **settings):
+        await trio.sleep_forever()
+
+
+@situation("a node of another cluster tries to join", "StrangersKnock")
+async def stranger(prometheus, tasks):
+    await prometheus.start(1)
+    tasks.start_soon(run_stranger, prometheus.cluster.network, "stranger", "n1:7979")
+    await trio.sleep(15 * MINUTE)
+
+
+@situation("a node has the address of a dead member of another cluster")
+async def reused_address(prometheus, tasks):
+    network = prometheus.cluster.network
+    tasks.start_soon(run_stranger, network, "stranger")
+    await network.run("n1", run_stranger, network, "n1", "stranger:7979")
+    await trio.sleep(10)
+    network.crash("n1")
+    [node] = await prometheus.start(1)
+    await trio.sleep(20 * MINUTE)
+    assert node.node.statistics().gossip.refused["stream:cluster"] > 5
+
+
+# ------------------------------------------------------------------------------------------------------------- state
+
+
+class Carts:
+    def __init__(self, **options):
+        self.app = Service("carts")
+        self.keys = self.app.own_keys(bytes, **options)
+
+        @self.app.on("fill", once=True)
+        async def fill(request: Request, size: int = 1) -> None:
+            self.keys.of(request).state = bytes(size)
+
+        @self.app.on("delete")
+        async def delete(request: Request) -> None:
+            await self.keys.of(request).delete()
+
+        @self.app.on("hang")
+        async def hold_turn(request: Request) -> None:
+            await trio.sleep_forever()
+
+    async def call(self, node, cmd, keys=1, **fields):
+        for number in range(keys):
+            await node.node.request({"ns": "carts", "cmd": cmd, "key": f"cart {number}", **fields})
+
+
+@situation("states fill their memory", "StateMemoryFillsUp")
+async def full_memory(prometheus, tasks):
+    carts = Carts()
+    [node] = await prometheus.start(1, carts.app, state_memory=2**20)
+    await carts.call(node, "fill", keys=28, size=31_000)
+    await trio.sleep(7 * MINUTE)
+
+
+@situation("keys are deleted while a member is dead", "DeletedKeysPileUp")
+async def deletions(prometheus, tasks):
+    carts = Carts()
+    node, dead = await prometheus.start(2, carts.app, state_memory=2**20, join=["n1:7979"])
+    await carts.call(node, "fill", keys=200)
+    dead.freeze()
+    await prometheus.cluster.settled()
+    await carts.call(node, "delete", keys=200)
+    await trio.sleep(7 * MINUTE)
+
+
+@situation("a new node takes no connections", "HandOverStuck")
+async def stuck_hand_off(prometheus, tasks):
+    carts = Carts()
+    [node] = await prometheus.start(1, carts.app)
+    await carts.call(node, "fill", keys=5)
+    with prometheus.cluster.refuse(["n2"]):
+        await prometheus.start(1, carts.app)
+        await trio.sleep(13 * MINUTE)
+
+
+@situation("the database is away", "StorageDoesNotAnswer")
+async def storage_away(prometheus, tasks):
+    await prometheus.start(1, Carts(durable=True).app)
+    with prometheus.cluster.storage_away():
+        await trio.sleep(4 * MINUTE)
+
+
+@situation("a handler keeps the turn of its key", "TurnStuck", minutes=7)
+@situation("a handler has the turn of its key for four minutes", minutes=4)
+async def long_turn(prometheus, tasks, *, minutes):
+    carts = Carts()
+    [node] = await prometheus.start(1, carts.app)
+    with trio.move_on_after(minutes * MINUTE):
+        await carts.call(node, "hang")
+    await trio.sleep(3 * MINUTE)
+
+
+@situation("a reminder kills its nodes", "ReminderParked")
+async def deadly_reminder(prometheus, tasks):
+    carts = Carts(durable=True)
+
+    @carts.app.on("plan", once=True)
+    async def plan(request: Request) -> None:
+        await carts.keys.of(request).remind("expire", after=1)
+
+    @carts.keys.on_reminder("expire")
+    async def expire(request: Request, reminder: Reminder) -> None:
+        began.send_nowait(None)
+        await trio.sleep_forever()
+
+    began, attempts = trio.open_memory_channel(1)
+    [node] = await prometheus.start(1, carts.app)
+    await carts.call(node, "plan")
+    for _ in range(3):
+        await attempts.receive()
+        node.crash()
+        await node.restart()
+    await trio.sleep(2 * MINUTE)
+
+
+@situation("a step of a workflow has used up its tries", "RunStuck")
+async def stuck_run(prometheus, tasks):
+    flows = Workflows("flows", tries=1)
+
+    async def charge(step: Step) -> None:
+        raise TimeoutError("the bank is silent")
+
+    @flows.workflow("pay")
+    async def pay(run: WorkflowRun) -> None:
+        await run.step(charge)
+
+    [node] = await prometheus.start(1, flows)
+    await pay.start(node.node, "order")
+    await trio.sleep(2 * MINUTE)
+
+
+# --------------------------------------------------------------------------------------------------------- the tests
+
+
+def scraped(name):
+    async def main():
+        async with open_sim_cluster(rules=()) as cluster, trio.open_nursery() as tasks:
+            prometheus = Prometheus(cluster)
+            tasks.start_soon(prometheus.scrape)
+            await SITUATIONS[name][0](prometheus, tasks)
+            tasks.cancel_scope.cancel()
+        return prometheus
+
+    return run_simulation(main, seed=1, time_limit=30 * MINUTE)
+
+
+@pytest.mark.parametrize("name", SITUATIONS)
+def test_exactly_the_alerts_of_a_situation_fire(name, tmp_path):
+    assert scraped(name).fired(tmp_path) == SITUATIONS[name][1]
+
+
+def test_each_alert_has_an_incident():
+    tested = set().union(*(alerts for _, alerts in SITUATIONS.values()))
+    assert set(re.findall(r"alert: Swimring(\w+)", RULES)) == tested
+
+
+def test_a_sum_over_all_instances_would_miss_the_canary(tmp_path):
+    planted = RULES.replace("(job, instance, service)", "(job, service)")
+    assert scraped("a bug in a canary of 1 %").fired(tmp_path, planted) == set()
