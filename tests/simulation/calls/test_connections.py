@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
+from swimring.client import connect
 from swimring.errors import CallError, ConnectionLost, StreamLost
 from swimring.service import Request, Service
 from swimring.testing import run_simulation
@@ -307,3 +308,10 @@ def test_a_call_refused_by_a_leaving_peer_has_not_run(seed: int) -> None:
 
 def key_of(owner: SimNode, service: str = "ledger") -> str:
     return next(key for key in (f"k{n}" for n in range(1000)) if owner.node.owns(key, service=service))
+
+
+async def test_a_client_that_is_cancelled_before_it_connects_does_not_hang(cluster):
+    with trio.move_on_after(0) as scope:
+        async with connect("n1:7979"):
+            pass
+    assert scope.cancelled_caught
