@@ -1,6 +1,6 @@
 """Count the bytecodes of a plain call, on both sides, beside release 0.5: ``python -m benchmarks.call_bytecodes``.
 
-Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
+All nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. Both versions use the codec in Python, or the one in C would hide a part of the work.
 """
 
@@ -12,6 +12,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from contextlib import AsyncExitStack
 from pathlib import Path
 
 import trio
@@ -56,14 +57,20 @@ async def count() -> dict[str, int]:
         open_node(app, name="a", join=["127.0.0.1:1"], **settings) as first,
         open_node(app, name="b", join=[first.me.address], **settings),
         open_node(name="c", cluster="echo", join=[first.me.address], **settings) as node,
+        AsyncExitStack() as further,
     ):
         await node.wait_ring("echo", nodes=2)
         message = {"ns": "echo", "cmd": "echo", "key": "k", "text": "hello"}
-        return {
+        counts = {
             "typed call": await fewest_bytecodes(lambda: node.call(echo, "k", "hello")),
             "request": await fewest_bytecodes(lambda: node.request(message)),
-            "typed call without a key": await fewest_bytecodes(lambda: node.call(echo, None, "hello")),
         }
+        for size in range(3, 31):
+            await further.enter_async_context(open_node(app, name=f"n{size}", join=[first.me.address], **settings))
+            if size in {3, 30}:
+                await node.wait_ring("echo", nodes=size)
+                counts[f"without a key, {size} nodes"] = await fewest_bytecodes(lambda: node.call(echo, None, "hello"))
+        return counts
 
 
 def counts_of(source: Path) -> dict[str, int]:

@@ -13,14 +13,17 @@ import json
 import os
 import subprocess
 import sys
+import tempfile
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 
-from benchmarks.rpc.installation import ROOT, pip_install, versions
+from benchmarks.rpc.installation import ROOT, last_release_in, pip_install, versions
 
 from .sides import CAPACITY, FAULTS
 
 SYSTEMS = ("swimring", "grpc", "uvicorn")
+RELEASED = "last release"
 LABELS = {"grpc": "grpcio, asyncio server"}
 PLOTTED = ("computes", "pool", "hot key")
 LOADS = (1, 3, 10)
@@ -29,11 +32,11 @@ PLOT = ROOT / "docs" / "images" / "overload.svg"
 
 
 @contextmanager
-def started(*arguments):
-    """Run a side during the block."""
+def started(*arguments, source):
+    """Run a side during the block, with the swimring in the folder ``source``."""
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     command = [sys.executable, str(Path(__file__).with_name("sides.py")), *map(str, arguments)]
-    environment["PYTHONPATH"] = str(ROOT)
+    environment["PYTHONPATH"] = str(source)
     with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as side:
         try:
             yield side
@@ -46,17 +49,19 @@ def result_of(caller, port):
     return json.loads(printed)
 
 
-def goodput(system, case, load):
-    with started("serve", system, case) as server, started("offer", system, case, load) as caller:
+def goodput(system, case, load, source):
+    start = partial(started, source=source)
+    with start("serve", system, case) as server, start("offer", system, case, load) as caller:
         return result_of(caller, server.stdout.readline())
 
 
-def failed_calls():
+def failed_calls(source):
+    start = partial(started, source=source)
     with ExitStack() as stack:
-        port = stack.enter_context(started("serve", "ward", "sick", 1)).stdout.readline()
+        port = stack.enter_context(start("serve", "ward", "sick", 1)).stdout.readline()
         for name in ("well", "sound"):
-            stack.enter_context(started("serve", "ward", name, int(port)))
-        return result_of(stack.enter_context(started("offer", "ward")), port)
+            stack.enter_context(start("serve", "ward", name, int(port)))
+        return result_of(stack.enter_context(start("offer", "ward")), port)
 
 
 def draw(found, path):
@@ -65,10 +70,10 @@ def draw(found, path):
 
     figure = Figure(figsize=(7.5, 2.7), layout="constrained")
     panels = figure.subplots(1, len(found), sharey=True, squeeze=False)[0]
-    styles = dict(zip(SYSTEMS, ("o-", "^-.", "x:"), strict=True))
+    styles = dict(zip((*SYSTEMS, RELEASED), ("o-", "^-.", "x:", "s--"), strict=True))
     for panel, (case, systems) in zip(panels, found.items(), strict=True):
         for system, values in systems.items():
-            color, places = f"C{SYSTEMS.index(system)}", [f"{load}x" for load in LOADS]
+            color, places = f"C{list(styles).index(system)}", [f"{load}x" for load in LOADS]
             panel.plot(places, values, styles[system], color=color, label=LABELS.get(system, system), clip_on=False)
         panel.set(title=case, ylim=(0, 100))
         panel.spines[["top", "right"]].set_visible(False)
@@ -79,32 +84,36 @@ def draw(found, path):
     print(f"\nthe plot is in {path}")
 
 
-def main():
+def main(folder):
     parser = argparse.ArgumentParser(prog="python -m benchmarks.overload", description=__doc__)
     parser.add_argument("--case", action="append", choices=[*CAPACITY, "sick node"], help="default: those of the plot")
-    parser.add_argument("--system", action="append", choices=SYSTEMS, help="only this; may be repeated")
+    parser.add_argument("--system", action="append", choices=[*SYSTEMS, RELEASED], help="only this; may be repeated")
     parser.add_argument("--plot", type=Path, help="where to draw; without other options, into the manual")
     asked = parser.parse_args()
     cases, systems = asked.case or PLOTTED, asked.system or SYSTEMS
     found = {case: {} for case in cases if case in CAPACITY}
-    if reason := pip_install(grpc="grpcio", uvicorn="uvicorn", matplotlib="matplotlib"):
-        sys.exit(f"the peers cannot be installed: {reason}")
-    print(f"{versions('grpcio', 'uvicorn')}\n")
+    sources = {"swimring": ROOT} | ({RELEASED: last_release_in(folder)} if RELEASED in systems else {})
+    if asked.plot or set(systems) - sources.keys():
+        if reason := pip_install(grpc="grpcio", uvicorn="uvicorn", matplotlib="matplotlib"):
+            sys.exit(f"the peers cannot be installed: {reason}")
+        print(f"{versions('grpcio', 'uvicorn')}\n")
     print(f"| goodput, % | system | {' | '.join(f'{load}x' for load in LOADS)} |\n|---|---|---:|---:|---:|")
     for case, measured in found.items():
         # The others have no keys to open.
-        for system in (one for one in systems if case != "new keys" or one == "swimring"):
-            values = measured[system] = [goodput(system, case, load) for load in LOADS]
+        for system in (one for one in systems if case != "new keys" or one in sources):
+            values = measured[system] = [goodput(system, case, load, sources.get(system, ROOT)) for load in LOADS]
             missed = f" below {TARGET} %" if system == "swimring" and min(values) < TARGET else ""
             print(f"| {case} | {system} | {' | '.join(f'{one:.0f}' for one in values)} |{missed}", flush=True)
     if "sick node" in cases:
         print(f"\n| failed calls, %, if one of three nodes | {' | '.join(FAULTS)} |\n|---|---:|---:|---:|")
-        values = failed_calls()
-        missed = f" above {MOST_FAILED} %" if max(values) >= MOST_FAILED else ""
-        print(f"| swimring | {' | '.join(f'{one:.1f}' for one in values)} |{missed}", flush=True)
+        for system, source in sources.items():
+            values = failed_calls(source)
+            missed = f" above {MOST_FAILED} %" if max(values) >= MOST_FAILED else ""
+            print(f"| {system} | {' | '.join(f'{one:.1f}' for one in values)} |{missed}", flush=True)
     if found and (asked.plot or not (asked.case or asked.system)):
         draw(found, asked.plot or PLOT)
 
 
 if __name__ == "__main__":
-    main()
+    with tempfile.TemporaryDirectory() as temporary:
+        main(temporary)

@@ -23,6 +23,7 @@ from swimring.asgi import heavy_input
 from swimring.calls import outgoing_call
 from swimring.codec import containers
 from swimring.node import request_handler
+from swimring.observe.metrics import Metrics
 from swimring.rpc import inbound_calls
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
@@ -134,6 +135,21 @@ async def test_each_stage_of_a_heavy_body_runs_in_a_thread(weigh, stages):
             assert (await web.post("/shop/points", {"value": POINTS})).json == POINTS
             # The route reads and writes, and the node of the handler reads. Those of the result follow.
             assert [*stages["convert"][:3], *stages["encode"]] == [in_thread] * 4
+
+
+@pytest.mark.parametrize("seconds", [math.inf, -1], ids=["light", "heavy"])
+async def test_a_result_that_the_route_cannot_read_counts_as_a_fault(weigh, seconds):
+    weigh(seconds)
+    contract, metrics = Service("shop", contract=True), Metrics()
+
+    @contract.on("points", idempotent=True)
+    async def points(request: Request, value: list[Point]) -> int: ...
+
+    program = FastAPI(lifespan=asgi.lifespan(make_service(), listen="127.0.0.1:0", expect=1, instruments=[metrics]))
+    program.include_router(asgi.routes(contract))
+    async with running_program(program) as web:
+        assert (await web.post("/shop/points", {"value": POINTS})).status == 500
+    assert b'errors_total{code="InvalidResult",kind="fault",service="shop",side="client"} 1.0' in metrics.text()
 
 
 async def test_a_heavy_message_of_a_websocket_is_read_in_a_thread(weigh, stages):

@@ -94,6 +94,15 @@ async def test_calls_are_counted_by_the_calling_service_and_the_rest_comes_from_
         ("orders", "search"): (1, 1),
     }
     assert [(one["cmd"], one["failed"]) for one in report["handlers"] if one["failed"]] == [("suggest", 1)]
+    assert not any(one["faults"] for one in report["arrows"]), "a misspelt service is an unclear error"
+    assert report["errors"]["n1"]["orders"] == {"handled": 7, "faults": 0, "unclear": 1}
+    assert all(one["resident_bytes"] for one in report["nodes"])
+
+
+@pytest.mark.parametrize(("kinds", "faults"), [({"faults": 1}, 1), ({}, 4)], ids=["today", "release 0.5"])
+def test_each_error_of_a_node_that_reports_no_kinds_counts_as_a_fault(kinds, faults):
+    row = {"caller": "orders", "ns": "inventory", "cmd": "reserve", "rate": 1.0, "calls": 9, "failed": 4, **kinds}
+    assert [one["faults"] for one in arrows_of([{"callers": [row]}], [])] == [faults]
 
 
 @pytest.mark.parametrize("error", [NoSuchHandler, NotOwner, Draining])

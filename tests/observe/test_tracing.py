@@ -15,6 +15,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from swimring.errors import HandlerFailed
 from swimring.instrument import Instrument, Span
 from swimring.mux import CallHeader, encode_fields
+from swimring.observe.metrics import Metrics
 from swimring.observe.tracing import MAX_METHODS, OTHER, Tracing
 from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork  # noqa: TC001
@@ -111,7 +112,7 @@ async def test_each_attempt_has_a_span_and_the_call_has_the_reason_of_the_retry(
 ) -> None:
     shop = Shop()
     with collecting() as collector:
-        instruments = [collector.tracing]
+        instruments = [collector.tracing, metrics := Metrics()]
         async with nodes_at(network, "ab", shop.service, instruments=instruments) as (a, _):
             async with node_at(network, "d", join=["a"], instruments=instruments) as asker:
                 await asker.wait_ring("shop", nodes=2)
@@ -122,6 +123,8 @@ async def test_each_attempt_has_a_span_and_the_call_has_the_reason_of_the_retry(
     call = collector.only("shop/where", SpanKind.INTERNAL)
     attempts = collector.spans("shop/where", SpanKind.CLIENT)
     assert [(one.attributes or {})["rpc.status_code"] for one in attempts] == ["Moved", "ok"]
+    assert not any("swimring.error.kind" in one.attributes for one in attempts), "a redirection has no kind"
+    assert b"swimring_errors_total{" not in metrics.text()
     assert [(one.attributes or {}).get("swimring.attempt") for one in attempts] == [None, 1]
     assert [one.status.status_code for one in attempts] == [StatusCode.ERROR, StatusCode.UNSET]
     assert {parent(one) for one in attempts} == {ident(call)}

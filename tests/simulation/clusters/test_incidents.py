@@ -128,7 +128,7 @@ async def deploy(prometheus, tasks, *, new, old=answer, by_client=False, after=1
     await trio.sleep((10 - lasting) * MINUTE)
 
 
-@situation("a bug in a canary of 1 %", "HandlersFail", new=bug, after=0)
+@situation("a bug in a canary of 1 %", "HandlersFail", new=bug, after=1)
 @situation("KeyError in a canary of 1 %", "ErrorsRise", new=key_error, after=13)
 async def canary(prometheus, tasks, *, new, after):
     await prometheus.start(1, Shop().app, weight=99)
@@ -284,14 +284,13 @@ async def deletions(prometheus, tasks):
     await trio.sleep(7 * MINUTE)
 
 
-@situation("a new node takes no connections", "HandOverStuck")
+@situation("a new node has no memory for its copies", "HandOverStuck StateMemoryFillsUp")
 async def stuck_hand_off(prometheus, tasks):
-    carts = Carts()
+    carts = Carts(replicas=1)
     [node] = await prometheus.start(1, carts.app)
-    await carts.call(node, "fill", keys=5)
-    with prometheus.cluster.refuse(["n2"]):
-        await prometheus.start(1, carts.app)
-        await trio.sleep(13 * MINUTE)
+    await carts.call(node, "fill", keys=50, size=31_000)
+    await prometheus.start(1, carts.app, state_memory=2**20)
+    await trio.sleep(22 * MINUTE)
 
 
 @situation("the database is away", "StorageDoesNotAnswer")
