@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.state import stuck_shop
 from tests.support.suite.hanging import HANGS
@@ -38,11 +39,20 @@ async def test_each_parked_reminder_stays_stored_and_runs_after_the_roll(each_re
     async def write(node, key):
         assert (await swimring(node, f"call inventory order --key {key} deadly_while=x name=late after=9999"))[0] == 0
 
+    async def restart_through(receiver, *, owner):
+        """Only the release of the owner decides whether a key can be restarted."""
+        async with connect(await receiver.wait_address()) as mesh:
+            while not (keys := [key for key in range(200) if mesh.lookup(key).name == owner]):
+                await mesh.wait_changed(mesh.members)
+        _, _, err = await swimring(receiver, f"state restart inventory {keys[0]}")
+        assert ("the key has no state" if owner == "new" else ": old runs an earlier release") in err
+
     async def roll(node, version, name):
         successor = await node_of(version, name, await node.wait_address())
         status, _, err = await swimring(successor, "calls --parked")
         assert (status, err.count("\n"), "from old: --parked needs release 0.6" in err) == (1, 1, True)
         assert (await swimring(successor, "calls inventory"))[::2] == (0, "")
+        await restart_through(node, owner=name)
         node.signal(signal.SIGTERM)
         await node.wait_ended()
         return successor
