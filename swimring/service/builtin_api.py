@@ -126,7 +126,7 @@ class NodeReport(TypedDict, total=False):
     calling: int
     handling: int
     hand_off: KeysLeft
-    gauges: dict[str, dict[str, float]]
+    gauges: dict[str, dict[str, int | float]]
     suspicions: list[dict[str, Any]]
     datagram_budget: int
     access: dict[str, bool]

@@ -71,3 +71,11 @@ async def test_a_node_without_the_service_asks_the_next_member_when_the_first_ha
     else:
         search = {"where": {"city": "Oslo"}, "order": "", "start": None, "stop": None}
         assert b"Oslo" in (await front.node.call(builtin_api.plan_search, None, "shelves", **search)).first
+
+
+def test_a_gauge_that_counts_stays_a_whole_number():
+    class Mean(float):  # as those of numpy
+        pass
+
+    sent = builtin_api.statistics.dump_result({"gauges": {"app": {"rooms": 3, "mean": Mean(2)}}})
+    assert str(builtin_api.statistics.load_result(sent)["gauges"]) == "{'app': {'rooms': 3, 'mean': 2.0}}"

@@ -76,7 +76,7 @@ class NodeReport(typing.TypedDict):
     calling: typing.NotRequired[int]
     handling: typing.NotRequired[int]
     hand_off: typing.NotRequired[KeysLeft]
-    gauges: typing.NotRequired[dict[str, dict[str, float]]]
+    gauges: typing.NotRequired[dict[str, dict[str, int | float]]]
     suspicions: typing.NotRequired[list[dict[str, typing.Any]]]
     datagram_budget: typing.NotRequired[int]
     access: typing.NotRequired[dict[str, bool]]
