@@ -23,6 +23,10 @@ PAGE = Path(__file__).parents[2] / "docs" / "reference" / "command-line.md"
 TESTS = Path(__file__).parents[1]
 ONE = {
     **dict.fromkeys(
+        ("calls", "state restart"),
+        "integration/test_stuck_commands.py::test_a_mistake_or_a_missing_right_gives_one_line",
+    ),
+    **dict.fromkeys(
         ("config list", "config set", "config unset"),
         "integration/test_operating.py::test_a_setting_for_all_is_set_listed_and_unset",
     ),

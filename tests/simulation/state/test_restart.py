@@ -168,7 +168,7 @@ def test_a_restart(scenario, durable, seed):
     ("scenario", "function", "right", "wrong"),
     [
         (frees_a_key, Activation._cut_off, "not self.lease.is_restarted", "True"),
-        (pauses_a_reminder, Activation.give_up, "self._reminding.fail_running()", "pass"),
+        (pauses_a_reminder, Activation.end_soon, "self._reminding.fail_running", "None"),
         (pauses_a_reminder, KeyReminders._fail, "notes=notes", "notes=b''"),
         (spares_calls_that_arrive_meanwhile, LeaseTable.wait_open_while_owner, "self._reserved.get(state_key)", "None"),
     ],
