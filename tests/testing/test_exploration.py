@@ -451,7 +451,7 @@ def test_a_test_that_fails_from_a_late_request_or_answer_is_undecided(late):
     ],
 )
 def test_keys_in_memory_have_to_survive_only_as_many_kills_as_they_have_copies(keys, kind, need_not_survive):
-    app, add = counter(keys, idempotent=True)
+    app, add = counter(keys, once=True)
 
     async def test(cluster):
         await (await start(cluster, app, count=2)).call(add, "a")

@@ -233,7 +233,7 @@ def copies_in_memory(services: Iterable[Service], node: Node | None) -> dict[str
     copies: dict[str, int] = {}
     if node is not None and node._wiring.services is not None:
         services = node._wiring.services._services
-        copies = {copy.service: copy.replicas for copy in node.ownership.store}
+        copies = {copy.state_key[0]: copy.replicas for copy in node.ownership.store}
     for service in services:
         in_memory = [keys.options for keys in service.owned if not keys.options.durable]
         if in_memory:

@@ -29,7 +29,7 @@ from swimring.testing.clusters.sim_cluster import InvariantBroken, SimCluster
 from swimring.testing.histories.linearizability import NotLinearizable
 from swimring.testing.runtime.call_sites import Origin, origin_of
 
-from .trials import KINDS, RECOVERS_WITHIN, PointFault, Trial, TrialRun
+from .trials import KINDS, PointFault, Trial, TrialRun
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Mapping, Sequence
@@ -155,26 +155,25 @@ class Search:
 
     def _try(self, trial: Trial) -> TrialRun:
         """Run ``trial`` as often as its verdict needs, and record that verdict."""
-        for seconds in (USUALLY_RECOVERS_WITHIN, RECOVERS_WITHIN):
-            run = TrialRun(replace(trial, recovers_within=seconds))
+        run = TrialRun(replace(trial, recovers_within=USUALLY_RECOVERS_WITHIN))
+        errors = self._run_test(run)
+        if _has_failed(run, errors):
+            run = TrialRun(trial)
             errors = self._run_test(run)
-            has_failed = not run.missed and any(_shows_bug(error, run.cluster._points.packages) for error in errors)
-            if not has_failed:
-                break
-        if reason := self._why_undecided(run, errors, has_failed=has_failed):
+        if reason := self._why_undecided(run, errors):
             self._undecided.setdefault(reason, []).append(trial)
-        elif has_failed:
+        elif errors:
             self.failure = run
         elif _has_checked(run):
             self._survived += 1
         return run
 
-    def _why_undecided(self, run: TrialRun, errors: Sequence[BaseException], *, has_failed: bool) -> str:
+    def _why_undecided(self, run: TrialRun, errors: Sequence[BaseException]) -> str:
         if run.ended is None or run.missed:
             return "the test does not reach the point again"
         if run.ended >= run.trial.deadline:
             return f"the test hangs for {HANGS_AFTER:g} s"
-        if not has_failed:
+        if not _has_failed(run, errors):
             return f"the test ends with {type(errors[0]).__name__}" if errors else ""
         if run.unprotected:
             return f"the test fails, but keys in memory need not survive that ({', '.join(sorted(run.unprotected))})"
@@ -183,6 +182,10 @@ class Search:
             if self._run_test(TrialRun(control)):
                 return "the test fails, but it does so from the delay alone"
         return ""
+
+
+def _has_failed(run: TrialRun, errors: Sequence[BaseException]) -> bool:
+    return not run.missed and any(_shows_bug(error, run.cluster._points.packages) for error in errors)
 
 
 def _has_checked(run: TrialRun) -> bool:

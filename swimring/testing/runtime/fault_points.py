@@ -132,7 +132,7 @@ class FaultPoints(trio.abc.Instrument):
             self._error = error
 
     def _lines_of(self, task: trio.lowlevel.Task) -> Lines:
-        first = task.coro.cr_frame  # type: ignore[attr-defined]
+        first = task.coro.cr_frame
         # Most steps of a cluster are those of its gossip, which awaits no function of the user.
         if first is None or first.f_globals.get("__package__") == "swimring.gossip":
             return ()
