@@ -143,27 +143,30 @@ def test_an_excluded_field_reaches_programs_but_no_browser(kind):
 
 
 CONTAINERS = [("{}", "{}"), ("list[{}]", "[{}]"), ("dict[str, {}]", "{{'k': {}}}"), ("{} | None", "{}")]
-MARKS = [*["'shown'"] * 6, *["Field(exclude=True)"] * 4, "Field(exclude_if=bool)", "PlainSerializer(lambda _: '*')"]
+MARKS = [*["'shown'"] * 12, *["Field(exclude=True)"] * 6, "Field(exclude_if=bool)", "PlainSerializer(lambda _: '*')"]
 
 
 @st.composite
 def services(draw):
     """Draw the source of a service, whose lines with ``# new`` its released version lacks. Each value is unique."""
+    choose = draw(st.randoms(use_true_random=True)).choice  # evenly, so that few examples cover many mixtures
     classes = []
     hint, value = "str", "'VALUE1'"
-    for level in range(1, draw(st.integers(2, 4))):
-        around, filled = draw(st.sampled_from(CONTAINERS))
-        inner, old, new = (draw(st.sampled_from(MARKS)) for _ in range(3))
-        secret = draw(st.sampled_from(["str", "SecretStr"]))
+    depth = choose([1, 2, 3])
+    for level in range(1, depth + 1):
+        kinds = [kind for kind in HEADS if kind != "attrs" or level == depth]  # pydantic refuses it inside a model
+        around, filled = choose(CONTAINERS)
+        inner, old, new = (choose(MARKS) for _ in range(3))
+        secret = choose(["str", "SecretStr"])
         classes += [
-            draw(st.sampled_from(list(HEADS.values()))).format(f"C{level}"),
+            HEADS[choose(kinds)].format(f"C{level}"),
             f" inner: Annotated[{around.format(hint)}, {inner}]",
             f" old: Annotated[{secret}, {old}]",
             f" new: Annotated[str, {new}]  # new",
         ]
         hint = f"C{level}"
         value = f"{hint}(inner={filled.format(value)}, old={secret}('VALUE{level}1'), new='ADDED')"
-    if error := draw(st.sampled_from([None, None, *ERRORS.values()])):
+    if error := choose([None, None, *ERRORS.values()]):
         return "\n".join([*classes, "@app.error", error[0].format(hint), raising(f"Sold({value})")])
     return "\n".join([*classes, returning(hint, value)])
 
