@@ -47,6 +47,16 @@ def test_a_hidden_iterable_or_open_enum_is_neither_stored_nor_promised(hint, val
     assert "cached" not in contract_source(own.app) + str(description(own.get))
 
 
+def test_the_order_of_an_open_enum_counts_only_in_a_model():
+    own = program(
+        "class Status(Enum): OPEN = 'open'",
+        "@dataclass\nclass Plain: status: str | Status",
+        "class Model(BaseModel): status: str | Status",
+    )
+    loaded = [compile_validator(kind).load({"status": "open"}).status for kind in (own.Plain, own.Model)]
+    assert loaded == [own.Status.OPEN, "open"]
+
+
 def test_an_iterable_is_refused_as_the_field_of_a_model():
     with pytest.raises(ConfigError, match=r"Value\.rows.*a list"):
         program("class Value(BaseModel): rows: Iterable[int]", GET)

@@ -110,6 +110,7 @@ VALIDATED = {
         "(a)",
     ),
     "field": ("@dataclass\nclass Comment: text: Wrapped", "Comment", "value.text", TEXT, "(a)"),
+    "optional field": ("@dataclass\nclass Comment: text: Wrapped | int | None", "Comment", "value.text", TEXT, "(a)"),
     "entry": ("class Comment(TypedDict): text: Wrapped", "Comment", "value['text']", TEXT, "(a)"),
     "around a model": (MODEL, "Annotated[Comment, AfterValidator(lambda x: x)]", "value.text", TEXT, "(a)"),
 }
