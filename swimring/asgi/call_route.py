@@ -20,7 +20,7 @@ from swimring.codec import read_json
 from swimring.errors import CallError, ConfigError, NodeClosed
 
 from .dependency_plan import plan_for
-from .handler_fields import mistake
+from .handler_fields import first_headers, mistake
 from .heavy_input import is_small
 from .json_types import ExactRequest
 from .problems import CallProblem, describe, mistakes
@@ -85,7 +85,7 @@ class CallRoute(APIRoute):
         """Answer a request, by the plan if that is possible."""
         plan = plan_for(self, scope) if scope["method"] == "POST" and self.methods == {"POST"} else None
         request = ExactRequest(scope, receive)
-        if plan is None or not _announces_small_json(request.headers) or check_site(request, self.origins) is not None:
+        if plan is None or not self._announces_small_json(request):
             return await super().handle(scope, receive, send)
         try:
             first = await receive()
@@ -99,6 +99,17 @@ class CallRoute(APIRoute):
         except (RequestValidationError, CallError, NodeClosed) as error:
             response = self._refuse(error)
         return await response(scope, receive, send)
+
+    def _announces_small_json(self, request: Request) -> bool:
+        """Return whether the headers are those of a small JSON body, from a site that may call."""
+        headers = first_headers(request)
+        size = headers.get(b"content-length", b"0")
+        return (
+            headers.get(b"content-type", b"").partition(b";")[0] == b"application/json"
+            and size.isdigit()
+            and is_small(float(size))
+            and (headers.get(b"sec-fetch-site") == b"same-origin" or check_site(request, self.origins) is None)
+        )
 
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
         """Return the function for the requests that FastAPI answers."""
@@ -134,12 +145,6 @@ class CallRoute(APIRoute):
                 yield from (mistake("body", name, one["msg"], "missing") for name in self._call.required)
             else:
                 yield one
-
-
-def _announces_small_json(headers: Mapping[str, str]) -> bool:
-    size = headers.get("content-length", "0")
-    kind = headers.get("content-type", "").partition(";")[0]
-    return kind == "application/json" and size.isdecimal() and is_small(float(size))
 
 
 def _read_whole_object(message: Message) -> dict[str, Any] | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
@@ -22,7 +23,7 @@ from swimring.service import (
 )
 
 from .departures import CLIENT_LEFT
-from .handler_fields import HandlerFields, as_dependencies_set, parameter
+from .handler_fields import HandlerFields, as_dependencies_set, first_headers, parameter
 from .heavy_input import HeavyObject, convert
 from .json_types import JsonType
 from .problems import CallProblem, describe, invalid
@@ -37,6 +38,7 @@ if TYPE_CHECKING:
     from .dependency_plan import DependencyPlan
 
 _MAX_NAME: Final = 255
+_NO_TRACE: Final = nullcontext()
 _NAMED: Final = "idempotency_key"
 """The parameter through which a handler takes the name of a call, for the calls that it makes itself."""
 # The route reads these two itself: as parameters of FastAPI they would cost a tenth of a request.
@@ -52,6 +54,18 @@ _NAME_HEADER: Final = {
     "description": "Any unique text. The same request with the same text counts once within a minute.",
     "schema": {"type": "string", "minLength": 1, "maxLength": _MAX_NAME},
 }
+
+
+class _JsonAnswer(Response):
+    """A result. Its two headers are known, so Starlette need not work them out."""
+
+    media_type = "application/json"
+    status_code = 200
+    background = None
+
+    def __init__(self, text: str) -> None:
+        self.body = text.encode()
+        self.raw_headers = [(b"content-length", b"%d" % len(self.body)), (b"content-type", b"application/json")]
 
 
 class ResultRoute:
@@ -80,12 +94,12 @@ class ResultRoute:
         self.respond: Final = respond
 
     async def respond_by_plan(self, plan: DependencyPlan, request: Request, sent: dict[str, Any]) -> Response:
-        """Do what FastAPI does with `respond`. The login comes first, so no validator sees the body of a stranger."""
+        """Do what FastAPI does with `respond`. Dependencies come first, so a login refuses before a validator runs."""
         arguments, wrong = await plan.run(request)
         try:
             body = self._read_body(sent)
         except RequestValidationError as error:
-            wrong += error.errors()
+            raise RequestValidationError([*wrong, *error.errors()]) from None
         if wrong:
             raise RequestValidationError(wrong)
         return await self._respond(request, body, arguments)
@@ -96,7 +110,9 @@ class ResultRoute:
             body = await convert(partial(self._read_body, body), runs_program_code=endpoint.runs_program_code)
         if wrong := self._fields.check_query(request, self._fields.key_in_url) + self._fields.check_body(body):
             raise RequestValidationError(wrong)
-        key, name = self._fields.read_key(request, arguments), request.headers.get("idempotency-key")
+        key = self._fields.read_key(request, arguments)
+        headers = first_headers(request)
+        name = headers[b"idempotency-key"].decode("latin-1") if b"idempotency-key" in headers else None
         if (problem := self._check(key, name)) is not None:
             return problem.to_response()
         caller, fields = (await mesh(request)).within(self._within), body | self._fields.read_given(arguments)
@@ -109,10 +125,10 @@ class ResultRoute:
                 caller = caller.repeated_as(name, compare_fields=False)
                 if self._passes_name:
                     fields[_NAMED] = name
-            with in_trace(request), departures.cancelling(request.receive):
+            with in_trace(request) if b"traceparent" in headers else _NO_TRACE, departures.cancelling(request.receive):
                 calling = self._call_heavy(caller, key, fields) if is_heavy else caller.call(endpoint, key, **fields)
                 result = await calling
-                return Response(self.result.write(result), media_type="application/json")
+                return _JsonAnswer(self.result.write(result))
         except Exception as error:  # noqa: BLE001 - each error of a call has an answer
             problem = describe(error, endpoint)
             if problem.status == 413 and endpoint.once and getattr(error, "key", None) == key:
@@ -127,9 +143,10 @@ class ResultRoute:
     def _read_body(self, body: dict[str, Any]) -> dict[str, Any]:
         """Check a body as FastAPI does."""
         try:
-            return self._body.validate_python(dict(body), from_attributes=True)
+            checked: dict[str, Any] = self._body.validator.validate_python(dict(body), from_attributes=True)
         except ValidationError as error:
             raise RequestValidationError([{**one, "loc": ("body", *one["loc"])} for one in error.errors()]) from None
+        return checked
 
     async def _call_heavy(self, caller: TypedCaller, key: Key | None, fields: Mapping[str, Any]) -> Any:
         """Do what `TypedCaller.call` does, in stages."""

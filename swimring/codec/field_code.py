@@ -159,10 +159,16 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
             ids = source.name(IDS_WITH_UNKNOWN)
             with source.block(f"if type(value) is not {source.name(kind)} or ({ids} and id(value) in {ids}):"):
                 source.add(f"return {source.name(general)}(value)")
+        from_dict = general is not None and _is_quicker_by_dict(kind, [field.name for field, _ in fields])
+        if from_dict:
+            with source.block("try:"):
+                source.add("held = value.__dict__", *(f"{one.variable} = held[{one.quoted}]" for one in source.slots))
+            source.add(f"except KeyError: return {source.name(general)}(value)")
         for slot in source.slots:
             name = slot.field.name
-            attribute = f"value.{name}" if _is_identifier(name) else f"getattr(value, {slot.quoted})"
-            source.add(f"{slot.variable} = {attribute}")
+            if not from_dict:
+                attribute = f"value.{name}" if _is_identifier(name) else f"getattr(value, {slot.quoted})"
+                source.add(f"{slot.variable} = {attribute}")
             if name in omissible:
                 is_unset = f"{slot.quoted} not in value.__pydantic_fields_set__ and {source.is_default(slot)}"
                 source.add(f"if {is_unset}: {slot.variable} = MISSING")
@@ -172,6 +178,12 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
         source.add("return done")
 
     return _generated(kind, fields, write)
+
+
+def _is_quicker_by_dict(kind: type, names: list[str]) -> bool:
+    """Return whether ``__dict__`` has the same values as the attributes, which a model's ``__getattr__`` makes slow."""
+    defined = {name for base in kind.__mro__[:-1] for name in vars(base)}
+    return {"__getattr__", "__dict__"} <= defined and defined.isdisjoint(["__getattribute__", *names])
 
 
 def dataclass_reader(
@@ -197,7 +209,7 @@ def dataclass_reader(
 def _positional_names(kind: Any) -> tuple[str, ...] | None:
     """Return the parameters that a class takes by position; None if code other than ``__init__`` sees them."""
     code = getattr(kind.__init__, "__code__", None)
-    if code is None or type(kind) is not type or kind.__new__ is not object.__new__:
+    if code is None or kind.__new__ is not object.__new__ or type(kind) is not type:
         return None
     return tuple(code.co_varnames[1 : code.co_argcount])
 

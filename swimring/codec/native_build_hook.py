@@ -20,7 +20,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 _ROOT: Final = Path(__file__).parents[2]
 _MODULES: Final = ("swimring/codec/_native", "swimring/mux/_native")
-_SUFFIX: Final = sysconfig.get_config_var("EXT_SUFFIX")
+_SUFFIX: Final[str] = sysconfig.get_config_var("EXT_SUFFIX")
 _TOOLS: Final = ["Cython>=3.1", "setuptools>=77"]
 _CHOICE: Final = os.environ.get("SWIMRING_NATIVE", "").strip(" \t\r\n\"'").lower()
 _OFF: Final = _CHOICE in {"0", "false", "no", "off"}

@@ -419,3 +419,27 @@ async def test_an_exporter_that_fails_is_dropped_and_calls_go_on(
                 assert await a.call(shop.add, key_of(a, "b"), 1) == 2
             assert not a._instruments.traced
     assert [record.event for record in caplog.records] == ["instrument.dropped"] * 4  # type: ignore[attr-defined]
+
+
+@pytest.mark.parametrize("is_followed", [False, True])
+@simulated
+async def test_a_traced_call_keeps_its_time_limit_and_only_a_followed_one_has_a_scope(
+    network: SimulatedNetwork, is_followed: bool
+) -> None:
+    service = Service("slow")
+    deadlines = []
+
+    @service.on("wait")
+    async def wait(request: Request, seconds: float) -> None:
+        await trio.sleep(seconds)
+
+    class Watching(Heard):
+        def call_measured(self, ns, *_):
+            if ns == "slow":
+                deadlines.append(trio.current_effective_deadline())
+
+    async with nodes_at(network, "ab", service, instruments=[Watching(follow=is_followed)]) as (a, _b):
+        await a.within(1).call(wait, key_of(a, "b"), 0)
+        assert (deadlines[0] < trio.current_effective_deadline()) == is_followed
+        with pytest.raises(trio.TooSlowError):
+            await a.within(1).call(wait, key_of(a, "b"), 2)
