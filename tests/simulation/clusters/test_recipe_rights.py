@@ -13,8 +13,8 @@ from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F40
 
 # ruff: noqa: F811 - the fixture
 
-LONG = 3700
-"""Seconds, more than the longest deadline of a call."""
+LONG = 7300
+"""Seconds, more than twice the longest deadline of a call."""
 
 
 async def load(key: str) -> int:
@@ -199,7 +199,7 @@ def allow(teams, name, rights, **others):
 
 
 @pytest.mark.parametrize("name", SERVICES)
-async def test_each_method_outlasts_crashes_and_an_hour_with_only_its_own_right(cluster, teams, caplog, name):
+async def test_each_method_outlasts_crashes_and_hours_with_only_its_own_right(cluster, teams, caplog, name):
     blocks = BLOCKS.get(name, {})
     holders = {f"only{number}": right for number, right in enumerate(blocks)}
     allow(teams, name, [], **holders)
