@@ -19,11 +19,12 @@ from __future__ import annotations
 import types
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from swimring.errors import OwnershipLost
 
 from .change_feed import is_immutable
+from .working_state import Holders
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
@@ -115,7 +116,9 @@ class Holder:
     async def run(self, handling: Awaitable[T]) -> T:
         """Await the handler; raises as `check` in place of its result or its error."""
         _ticket.set(ticket := object())
-        self._kept.add_holder(ticket, self)
+        holders = cast("_ByTicket", self._kept.holders or _ByTicket())
+        holders[ticket] = self
+        self._kept.set_holders(holders)
         try:
             value: T = await run_in_steps(handling, self._end_step, self._begin_step)
         except Exception:
@@ -125,7 +128,8 @@ class Holder:
             self._check_outcome()
             return value
         finally:
-            self._kept.remove_holder(ticket)
+            del holders[ticket]
+            self._kept.set_holders(holders or None)
             self._end_step()
 
     def _check_outcome(self) -> None:
@@ -177,8 +181,8 @@ class Holder:
         """Record that the handler reads or assigns ``state``; raises as `check`."""
         if not is_read and any(one.state is state for one in self._replaced):
             self._fail()
-        # A reminder must not act on the state that other calls have given its key after the deletion.
-        if self.failure and self._kept.log.is_usable and (self.failure == DELETED or not is_read):
+        # A handler that can store nothing must not act on the state of later calls: it could pay that balance out.
+        if self.failure and self._kept.log.is_usable:
             self.check()
         self._state = state
         self._is_behind = self._is_behind and not is_read
@@ -207,29 +211,23 @@ class Holder:
         self._is_behind = True
 
 
-class Holders(dict[object, Holder]):
+class _ByTicket(dict[object, Holder], Holders):
     """The holders of one key, by their tickets. Code outside of their handlers is not restricted."""
 
-    __slots__ = ()
-
     def check(self) -> None:
-        """See `Holder.check`."""
         if holder := self.get(_ticket.get()):
             holder.check()
 
     def hold(self, state: object, *, is_read: bool) -> None:
-        """See `Holder.hold`."""
         if holder := self.get(_ticket.get()):
             holder.hold(state, is_read=is_read)
 
     def lose_key(self) -> None:
-        """Report to the other handlers that the current one deletes the key."""
         for ticket, holder in self.items():
             if ticket is not _ticket.get():
                 holder.lose_key()
 
     def lose_object(self, *, drops_changes: bool) -> None:
-        """Report that the state is about to be replaced, and whether that ``drops_changes`` which no write has."""
         replaced: dict[int, _Replaced] = {}
         for holder in self.values():
             if drops_changes:

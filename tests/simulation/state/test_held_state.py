@@ -314,6 +314,28 @@ async def test_a_reminder_that_has_paid_does_not_pay_again_because_it_was_set_an
     assert (paid, await bank.act()) == ([10, 20], 0)
 
 
+async def test_a_due_reminder_of_a_cancelled_write_is_stored_when_its_key_is_idle(cluster):
+    bank = Bank(idle=1)
+
+    @bank.accounts.on_reminder("due")
+    async def due(request: Request, reminder: Reminder) -> None:
+        bank.runs["due"] += 1
+
+    @bank.app.on("plan", once=True)
+    async def plan(request: Request) -> None:
+        await bank.accounts.of(request).remind("due", after=0)
+
+    await bank.start(cluster)
+    with cluster.slow_storage(0.1, 0.1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(bank.act, "add")
+            await trio.sleep(0.05)
+            with trio.move_on_after(0.05):  # while its write waits behind the other
+                await bank.node.call(plan, "ada")
+    await trio.sleep(40)
+    assert bank.runs["due"] == 1
+
+
 # ---------------------------------------------------------------------------------------------------- after a deletion
 
 
