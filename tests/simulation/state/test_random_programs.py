@@ -1,0 +1,86 @@
+"""Random programs keep the guarantees: see tests/support/random_programs. The planted bugs show that they can fail."""
+
+import pytest
+
+from swimring.ownership.kept_state import KeptState
+from swimring.ownership.key_reminders import KeyReminders
+from swimring.ownership.once_calls import Change, ReminderChange
+from swimring.ownership.state_holders import Holder
+from swimring.state import RecordLog, WriteLog
+from tests.support.random_programs import programs
+from tests.support.random_programs.execution import execute
+from tests.support.random_programs.programs import draw
+from tests.support.random_programs.reduction import describe, reduce
+from tests.support.suite.planted_source import plant
+
+A_MINUTE = range(2, 40)
+"""The seeds that every run of the suite adds to the usual ones."""
+
+
+def check(seed):
+    run = execute(draw(seed))
+    if run.anomalies:
+        pytest.fail(f"seed {seed}: {describe(reduce(run))}", pytrace=False)
+
+
+def test_a_random_program_keeps_the_guarantees(seed):
+    check(seed)
+
+
+@pytest.mark.parametrize("seed", A_MINUTE)
+def test_a_minute_of_further_programs_keeps_them(seed):
+    check(seed)
+
+
+def test_that_minute_has_every_step_fault_and_option():
+    source = repr([draw(seed) for seed in A_MINUTE])
+    faults = {kind for _, kinds, _ in programs._CLUSTERS for kind in kinds}
+    options = "has_access_file=True", "exports=True", "holds=True", "turns=False", "is_cancelled=True"
+    wanted = [*map(repr, [*programs._WEIGHTS, "spoil", "fail", *programs.REMINDERS, *sorted(faults)]), *options]
+    assert [one for one in wanted if one not in source] == []
+
+
+BUGS = {
+    "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
+    "a change of a replaced object is acknowledged": (Holder._fail, "self.failure or _REPLACED", "self.failure"),
+    "only a transaction notices a replaced object": (Holder._look_for_changes, "self._fail()", "pass"),
+    "a handler that reads anew runs again": (Holder.hold, "self._is_behind and not is_read", "self._is_behind"),
+    "a removed reminder begins": (KeyReminders._attempt, "if self._current(begun) is None:", "if False:"),
+    "the reminder of a deleted key is stored": (Holder.lose_key, "if self._ends_with_key:", "if False:"),
+    "a reminder that was set anew deletes its key": (ReminderChange._write, "not self._is_set()", "False"),
+    "each reminder that was set anew is undone": (ReminderChange._write, "None in self._edits and ", ""),
+    "a deleted key hands off no changes": (
+        WriteLog.take_final,
+        "not self.has_state",
+        "(not self.has_state or self._is_tombstone)",
+    ),
+    "an error leaves its records": (Change.undo, "self._kept.undo_edits(self._position)", "pass"),
+    "a deleted record stays": (RecordLog.edit, " and name not in last.last_ids", ""),
+}
+
+
+def find_failure():
+    """Return the first run with an anomaly among 100 seeds. The programs that take the least time come first."""
+    drawn = sorted(map(draw, range(100)), key=lambda one: (one.nodes, not one.is_undisturbed, one.has_access_file))
+    return next((run for run in map(execute, drawn) if run.anomalies), None)
+
+
+@pytest.mark.parametrize("bug", BUGS)
+def test_a_planted_bug_is_found_within_100_seeds(bug, monkeypatch):
+    plant(monkeypatch, *BUGS[bug])
+    failed = find_failure()
+    assert failed is not None
+    assert failed.anomalies[0].kind in {"no order", "fails without a reason", "runs again without a reason"}
+
+
+def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
+    with monkeypatch.context() as patch:
+        plant(patch, *BUGS["a change of a replaced object is acknowledged"])
+        failed = find_failure()
+        small = reduce(failed)
+        pasted = eval(repr(small.program), vars(programs))
+        assert small.anomalies[0] in execute(pasted).anomalies
+    assert len(failed.program.calls) > 100
+    assert len(pasted.calls) <= 3
+    assert "holds=True" in describe(small)
+    assert not execute(pasted).anomalies

@@ -1,0 +1,14 @@
+"""Programs over the API of keys that a seed draws, and a sequential model that judges their histories.
+
+Most faults sit where two features cross, and tests that are written one by one miss those places.
+
+    programs.py     what a program is, and how it is drawn
+    handlers.py     the services of a program, whose handlers record what they find and do
+    execution.py    the callers and the faults, in a simulated cluster
+    model.py        the guarantees of one key
+    allowances.py   each exception to them, with the sentence of the manual that allows it
+    reduction.py    makes a failing program small
+
+Not drawn: cycles of calls, partitions of keys in memory, full memory, wrong clocks, deploys, and bodies of workflows.
+The model finds a key that expires too early, but not one that expires too late.
+"""

@@ -1,0 +1,58 @@
+"""The exceptions to the rule that each call and reminder takes effect once, on the newest state, and for good."""
+
+from enum import Enum
+
+
+class Allowance(Enum):
+    """Each has a page in docs/reference, and the sentence that allows it. Add no exception without one."""
+
+    UNANSWERED = (
+        "guarantees.md",
+        "If `checkpoint` was cancelled or raised an error, the next owner may or may not have that state.",
+    )
+    NO_CHECKPOINT = "guarantees.md", "**State without a checkpoint**, if its node crashes."
+    FAILS_IN_A_FAULT = "guarantees.md", "A running call finishes, or fails with `maybe_executed`"
+    HANDLER_RUNS_AGAIN = (
+        "guarantees.md",
+        "It may run several times. Only its effect on the state of its key counts once.",
+    )
+    FOLLOWER_LAGS = (
+        "guarantees.md",
+        "It does not include calls of a handler with `confirmed=False`, or calls that follow the key.",
+    )
+    REMINDER_RUNS_AGAIN = "state.md", "A reminder runs at least once."
+    INVALID_STATE = (
+        "state.md",
+        "Unless the handler then repairs the state, the next call gets the state of the last successful checkpoint.",
+    )
+    EXPIRY = "state.md", "With `forget_after`, swimring deletes a state that is not used."
+    USES_OWN_DELETED_STATE = (
+        "state.md",
+        "The handler can go on using `own.state` afterwards, but only `own.checkpoint()` gives the key a stored state",
+    )
+    SEES_DELETED_STATE = "state.md", "handlers that are running already still see the deleted state."
+    HOLDS_OLD_OBJECT = "state.md", "Without turns, read `own.state` anew after each `await`, because an undo"
+    CHANGED_OLD_OBJECT = (
+        "state.md",
+        "changes an object which swimring has replaced fails with `OwnershipLost`, or runs again if it has `once=True`",
+    )
+    REMINDER_OF_DELETED_KEY = "state.md", "A running reminder whose key another call deletes stores nothing more."
+    REMINDER_DELETES_TOO_LATE = (
+        "state.md",
+        "its changes are still stored, unless it has `once=True` and deletes the key.",
+    )
+    EARLY_RECORDS = (
+        "records.md",
+        "can also see a `put` or `delete` of another handler a moment before that handler's checkpoint returns.",
+    )
+    NEWER_RECORDS = "records.md", "So the records may be newer than its `own.state`."
+    CALL_AFTER_IMPORT = "repetitions.md", "An export has the answers of a key only if that key has receipts."
+    LATE_CALL_IN_MEMORY = "repetitions.md", "**runs again**, and the log has `once.uncertain`"
+    LATE_AMBIGUOUS_CALL = "repetitions.md", "Such a call gets its first answer for a minute. Later it runs again"
+
+    def __init__(self, page, sentence):
+        self.page = page
+        self.sentence = sentence
+
+
+ALL = frozenset(Allowance)
