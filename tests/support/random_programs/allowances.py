@@ -11,6 +11,7 @@ class Allowance(Enum):
         "If `checkpoint` was cancelled or raised an error, the next owner may or may not have that state.",
     )
     NO_CHECKPOINT = "guarantees.md", "**State without a checkpoint**, if its node crashes."
+    BUDGET_EXCEEDED = "guarantees.md", "move to the next owner too, unless a handler of the key exceeds that budget"
     FAILS_IN_A_FAULT = "guarantees.md", "A running call finishes, or fails with `maybe_executed`"
     HANDLER_RUNS_AGAIN = (
         "guarantees.md",

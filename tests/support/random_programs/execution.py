@@ -70,10 +70,10 @@ def _judge(application):
         ):
             application.report(job.key, "runs again without a reason", job.name)
     for key, parts in application.parts.items():
-        is_spoiled = any(part.does("spoil") for part in parts)
+        excuse = _why_changes_may_be_lost(application, key)
         for part in parts:
-            if part.excuse is Allowance.NO_CHECKPOINT and not program.has_crashes:
-                part.excuse = Allowance.INVALID_STATE if is_spoiled else None
+            if part.excuse is Allowance.NO_CHECKPOINT:
+                part.excuse = excuse
             if program.has_crashes and (part.is_read or part.does("begins")):
                 part.tick = 0  # it may have run at an owner that was being replaced, and count as earlier
             for _, item, runs in (step for step in part.steps if step[0] == "start"):
@@ -84,6 +84,15 @@ def _judge(application):
         model = Model(forget_after=application.services[key[0]].options.forget_after, allowed=application.allowed)
         if verdict := model.judge(parts):
             application.report(key, *verdict)
+
+
+def _why_changes_may_be_lost(application, key):
+    """Return the excuse for the changes of a key that have no checkpoint, if there is any."""
+    if application.program.has_crashes:
+        return Allowance.NO_CHECKPOINT
+    if application.program.faults and key in application.interrupted:
+        return Allowance.BUDGET_EXCEEDED
+    return Allowance.INVALID_STATE if any(part.does("spoil") for part in application.parts[key]) else None
 
 
 class _Mesh:

@@ -69,6 +69,8 @@ class Application:
         self.parts = defaultdict(list)
         self.replacements = defaultdict(list)
         """By key, the ticks and the causes for which swimring may replace the object of its state."""
+        self.interrupted = set()
+        """The keys of which a handler was cancelled."""
         self.runs = defaultdict(set)
         self.events = []
         self.anomalies = []
@@ -196,6 +198,8 @@ class Attempt:
         except (Exception, trio.Cancelled) as error:
             self._log(f"raises {error!r:.200}")
             application.stay_busy(2 ** min(self.reminder.attempt - 1, 9) if self.reminder else 0)
+            if isinstance(error, trio.Cancelled):
+                application.interrupted.add(job.key)
             if self.is_transaction and any(part.does("add") for part in self.parts):
                 application.replacements[job.key].append((application.tick(), "undo"))
             raise
