@@ -13,6 +13,8 @@ class Processes:
         self._cluster = cluster
         self._orders = orders
         self.deaths = 0
+        self.others = {}
+        """By host, the processes that are no nodes of the cluster."""
 
     def stop(self, name, *, killed_after):
         self._orders.send_nowait((self._replace, self._pause(name), killed_after))
@@ -31,7 +33,7 @@ class Processes:
         await trio.lowlevel.checkpoint()
 
     def _pause(self, name):
-        [one] = [one for one in self._cluster.nodes if one.name == name]
+        one = self.others.get(name) or next(one for one in self._cluster.nodes if one.name == name)
         one.pause()
         return one
 

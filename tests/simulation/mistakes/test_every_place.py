@@ -1,0 +1,210 @@
+"""Every mistake of a user, in every place where code of a user runs.
+
+Each cell asserts how far the harm reaches, what shows it, and that the work goes on after mended code is deployed.
+docs/reference/guarantees.md has the same table in words.
+"""
+
+import logging
+import re
+import traceback
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import trio
+
+from swimring import CallError, Service, open_node
+from swimring.observe import Metrics
+from tests.support.access.access_teams import logged
+from tests.support.simulation import mistaken_programs as programs
+from tests.support.simulation.mistaken_programs import BAD, GOOD, Mistake
+from tests.support.simulation.supervisor import supervise
+
+MISTAKES = "raises", "unencodable", "hangs", "exits", "stalls"
+
+
+class Cell(NamedTuple):
+    reach: str | int
+    """``work``: only this call, reminder or run. ``key``: the other calls of its key, too. A number: so many deaths."""
+    sign: str | None
+    """A log event, or a metric that is above 0."""
+    command: str = ""
+    """The method of the recipe without which the work does not go on."""
+
+
+FAILS, KEY_FAILS, HOLDS_KEY = Cell("work", "handler.failed"), Cell("key", "handler.failed"), Cell("key", "turn.slow")
+ONE_NODE, TWO_NODES, PARKED = Cell(1, "member.dead"), Cell(2, "call.deadly"), Cell(3, "reminder.parked")
+EVERY_NODE = Cell(3, "member.dead")
+"""A caller cannot tell a node that its call has stalled from one that has paused, so it goes on to the next owner."""
+STUCK, FIVE_NODES = Cell("work", "run.stuck", "retry"), Cell(5, "run.stuck", "retry")
+JOB_FAILS = Cell("work", "job.failed", "start")
+TIMES_OUT = Cell("work", "swimring_requests_deadline_exceeded_total")
+JOB_RUNS_ON = Cell("work", 'swimring_service_gauge{gauge="running"')
+
+OF_A_KEY = {
+    "handler": (programs.InHandler, FAILS, FAILS, HOLDS_KEY, TWO_NODES, EVERY_NODE),
+    "stream": (programs.InStream, FAILS, FAILS, HOLDS_KEY, ONE_NODE, ONE_NODE),
+    "middleware": (programs.InMiddleware, FAILS, FAILS, TIMES_OUT, TWO_NODES, EVERY_NODE),
+    "`initial`": (programs.InInitial, KEY_FAILS, KEY_FAILS, Cell("key", "key.load_cancelled"), TWO_NODES, EVERY_NODE),
+    "cache load": (programs.InCacheLoad, KEY_FAILS, KEY_FAILS, Cell("key", "load.cancelled"), TWO_NODES, EVERY_NODE),
+    "upgrade": (programs.InUpgrade, KEY_FAILS, KEY_FAILS, EVERY_NODE, TWO_NODES, EVERY_NODE),
+    "reminder": (programs.InReminder, FAILS, FAILS, HOLDS_KEY, PARKED, PARKED),
+    "job": (programs.InJob, JOB_FAILS, JOB_FAILS, JOB_RUNS_ON, PARKED, PARKED),
+    "workflow": (programs.InWorkflow, Cell("work", "run.failed", "retry"), STUCK, STUCK, PARKED, PARKED),
+    "step": (programs.InStep, STUCK, STUCK, STUCK, FIVE_NODES, FIVE_NODES),
+}
+
+# These two belong to no key, and harm each node that has the version. Their results are never encoded.
+HARMLESS, WITHDRAWN = Cell("nothing", None), Cell("node", "service.withdrawn")
+DIES, NEVER_JOINS = Cell("node", "member.dead"), Cell("node", None)
+OF_A_NODE = {
+    "health check": (programs.InHealthCheck, WITHDRAWN, HARMLESS, WITHDRAWN, DIES, DIES),
+    "resource": (programs.InResource, NEVER_JOINS, HARMLESS, Cell("node", "resource.slow"), NEVER_JOINS, NEVER_JOINS),
+}
+
+
+def cells(table):
+    return pytest.mark.parametrize(
+        ("program_of", "kind", "cell"),
+        [
+            pytest.param(program, kind, cell, id=f"{place.strip('`')} {kind}")
+            for place, (program, *row) in table.items()
+            for kind, cell in zip(MISTAKES, row, strict=True)
+        ],
+    )
+
+
+async def answer_of(call, *arguments, within=5):
+    """Return what the call returns, or ``"none"`` if it fails or takes too long."""
+    try:
+        with trio.fail_after(within):
+            return await call(*arguments)
+    except (CallError, trio.TooSlowError):
+        return "none"
+
+
+async def check_other_keys(program, node):
+    for key in GOOD:
+        await program.begin(node, key)
+    await trio.sleep(2)
+    assert [await answer_of(program.result, node, key) for key in GOOD] == [1] * len(GOOD)
+
+
+def is_shown(sign, caplog, metrics):
+    return logged(caplog, sign) or re.search(f"^{re.escape(sign)}.* [1-9]", metrics.text().decode(), re.MULTILINE)
+
+
+async def meet_mistake(program, node, cell):
+    """Ask for the work of the bad key. While that is in progress, check a harm that stays within a node."""
+
+    async def ask():
+        assert await answer_of(program.result, node, BAD, within=45 if isinstance(cell.reach, int) else 15) != 1
+
+    await program.begin(node, BAD)
+    await trio.sleep(1)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask)
+        if isinstance(cell.reach, str):
+            await trio.sleep(1)
+            assert (await answer_of(program.look, node, BAD) == "none") == (cell.reach == "key")
+            await check_other_keys(program, node)
+
+
+async def check_work_goes_on(program, node, cell):
+    if cell.command:
+        await trio.sleep(15)
+        assert await answer_of(program.result, node, BAD) != 1
+        await getattr(program.app, cell.command)(node, BAD)
+    with trio.fail_after(330 if cell == PARKED else 30):
+        while await answer_of(program.result, node, BAD) != 1:  # noqa: ASYNC110 - virtual time
+            await trio.sleep(20 if cell == PARKED else 1)
+
+
+@cells(OF_A_KEY)
+async def test_a_mistake_for_one_key(cluster, caplog, program_of, kind, cell):
+    caplog.set_level(logging.INFO)
+    deaths = cell.reach if isinstance(cell.reach, int) else 0
+    metrics = Metrics()
+    async with supervise(cluster) as processes:
+        mistake = Mistake(kind, processes)
+        program = program_of(mistake)
+        # On a single node, the other keys are surely beside the bad one. Three show how far a call spreads.
+        count = 3 if cell in {TWO_NODES, EVERY_NODE} else 2 if deaths else 1
+        nodes = await cluster.start(count, program.app, instruments=[] if deaths else [metrics], gradual=False)
+        [web] = await cluster.start(1, Service("web"), instruments=[] if deaths else [metrics])
+        if not deaths:
+            metrics.watch(nodes[0].node)
+        await cluster.settled()
+        mistake.hosts = {one.name for one in nodes}
+        assert not is_shown(cell.sign, caplog, metrics)
+        await meet_mistake(program, web.node, cell)
+        with trio.fail_after(900):
+            while not is_shown(cell.sign, caplog, metrics):  # noqa: ASYNC110 - virtual time
+                await trio.sleep(5)
+        await trio.sleep(35 if deaths else 0)  # a further attempt would begin within this time
+    await cluster.settled()
+    assert processes.deaths == deaths
+    if deaths:
+        await check_other_keys(program, web.node)
+    for one in nodes:
+        await one.drain()
+        mistake.hosts.remove(one.name)
+        await one.restart()
+        await cluster.settled()
+    await check_work_goes_on(program, web.node, cell)
+
+
+@cells(OF_A_NODE)
+async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_of, kind, cell):
+    caplog.set_level(logging.INFO)
+    errors = []
+
+    async def main():
+        await trio.sleep(0.1)
+        settings = {"cluster": cluster.name, "secret": cluster.secret, "storage": cluster.database.connect("new")}
+        try:
+            async with open_node(program.app, name="new", listen="new:7000", join=cluster.seeds_for(old), **settings):
+                await trio.sleep_forever()
+        except* RuntimeError as group:
+            errors.append("".join(traceback.format_exception(group)))
+
+    async def is_in_ring():
+        """Return whether the new node has taken keys during all of ten seconds."""
+        samples = []
+        for _ in range(20):
+            await trio.sleep(0.5)
+            samples.append("new" in old.node.ring("app"))
+        return all(samples)
+
+    cluster.stop_checks()  # they know only the nodes that the cluster has started
+    async with supervise(cluster) as processes:
+        mistake = Mistake(kind, processes)
+        mistake.hosts = {"new"}
+        program = program_of(mistake)
+        _, old = await cluster.start(2, program.app)
+        new = processes.others["new"] = await cluster.run("new", main)
+        await trio.sleep(35)
+        assert mistake.times
+        assert await is_in_ring() == (cell == HARMLESS)
+        assert cell.sign is None or logged(caplog, cell.sign)
+        assert bool(errors) == (cell == NEVER_JOINS and kind == "raises")
+        assert all("while opening" in error for error in errors)
+        await check_other_keys(program, old.node)
+        mistake.hosts = set()
+    if new.running:
+        new.crash()
+    await new.restart()
+    await trio.sleep(15)
+    assert await is_in_ring()
+    new.crash()
+
+
+@pytest.mark.parametrize("place", [*OF_A_KEY, *OF_A_NODE])
+def test_the_guarantees_name_the_signs_and_commands_of_each_place(place):
+    page = (Path(__file__).parents[3] / "docs/reference/guarantees.md").read_text()
+    section = page.partition("## Mistakes in your code")[2].partition("\n## ")[0]
+    [row] = [line for line in section.splitlines() if line.startswith(f"| {place} |")]
+    text = row + "".join(line for line in section.splitlines() if not line.startswith("|"))
+    for cell in (OF_A_KEY | OF_A_NODE)[place][1:]:
+        assert (cell.sign or "").partition("{")[0] in text
+        assert cell.command in row
