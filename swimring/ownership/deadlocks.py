@@ -71,7 +71,7 @@ class Probe(NamedTuple):
 
 def first_turn(node: str, rng: random.Random) -> int:
     """Return the number of the first turn of a process. Its high bits say where to send a probe."""
-    start = rng.getrandbits(62) % 2 ** (_TAG_SHIFT - 1)  # the other half is for counting
+    start = rng.getrandbits(62) % (1 << (_TAG_SHIFT - 1))  # the other half is for counting
     return _tag(node) << _TAG_SHIFT | start
 
 

@@ -12,7 +12,9 @@ TESTS = (ROOT / "docs" / "contributing" / "guarantee-tests.md").read_text()
 
 def statements() -> list[str]:
     """Return the first cell of each row and the bold beginning of each point; a point without one is returned whole."""
-    found = re.findall(r"^\| (?!event \|)(.+?) \||^- \*\*(.+?)\*\*|^- (.+)", GUARANTEES, re.MULTILINE)
+    # The table of mistakes is one statement. Its own test compares each row.
+    page = re.sub(r"^## (Mistakes in your code).*?(?=^## )", r"- \1\n", GUARANTEES, flags=re.MULTILINE | re.DOTALL)
+    found = re.findall(r"^\| (?!event \|)(.+?) \||^- \*\*(.+?)\*\*|^- (.+)", page, re.MULTILINE)
     return ["".join(groups) for groups in found]
 
 

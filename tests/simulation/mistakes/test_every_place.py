@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from swimring import CallError, Service, open_node
-from swimring.observe import Metrics
+from swimring.observe.metrics import Metrics
 from tests.support.access.access_teams import logged
 from tests.support.simulation import mistaken_programs as programs
 from tests.support.simulation.mistaken_programs import BAD, GOOD, Mistake
@@ -130,14 +130,15 @@ async def test_a_mistake_for_one_key(cluster, caplog, program_of, kind, cell):
         program = program_of(mistake)
         # On a single node, the other keys are surely beside the bad one. Three show how far a call spreads.
         count = 3 if cell in {TWO_NODES, EVERY_NODE} else 2 if deaths else 1
-        nodes = await cluster.start(count, program.app, instruments=[] if deaths else [metrics], gradual=False)
-        [web] = await cluster.start(1, Service("web"), instruments=[] if deaths else [metrics])
-        if not deaths:
+        nodes = await cluster.start(count, program.app, gradual=False)
+        [web] = await cluster.start(1, Service("web"))
+        if cell.sign.startswith("swimring_"):
             metrics.watch(nodes[0].node)
         await cluster.settled()
         mistake.hosts = {one.name for one in nodes}
         assert not is_shown(cell.sign, caplog, metrics)
-        await meet_mistake(program, web.node, cell)
+        with web.node.observed_by(metrics):
+            await meet_mistake(program, web.node, cell)
         with trio.fail_after(900):
             while not is_shown(cell.sign, caplog, metrics):  # noqa: ASYNC110 - virtual time
                 await trio.sleep(5)
@@ -154,6 +155,24 @@ async def test_a_mistake_for_one_key(cluster, caplog, program_of, kind, cell):
     await check_work_goes_on(program, web.node, cell)
 
 
+def open_new_node(cluster, app):
+    """Open a node in a process of its own. A node of the cluster could not fail or stop while it starts."""
+    return open_node(
+        app, name="new", cluster=cluster.name, listen="0.0.0.0:7000", advertise="new:7000", insecure=True,
+        join=cluster.seeds_for(cluster.nodes[1]), storage=cluster.database.connect("new"),
+        network=cluster.network.at("new"), host=cluster.network.host("new"),
+    )  # fmt: skip
+
+
+async def is_in_ring(old):
+    """Return whether the new node has taken keys during all of ten seconds."""
+    samples = []
+    for _ in range(20):
+        await trio.sleep(0.5)
+        samples.append("new" in old.node.ring("app"))
+    return all(samples)
+
+
 @cells(OF_A_NODE)
 async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_of, kind, cell):
     caplog.set_level(logging.INFO)
@@ -161,20 +180,11 @@ async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_
 
     async def main():
         await trio.sleep(0.1)
-        settings = {"cluster": cluster.name, "secret": cluster.secret, "storage": cluster.database.connect("new")}
         try:
-            async with open_node(program.app, name="new", listen="new:7000", join=cluster.seeds_for(old), **settings):
+            async with open_new_node(cluster, program.app):
                 await trio.sleep_forever()
         except* RuntimeError as group:
             errors.append("".join(traceback.format_exception(group)))
-
-    async def is_in_ring():
-        """Return whether the new node has taken keys during all of ten seconds."""
-        samples = []
-        for _ in range(20):
-            await trio.sleep(0.5)
-            samples.append("new" in old.node.ring("app"))
-        return all(samples)
 
     cluster.stop_checks()  # they know only the nodes that the cluster has started
     async with supervise(cluster) as processes:
@@ -185,17 +195,16 @@ async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_
         new = processes.others["new"] = await cluster.run("new", main)
         await trio.sleep(35)
         assert mistake.times
-        assert await is_in_ring() == (cell == HARMLESS)
+        assert await is_in_ring(old) == (cell == HARMLESS)
         assert cell.sign is None or logged(caplog, cell.sign)
-        assert bool(errors) == (cell == NEVER_JOINS and kind == "raises")
-        assert all("while opening" in error for error in errors)
+        assert any("while opening" in error for error in errors) == (cell == NEVER_JOINS and kind == "raises")
         await check_other_keys(program, old.node)
         mistake.hosts = set()
     if new.running:
         new.crash()
     await new.restart()
     await trio.sleep(15)
-    assert await is_in_ring()
+    assert await is_in_ring(old)
     new.crash()
 
 

@@ -94,5 +94,5 @@ async def test_a_planted_bug_is_caught(cluster, monkeypatch, caplog, teams, bug)
     offered = {"cluster": cluster, "caplog": caplog, "teams": teams}
     fixtures = {name: offered[name] for name in inspect.signature(test).parameters if name in offered}
     plant(monkeypatch, *change)
-    with pytest.raises(AssertionError):
+    with pytest.RaisesGroup(AssertionError, allow_unwrapped=True):
         await test(**fixtures) if fixtures else test()
