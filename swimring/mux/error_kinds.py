@@ -31,7 +31,7 @@ from .error_records import is_fault
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from .error_records import Declare
+    from .error_records import Declare, Declared
 
 ErrorKind: TypeAlias = Literal["declared", "limited", "unclear", "fault"]
 """From the most harmless to the worst."""
@@ -88,8 +88,8 @@ def _kind_in_tree(error: BaseException, declare: Declare | None) -> ErrorKind:
     return _kind_of_declared(None if isinstance(error, CallError) else declare(error))
 
 
-def _kind_of_declared(declared: tuple[str, bytes] | tuple[str, bytes, bool] | None) -> ErrorKind:
-    if declared is None or is_fault(declared[:2]) or declared[2:]:  # a third item marks a mistake of the handler
+def _kind_of_declared(declared: Declared | None) -> ErrorKind:
+    if declared is None or is_fault(declared[:2]) or any(declared[2:3]):  # that item marks a mistake of the handler
         return "fault"
     return "unclear" if declared[0] in _BUILT_IN_NAMES else "declared"
 

@@ -3,6 +3,7 @@
 import pytest
 
 from swimring import HandlerFailed, InvalidRequest
+from swimring.mux import decode_failure, encode_failure, error_kind
 from tests.support.values.written_contracts import check, contract_of, program, routes_on
 
 STORE = """
@@ -83,6 +84,14 @@ async def test_an_error_arrives_as_the_nearest_class_that_the_caller_knows(clust
     assert str(api.Declined(5)) == "5", "as a fake raises it"
 
 
+def test_an_error_with_declared_bases_is_no_fault_of_its_node():
+    own = program(BASES, PAY)
+    error = own.Declined(5)
+    declare = own.pay._describe_error
+    arrived = decode_failure(encode_failure(error, executed=True, declare=declare))
+    assert (error_kind(error, declare), error_kind(arrived)) == ("declared", "declared")
+
+
 async def test_the_error_of_a_workflow_arrives_as_the_nearest_class_also_in_another_workflow(cluster):
     flows = "from swimring.recipes import Workflows\napp = Workflows('{}')"
     buy = "@app.workflow('buy')\nasync def buy(run) -> None: raise Expired(5, Card('1'))"
@@ -106,7 +115,9 @@ async def test_the_error_of_a_workflow_arrives_as_the_nearest_class_also_in_anot
 @pytest.mark.parametrize("money", ["@dataclass\nclass Order: cents: int = 1", "class Order(BaseModel): ..."])
 def test_two_copies_of_a_class_stay_different_and_the_error_names_the_way_out(money):
     own = program(money, STORE)
-    with pytest.raises(InvalidRequest, match=r"found from_text_\d+\.Order.*contract write --import"):
+    with pytest.raises(
+        InvalidRequest, match=r"found Order, allowed is Order of another module.*contract write --import"
+    ):
         contract_of(own).put.message((contract_of(own).Order(),))
     contract_of(own, own).put.message((own.Order(),))
 
