@@ -74,7 +74,6 @@ async def test_no_step_is_aimed_while_any_node_has_keys_in_memory(cluster, durab
 async def test_keys_that_a_node_opens_without_a_declaration_are_in_memory_too(cluster):
     [one] = await cluster.start(1, Service("jobs"), beside=tick)
     async with one.node.own("report", int) as own:
-        own.state = 1
-        await own.checkpoint()
+        await own.checkpoint(1)
     await cluster.run_faults([FaultStep(1, "pause", ("n1",), 0.1, aim=7)])
     assert not hits(cluster)
