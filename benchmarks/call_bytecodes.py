@@ -1,7 +1,8 @@
 """Count the bytecodes of a plain call, on both sides, beside release 0.5: ``python -m benchmarks.call_bytecodes``.
 
-All nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
-machine. Both versions use the codec in Python, or the one in C would hide a part of the work.
+Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
+machine. Both versions use the codec in Python, or the one in C would hide a part of the work. The counts
+for 3 and 30 nodes come from a simulation, and leave out the simulation's own code.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -12,12 +13,12 @@ import os
 import subprocess
 import sys
 import tempfile
-from contextlib import AsyncExitStack
 from pathlib import Path
 
 import trio
 
 from swimring import Request, Service, open_node
+from swimring.testing import open_sim_cluster, run_simulation
 
 RELEASE = "8dc49e9e"
 CALLS = 30
@@ -35,6 +36,8 @@ async def fewest_bytecodes(call) -> int:
     counts = [0]
 
     def trace(frame, event, _argument):
+        if event == "call" and frame.f_globals.get("__name__", "").startswith("swimring.testing"):
+            return None
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         counts[-1] += event == "opcode"
         return trace
@@ -57,20 +60,28 @@ async def count() -> dict[str, int]:
         open_node(app, name="a", join=["127.0.0.1:1"], **settings) as first,
         open_node(app, name="b", join=[first.me.address], **settings),
         open_node(name="c", cluster="echo", join=[first.me.address], **settings) as node,
-        AsyncExitStack() as further,
     ):
         await node.wait_ring("echo", nodes=2)
         message = {"ns": "echo", "cmd": "echo", "key": "k", "text": "hello"}
-        counts = {
+        return {
             "typed call": await fewest_bytecodes(lambda: node.call(echo, "k", "hello")),
             "request": await fewest_bytecodes(lambda: node.request(message)),
+            "typed call without a key": await fewest_bytecodes(lambda: node.call(echo, None, "hello")),
         }
-        for size in range(3, 31):
-            await further.enter_async_context(open_node(app, name=f"n{size}", join=[first.me.address], **settings))
-            if size in {3, 30}:
-                await node.wait_ring("echo", nodes=size)
-                counts[f"without a key, {size} nodes"] = await fewest_bytecodes(lambda: node.call(echo, None, "hello"))
-        return counts
+
+
+async def count_without_key(nodes: int) -> int:
+    async with open_sim_cluster(rules=()) as cluster:
+        await cluster.start(nodes, app, profile="wan")
+        [caller] = await cluster.start(1, profile="wan")
+        await cluster.settled()
+        await trio.sleep(10)
+        return await fewest_bytecodes(lambda: caller.node.call(echo, None, "hello"))
+
+
+def count_all() -> dict[str, int]:
+    by_size = {f"without a key, {nodes} nodes": run_simulation(count_without_key, nodes, seed=1) for nodes in (3, 30)}
+    return trio.run(count) | by_size
 
 
 def counts_of(source: Path) -> dict[str, int]:
@@ -92,4 +103,4 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    print(json.dumps(trio.run(count))) if "--count" in sys.argv else main()
+    print(json.dumps(count_all())) if "--count" in sys.argv else main()
