@@ -156,7 +156,7 @@ async def test_forwarded_calls_without_a_key_avoid_a_node_that_fails(network: Si
         for _ in range(20):
             with suppress(HandlerFailed):
                 await outsider.ask(CallHeader(ns="shop", cmd="where"), encode_fields({}))
-    assert (begun.count("b"), begun.count("c")) == (1, 19)
+    assert (begun.count("b"), begun.count("c")) == (3, 17), "three faults eject one of two nodes"
 
 
 @simulated
