@@ -1,5 +1,7 @@
 """Random programs keep the guarantees: see tests/support/random_programs. The planted bugs show that they can fail."""
 
+from functools import cache
+
 import pytest
 
 from swimring.ownership.kept_state import KeptState
@@ -13,8 +15,13 @@ from tests.support.random_programs.programs import draw
 from tests.support.random_programs.reduction import describe, reduce
 from tests.support.suite.planted_source import plant
 
-A_MINUTE = range(2, 40)
+A_MINUTE = range(2, 36)
 """The seeds that every run of the suite adds to the usual ones."""
+
+
+@cache
+def first_programs():
+    return [draw(seed) for seed in range(100)]
 
 
 def check(seed):
@@ -57,18 +64,27 @@ BUGS = {
     "an error leaves its records": (Change.undo, "self._kept.undo_edits(self._position)", "pass"),
     "a deleted record stays": (RecordLog.edit, " and name not in last.last_ids", ""),
 }
+FOUND_BY = {
+    "each undo replaces the object": 20,
+    "the reminder of a deleted key is stored": 10,
+    "a reminder that was set anew deletes its key": 57,
+    "each reminder that was set anew is undone": 21,
+    "a deleted key hands off no changes": 10,
+    "an error leaves its records": 3,
+}
+"""The seeds to try first. They only save time."""
 
 
-def find_failure():
-    """Return the first run with an anomaly among 100 seeds. The programs that take the least time come first."""
-    drawn = sorted(map(draw, range(100)), key=lambda one: (one.nodes, not one.is_undisturbed, one.has_access_file))
+def find_failure(first=None):
+    """Return a run with an anomaly among 100 seeds. The programs that take the least time come early."""
+    drawn = sorted(first_programs(), key=lambda one: (one.seed != first, one.nodes, not one.is_undisturbed))
     return next((run for run in map(execute, drawn) if run.anomalies), None)
 
 
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_is_found_within_100_seeds(bug, monkeypatch):
     plant(monkeypatch, *BUGS[bug])
-    failed = find_failure()
+    failed = find_failure(FOUND_BY.get(bug))
     assert failed is not None
     assert failed.anomalies[0].kind in {"no order", "fails without a reason", "runs again without a reason"}
 

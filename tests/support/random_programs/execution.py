@@ -11,6 +11,7 @@ import trio
 
 from swimring import CallError, HandlerFailed, NodeClosed, OwnershipLost, issue_certificate
 from swimring.cli import state as state_commands
+from swimring.cli.state_client import StateClient
 from swimring.testing import open_sim_cluster, run_simulation
 
 from .allowances import ALL, Allowance
@@ -96,7 +97,7 @@ def _why_changes_may_be_lost(application, key):
 
 
 class _Mesh:
-    """A node as the client that the commands for export and import expect."""
+    """A node as the client that the command for an import expects."""
 
     def __init__(self, node, services):
         self._node = node
@@ -318,7 +319,7 @@ class _Scenario:
     async def _export_while_quiet(self):
         """Return an export during which no handler has run: it is no snapshot, and later writes would be lost."""
         application = self.application
-        mesh = _Mesh(self.nodes[0].node, list(application.services))
+        client = StateClient(self.nodes[0].node, within=30)
         with trio.fail_after(_HANGS_AFTER):
             while True:
                 lines, events = [], len(application.events)
@@ -326,6 +327,6 @@ class _Scenario:
                 if any(application.running.values()) or len(application.events) > events:
                     continue
                 for name in application.services:
-                    await state_commands.read_service(mesh, name, lines.append, prefix="", within=30)
+                    await state_commands.read_service(client, name, lines.append, prefix="")
                 if len(application.events) == events:
                     return lines
