@@ -53,11 +53,11 @@ def npm_install(folder: Path, package: str, version: str) -> str | None:
 def extract_release(folder: Path, commit: str) -> str | None:
     """Make sure that ``folder`` has the source and the tests of a commit; return why it does not."""
     if not folder.exists():
-        archive = folder.with_suffix(".tar")
+        archive = folder.with_suffix(".zip")  # a tar file needs a filter, which Python has only from 3.11.4 on
         parts = ("swimring", "tests")
         if (reason := _try("git", "-C", str(ROOT), "archive", "-o", str(archive), commit, *parts)) is not None:
             return reason
-        shutil.unpack_archive(archive, folder, filter="data")
+        shutil.unpack_archive(archive, folder)
         archive.unlink()
     return None
 
