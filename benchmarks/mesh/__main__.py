@@ -95,14 +95,14 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--sizes", type=float, nargs="+", choices=LINES, default=list(LINES), help="in kB")
-    parser.add_argument("--last-release", action="store_true", help="measure it, too")
+    parser.add_argument("--beside-release", action="store_true", help="measure the last release, too")
     options = parser.parse_args()
     if reason := pip_install(grpc="grpcio", aiohttp="aiohttp"):
         sys.exit(f"the peers cannot be installed: {reason}")
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         write_certificates(Path(folder))
         sources = dict.fromkeys(("swimring", *PEERS), ROOT)
-        if options.last_release:
+        if options.beside_release:
             sources["last release"] = last_release_in(folder)
         meshes = {system: Mesh(stack, system, folder, source) for system, source in sources.items()}
         for size in options.sizes:
