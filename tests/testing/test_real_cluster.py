@@ -45,7 +45,7 @@ async def test_passes(cluster):
 
 
 @pytest.mark.parametrize(
-    "what", ["partition", "loss", "isolate", "flapping", "inject", "check", "network", "no_such_thing"]
+    "what", ["partition", "loss", "isolate", "flapping", "inject", "check", "network", "nothing_left"]
 )
 async def test_cannot(cluster, what):
     async with trio.open_nursery() as nursery:
@@ -91,7 +91,7 @@ def test_tests_run_on_processes_or_are_skipped_and_failures_show_the_output_of_n
     assert "1 failed, 1 passed, 11 skipped" in out
     skipped = " ".join(line for line in out.splitlines() if line.startswith("SKIPPED"))
     assert re.search("partition cannot be had with --swimring-real: the loopback.*use --swimring-real-faults", skipped)
-    for what in ("loss", "isolate", "flapping", "inject", "check", "network", "no_such_thing", "skew", "latency"):
+    for what in ("loss", "isolate", "flapping", "inject", "check", "network", "nothing_left", "skew", "latency"):
         assert f"{what} cannot be had" in skipped
     assert re.search(r"<Service inner.*another process can import it only if a module has a name for it", skipped)
     assert re.search(r"E +AssertionError: n1 ended by itself, with status 3", out)
