@@ -198,6 +198,21 @@ def test_a_node_stays_itself_while_it_is_down_and_a_call_with_once_counts_once()
     replay(test, "crash after a commit of counter #1")
 
 
+@pytest.mark.parametrize("kind", ["crash", "pause"])
+def test_the_test_finds_a_node_with_a_fault_among_those_that_run_and_an_invariant_does_not(kind):
+    counts = []
+
+    async def test(cluster):
+        [one] = await cluster.start(1, beside=lambda node: work([]))
+        cluster.check(lambda cluster: counts.append(len(cluster.awake)) or ())
+        with trio.move_on_after(0.05):
+            await trio.sleep_forever()
+        assert cluster.running == cluster.awake == (one,)
+        assert counts[-1] == 0
+
+    replay(test, f"{kind} at work+3 #1")
+
+
 def test_the_repetitions_of_a_call_with_once_share_one_id():
     app, add = counter(once=True)
 

@@ -9,16 +9,19 @@ name, is answered by the node itself.
 
 from __future__ import annotations
 
+import sys
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from swimring.testing.clusters.sim_cluster import RINGS_WITHIN, NodeSetup, SimCluster, SimNode
+from swimring.testing.runtime.fault_points import package_of
 from swimring.testing.runtime.task_gate import current_host
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
+    from types import FrameType
 
     from swimring.node import Node
     from swimring.rpc.call_router import NodeRouter
@@ -65,9 +68,40 @@ class ExploredCluster(SimCluster):
         """Send each call of the test by what ``wrap_router`` makes of the router of an extra member."""
         super().__init__(*args, **settings)
         self._wrap_router = wrap_router
+        self.hit: set[str] = set()
+        """The hosts that have got a fault of the exploration."""
         self.killed: list[str] = []
         """The host of each kill by the exploration."""
         self._extra_members: dict[int, SimNode] = {}
+        self._checks_invariants = False
+
+    @property
+    def running(self) -> tuple[SimNode, ...]:
+        """See `_as_seen_by`."""
+        return self._as_seen_by(sys._getframe(1), super().running)
+
+    @property
+    def awake(self) -> tuple[SimNode, ...]:
+        """See `_as_seen_by`."""
+        return self._as_seen_by(sys._getframe(1), super().awake)
+
+    def _as_seen_by(self, caller: FrameType, nodes: tuple[SimNode, ...]) -> tuple[SimNode, ...]:
+        """Return ``nodes``; for the test, also those that a fault of the exploration has taken from them.
+
+        The test knows of no fault, and may write ``cluster.running[0]`` for its only node. Invariants and swimring
+        itself need to know which nodes really run.
+        """
+        if self._checks_invariants or package_of(caller) == "swimring":
+            return nodes
+        return tuple(node for node in self.nodes if node in nodes or node.name in self.hit)
+
+    def changed(self) -> None:
+        """Check the invariants as `SimCluster.changed` does."""
+        self._checks_invariants = True
+        try:
+            super().changed()
+        finally:
+            self._checks_invariants = False
 
     async def start(self, count: int, *services: Service, **settings: Any) -> list[SimNode]:
         """Start nodes as `SimCluster.start` does, and their extra member if they have none yet."""
@@ -111,6 +145,7 @@ class ExploredCluster(SimCluster):
         return super()._alive_for(node) - {member.name for member in self._extra_members.values()}
 
     def _kill_all(self) -> None:
+        self.hit.clear()  # the invariants are checked once more, without nodes
         super()._kill_all()
         for member in self._extra_members.values():
             if member.running:

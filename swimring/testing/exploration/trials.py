@@ -147,6 +147,7 @@ class TrialRun:
         for fault in self.trial.faults:
             host = await cluster._points.wait(partial(self._is_due, fault))
             self.began.append(trio.current_time())
+            cluster.hit.add(host)
             if fault.kind in _KILLS:
                 cluster.killed.append(host)
             self.unprotected |= self._unprotected_on(host, fault.kind)
