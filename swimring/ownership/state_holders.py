@@ -47,7 +47,7 @@ def run_in_steps(
     running: Awaitable[Any], on_wait: Callable[[], None], on_resume: Callable[[], None]
 ) -> Generator[Any, Any, Any]:
     """Await ``running``, and call the two functions around each of its waits."""
-    steps: Any = running if isinstance(running, types.GeneratorType) else running.__await__()
+    steps: Any = running.__await__() if hasattr(running, "__await__") else running  # this generator has none
     resume, sent = steps.send, None
     while True:
         try:
