@@ -91,3 +91,14 @@ async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monk
     monkeypatch.setattr(due_pages, "PAGE_ROWS", 1)
     await ring_alarms(cluster, 4, keys=20)
     assert sum(rows_read) >= 2 * 4 * 20
+
+
+async def test_each_node_reads_for_itself_after_a_change_of_the_rings(cluster, rows_read):
+    await ring_alarms(cluster, 5, keys=1)
+    rows_read.clear()
+    await cluster.nodes[0].drain()
+    await trio.sleep(3)
+    assert len(rows_read) >= 4
+    rows_read.clear()
+    await trio.sleep(20)
+    assert len(rows_read) == 2
