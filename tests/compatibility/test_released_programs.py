@@ -62,16 +62,20 @@ def published(request, tmp_path_factory):
 def files_on(page: Path) -> dict[str, str]:
     """Return the programs of a page by the names in their first lines. Some are continued in a later block."""
     files = {}
-    for name, code in re.findall(r"```python\n# (?:at the end of )?(\w+\.py)\n(.*?)```", page.read_text(), re.DOTALL):
+    for name, code in re.findall(
+        r"```\w+\n# (?:at the end of )?(\w+\.(?:py|toml))\n(.*?)```", page.read_text(), re.DOTALL
+    ):
         files[name] = f"{files.get(name, '')}\n\n{code}"
     return files
 
 
 @pytest.mark.slow
 def test_the_examples_of_a_later_release_pass_their_tests(published: Path) -> None:
-    carts = published / "examples" / "carts"
-    others = [str(test) for test in (published / "examples").rglob("test_*.py") if test.parent != carts]
-    run_tests(carts, "--swimring-seeds", "1")
+    examples = published / "examples"
+    projects = [examples / "carts", *(file.parent for file in examples.glob("mesh/*/pyproject.toml"))]
+    others = [str(test) for test in examples.rglob("test_*.py") if test.parent not in projects]
+    for project in projects:
+        run_tests(project, "--swimring-seeds", "1")
     run_tests(published, "--swimring-seeds", "1", *others)
 
 
@@ -94,16 +98,23 @@ def test_the_examples_of_a_later_release_run(published: Path, tmp_path: Path) ->
 def test_the_programs_in_the_manual_of_a_later_release_run(published: Path, tmp_path: Path) -> None:
     """Each page is a project, except that the guide is one. A how-to or tutorial that is unchanged has its own test."""
     projects: dict[str, dict[str, str]] = {}
+    contracts = {}
     for page in sorted((published / "docs").rglob("*.md")):
         today, files = ROOT / page.relative_to(published), files_on(page)
         if files and not (page.parent.name in {"howto", "tutorial"} and today.exists() and files == files_on(today)):
-            projects.setdefault("guide" if page.parent.name == "guide" else page.stem, {}).update(files)
+            written = re.findall(r"(?m)^\$ swimring contract write (\S+) > (\S+)$", page.read_text())
+            project = "guide" if page.parent.name == "guide" and not written else page.stem
+            projects.setdefault(project, {}).update(files)
+            contracts[project] = [(app, name) for app, name in written if f"{app.partition(':')[0]}.py" in files]
     assert projects
     for project, files in projects.items():
         (tmp_path / project).mkdir()
-        imports = "".join(f"    import {name.removesuffix('.py')}\n" for name in files)
-        for name, code in (files | {"test_imports.py": f"def test_imports():\n{imports}"}).items():
+        imports = "".join(f"    import {name.removesuffix('.py')}\n" for name in files if name.endswith(".py"))
+        for name, code in (files | {"test_imports.py": f"def test_imports():\n    pass\n{imports}"}).items():
             (tmp_path / project / name).write_text(code)
+        for app, name in contracts[project]:
+            write = [sys.executable, "-m", "swimring", "contract", "write", app]
+            (tmp_path / project / name).write_bytes(subprocess.check_output(write, cwd=tmp_path / project))
         run_tests(tmp_path / project, "--swimring-seeds", "1")
 
 
