@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Self
 from swimring.instrument import Instrument, Span, SpanKind
 from swimring.mux import error_kind, has_timed_out
 
+from .call_connection import OpenCallHandle
 from .spans import ActiveSpan, outcome_of_block
 
 if TYPE_CHECKING:
@@ -14,7 +15,6 @@ if TYPE_CHECKING:
 
     from swimring.instrument import Instruments
 
-    from .call_connection import OpenCallHandle
     from .event_loop import EventLoop
     from .outgoing_call import OutgoingCall
 
@@ -41,8 +41,8 @@ class CallReport:
         self._instruments = instruments
         self._call = call
         self._span: ActiveSpan | None = None
-        self.opened: OpenCallHandle | None = None
-        """The call that the block holds open, once it is sent."""
+        self.opened: object = None
+        """The result of `CallTarget.open`, once the call that the block holds open is sent."""
 
     def __enter__(self) -> Self:
         self._started = self._event_loop.now()
@@ -58,9 +58,10 @@ class CallReport:
         call, seconds = self._call, self._event_loop.now() - self._started
         outcome = outcome_of_block(kind, self._deadline, self._event_loop)
         # The block of an open call may catch the error of that call, and may end with the error of another one.
-        if self.opened is not None and self.opened.failure is not None:
-            self._instruments.notify(Instrument.error_classified, "client", call.ns, call.cmd, *self.opened.failure)
-        elif error is not None and (self.opened is None or self._has_timed_out(self.opened)):
+        opened = self.opened if isinstance(self.opened, OpenCallHandle) else None
+        if opened is not None and opened.failure is not None:
+            self._instruments.notify(Instrument.error_classified, "client", call.ns, call.cmd, *opened.failure)
+        elif error is not None and (opened is None or self._has_timed_out(opened)):
             report_error(self._instruments, call, error, outcome)
         self._instruments.notify(Instrument.call_finished, call.ns, call.cmd, call.key, outcome, seconds)
         if self._instruments.traced:

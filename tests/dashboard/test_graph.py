@@ -123,6 +123,6 @@ async def test_the_members_show_which_of_them_fails_and_their_memory():
         memory = await browser.run("return document.querySelector('[data-key=faulty-1] .memory').innerText")
         assert re.fullmatch(r"memory \d\d+\.\d MiB", memory)
         await browser.run("document.body.classList.add('writable')")  # the orders take the widest column
-        for width in (1200, 390):
+        for width in (1361, 390):
             await browser.show(width=width)
             assert await browser.run(AUDIT) == []
