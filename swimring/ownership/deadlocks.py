@@ -148,8 +148,8 @@ class DeadlockDetector:
 
     async def probe_turns(self, _request: Request, probes: list[Probe]) -> list[int]:
         """Pass probes on. Return the turns of reminders that wait for a hung turn, and keep others from running."""
-        self._pass_on((one.first, one.path, turn) for one in probes for turn in one.targets if turn < one.first)
-        blocked = {turn for one in probes if one.is_hung for turn in one.targets}
+        self._pass_on((first, path, turn) for first, path, targets, _ in probes for turn in targets if turn < first)
+        blocked = {turn for _, _, targets, is_hung in probes if is_hung for turn in targets}
         return sorted(blocked.intersection(self._crowding_turns())) if blocked else []
 
     def _waits_for(self, turn: int) -> list[_Wait]:

@@ -151,14 +151,14 @@ async def test_a_job_that_ends_its_nodes_rests_and_is_started_by_hand() -> None:
             await trio.sleep_forever()
 
         app.does = kill
-        await trio.sleep(400)
-        assert [run.attempt for run in app.runs] == [1, 2, 3]
+        await trio.sleep(500)
+        assert [run.attempt for run in app.runs] == [1, 2, 3, 4]  # its parked reminder has come back once
         app.does = None
         await app.jobs.start(cluster.running[0].node, "nightly")
         await trio.sleep(1)
-        assert (app.runs[3].attempt, app.runs[3].due) == (4, app.runs[0].due)
+        assert (app.runs[4].attempt, app.runs[4].due) == (5, app.runs[0].due)
         await trio.sleep(120)
-        assert {run.attempt for run in app.runs[4:]} == {1}
+        assert {run.attempt for run in app.runs[5:]} == {1}
 
 
 @in_virtual_time

@@ -26,7 +26,7 @@ waiting_on = cycles.test_reminders_wait_on_for_a_key_that_advances_or_while_no_o
 
 BUGS = {
     "every turn passes probes on": (
-        (DeadlockDetector.probe_turns, " if turn < one.first", ""),
+        (DeadlockDetector.probe_turns, " if turn < first", ""),
         partial(cycles.test_a_cycle_has_one_victim_which_has_not_run, size=20),
     ),
     "keys are named despite an access file": (
