@@ -1,7 +1,13 @@
 # Certificates from cert-manager, and an access file, for the nodes of kubernetes.yaml:
 #
 #   kubectl apply -f cert-manager.yaml
+#   kubectl scale statefulset ticker --replicas=0
+#   kubectl wait --for=delete pod --selector=app=ticker --timeout=2m
 #   kubectl patch statefulset ticker --patch-file cert-manager-patch.yaml
+#   kubectl scale statefulset ticker --replicas=3
+#
+# These steps stop all pods, which loses the keys in memory. A pod with a certificate cannot join pods without one, so
+# the patch alone would stop its roll at the first pod. docs/reference/security.md has the rolls that need no stop.
 #
 # Every account that may create a Certificate in this namespace, or read its Secrets, can take on every identity.
 apiVersion: cert-manager.io/v1

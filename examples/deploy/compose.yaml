@@ -3,7 +3,7 @@
 #   export SWIMRING_SECRET=$(openssl rand -hex 32)
 #   export PGPASSWORD=$(openssl rand -hex 16)     # keep it: the volume of the database does
 #   docker compose -f examples/deploy/compose.yaml up --build
-#   curl http://localhost:8000/prices/ACME
+#   curl -X POST 'http://localhost:8000/ticker/price?key=ACME'
 x-node: &node
   image: ticker
   pull_policy: never # n1 builds it
