@@ -1,8 +1,8 @@
 """W3C Trace Context: the trace and span that a call belongs to.
 
-The program begins a trace. From then on each call made in that context carries the trace id and its own span id,
-and its handler runs in the context of that span. So the calls of the handler belong to the same trace. Calls outside of
-a trace cost nothing.
+The program begins a trace. From then on each call made in that context carries it, and the handler runs in the same
+context. So the calls of the handler belong to the same trace. Only an observer that records spans gives a call a span
+id of its own. Calls outside of a trace cost nothing.
 """
 
 from __future__ import annotations

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import atexit
+import logging
+import math
 import os
+import threading
 from typing import TYPE_CHECKING, Final
 
 from swimring.errors import ConfigError, MissingExtra
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from swimring.instrument import Instrument
     from swimring.service import Service
@@ -17,6 +21,11 @@ if TYPE_CHECKING:
 
 _ONLY: Final = {"OTEL_TRACES_EXPORTER": "otlp", "OTEL_EXPORTER_OTLP_TRACES_PROTOCOL": "http/protobuf"}
 """Variables that choose an exporter. Only this one is installed, and it would send to a port of gRPC in vain."""
+_TIME_LIMITS: Final = ("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_TIMEOUT")
+_FLUSH_WITHIN: Final = 10.0
+"""Seconds for the last spans if neither variable is set: the exporter's default for one batch."""
+
+_log = logging.getLogger("swimring.tracing")
 
 
 def tracing_for(services: Sequence[Service]) -> Instrument:
@@ -56,6 +65,42 @@ def _set_provider(default_name: str) -> None:
     resource = Resource.create()
     if str(resource.attributes[SERVICE_NAME]).startswith("unknown_service"):
         resource = resource.merge(Resource({SERVICE_NAME: default_name}))
-    provider = TracerProvider(resource=resource)
+    provider = TracerProvider(resource=resource, shutdown_on_exit=False)
+    _flush_at_exit(provider.shutdown, within=_time_limit())
     provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
     trace.set_tracer_provider(provider)
+
+
+def _time_limit() -> float:
+    """Return the time limit of the exporter. The SDK for Python reads it as seconds."""
+    name = next((name for name in _TIME_LIMITS if os.getenv(name)), None)
+    if name is None:
+        return _FLUSH_WITHIN
+    try:
+        seconds = float(os.environ[name])
+    except ValueError:
+        seconds = math.nan
+    if not 0 <= seconds < threading.TIMEOUT_MAX:
+        raise ConfigError(name, os.environ[name], "a number of seconds")
+    return seconds
+
+
+def _flush_at_exit(flush: Callable[[], object], *, within: float) -> None:
+    """Bound the whole flush. The SDK applies its time limit to each batch of spans, and many can be waiting."""
+    exits = threading.Event()
+
+    def flush_when_asked() -> None:
+        exits.wait()
+        flush()
+
+    # Python 3.12 starts no thread during its exit.
+    thread = threading.Thread(target=flush_when_asked, name="swimring last spans", daemon=True)
+    thread.start()
+
+    @atexit.register
+    def wait_flushed() -> None:
+        exits.set()
+        thread.join(within)
+        if thread.is_alive():
+            text = "the collector has not taken the last spans within %g s, so they are lost"
+            _log.warning(text, within, extra={"event": "tracing.lost"})

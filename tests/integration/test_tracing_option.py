@@ -1,6 +1,7 @@
 """``swimring run --tracing``, with real processes and a collector of the test."""
 
 import signal
+import socket
 import subprocess
 import sys
 
@@ -123,3 +124,25 @@ def test_a_missing_package_names_the_extra(monkeypatch, module):
     monkeypatch.setitem(sys.modules, module, None)
     with pytest.raises(MissingExtra, match=r"swimring\[otlp\]"):
         tracing_for([Service("shop")])
+
+
+MANY_BATCHES = """
+from opentelemetry import trace
+from swimring.cli.trace_export import tracing_for
+
+tracing_for([])
+for _ in range(2000):
+    trace.get_tracer("test").start_span("work").end()
+"""
+
+
+def test_the_exit_does_not_wait_for_each_batch_that_a_silent_collector_leaves_unanswered():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        variables = {
+            "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{silent.getsockname()[1]}",
+            "OTEL_EXPORTER_OTLP_TIMEOUT": "0.5",
+            "OTEL_BSP_MAX_EXPORT_BATCH_SIZE": "10",
+        }
+        command = [sys.executable, "-c", MANY_BATCHES]
+        done = subprocess.run(command, env=environment() | variables, capture_output=True, text=True, check=True)
+    assert "has not taken the last spans within 0.5 s" in done.stderr
