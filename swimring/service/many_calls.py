@@ -25,10 +25,7 @@ AT_ONCE: Final = 64
 
 
 class ManyCalls:
-    """Makes calls for many keys.
-
-    ``node.at_once(8)`` returns one; a handler writes ``ManyCalls(request.node, 8)``.
-    """
+    """Makes calls for many keys. ``node.at_once(8)`` returns one."""
 
     def __init__(self, caller: Caller, at_once: int = AT_ONCE) -> None:
         """Let at most ``at_once`` calls of ``caller`` run at a time.

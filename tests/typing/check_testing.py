@@ -65,3 +65,11 @@ def a_simulated_cluster_is_a_cluster(cluster: SimCluster) -> Cluster:
 
 def a_cluster_of_processes_is_a_cluster(cluster: RealCluster) -> Cluster:
     return cluster
+
+
+async def check_the_members_of_the_interfaces(cluster: Cluster, request: Request) -> None:
+    with cluster.full_disk(), cluster.latency(0, 1, tail=1):
+        cluster.nodes[0].freeze()
+        await cluster.run_faults([await cluster.random_fault()])
+    await request.node.within(5).request({"cmd": "say"}, once=True)
+    await request.node.at_once(2).for_each([1, 2], trio.sleep)

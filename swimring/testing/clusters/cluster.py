@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from swimring.identity import KeyLike
     from swimring.service import Middleware, ResourceReplacement, Service
     from swimring.swim import Profile
+    from swimring.testing.network.packet_faults import Fault
+    from swimring.testing.storage.disk import DiskFault
 
     from .cluster_faults import FaultBlock
     from .cluster_node import Beside, ClusterNode, Nodes
@@ -99,6 +101,16 @@ class Cluster(Protocol):
         """Break the cluster for about ``seconds``, by a plan from the seed; return the plan."""
         ...
 
+    async def random_fault(
+        self, *, kinds: Iterable[FaultKind] = ..., at_most: int = 1, among: Nodes | None = None
+    ) -> FaultStep:
+        """Run one step of `random_faults` at once, and return it."""
+        ...
+
+    async def run_faults(self, plan: Iterable[FaultStep], *, lasting: Duration | None = None) -> None:
+        """Run the steps of a plan, such as some of those that `random_faults` has returned."""
+        ...
+
     async def proxy(self, variable: str, url: str) -> ClusterNode:
         """Put a real TCP server on the network of the cluster; return it, for faults of the network such as `one_way`.
 
@@ -111,12 +123,12 @@ class Cluster(Protocol):
         """
         ...
 
-    def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
-        """Cut ``nodes`` from the database of durable keys."""
+    def inject(self, fault: Fault) -> FaultBlock:
+        """Apply a fault of your own to the network: see `swimring.testing.Fault`."""
         ...
 
-    def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
-        """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+    def inject_disk(self, fault: DiskFault) -> FaultBlock:
+        """Apply a fault of your own to the disks: see `swimring.testing.DiskFault`."""
         ...
 
     def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
@@ -128,13 +140,81 @@ class Cluster(Protocol):
         ...
 
     def one_way(self, source: Nodes, target: Nodes) -> FaultBlock:
-        """Cut the direction from ``source`` to ``target``."""
+        """Cut the direction from ``source`` to ``target``; the other direction works."""
+        ...
+
+    def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AbstractAsyncContextManager[None]:
+        """Alternate between a partition and a whole network every ``interval`` seconds."""
         ...
 
     def loss(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
-        """Lose datagrams with this probability, and delay segments and handshakes."""
+        """Lose datagrams with this probability; segments and handshakes arrive late, after retransmission."""
         ...
 
-    def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
-        """Let packets travel ``low`` to ``high`` seconds."""
+    def duplication(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Deliver datagrams twice with this probability."""
+        ...
+
+    def reordering(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Delay datagrams by up to 50 ms with this probability, so that later ones overtake them."""
+        ...
+
+    def corruption(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Flip a bit of a datagram with this probability; checksums detect it in segments, which are sent again."""
+        ...
+
+    def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None, *, tail: Duration = 0.0) -> FaultBlock:
+        """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
+        ...
+
+    def bandwidth(self, bytes_per_second: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Limit each direction between two nodes to ``bytes_per_second``."""
+        ...
+
+    def refuse(self, nodes: Nodes) -> FaultBlock:
+        """Let ``nodes`` refuse new connections; existing ones and datagrams work."""
+        ...
+
+    def half_open(self, one: Nodes, other: Nodes) -> FaultBlock:
+        """Silently drop everything on connections that are open between the groups; new connections work."""
+        ...
+
+    def clock_skew(self, seconds: Duration, nodes: Nodes) -> FaultBlock:
+        """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
+        ...
+
+    def clock_drift(self, rate: float, nodes: Nodes) -> FaultBlock:
+        """Let the boot clocks of ``nodes`` gain ``rate`` seconds a second: 0.001 gains 1 ms a second."""
+        ...
+
+    def full_disk(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Let writing and appending raise `swimring.StoreFull`."""
+        ...
+
+    def failing_disk(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Let operations raise `swimring.StoreError` with this probability."""
+        ...
+
+    def slow_disk(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
+        """Let operations take ``low`` to ``high`` seconds."""
+        ...
+
+    def torn_writes(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Keep only part of an append that a crash interrupts, or zeros; and of unsynced data of lost machines."""
+        ...
+
+    def forgetful_disk(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Let a killed process lose its unsynced data, as a lost machine does."""
+        ...
+
+    def storage_away(self, nodes: Nodes | None = None) -> FaultBlock:
+        """Cut ``nodes`` from the database of durable keys. Requests that are in flight lose their answers."""
+        ...
+
+    def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
+        """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
+        ...
+
+    def failing_storage(self, probability: float, nodes: Nodes | None = None) -> FaultBlock:
+        """Lose requests to the database, and its answers, with this probability. Some of the requests arrive late."""
         ...

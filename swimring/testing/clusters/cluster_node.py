@@ -55,6 +55,10 @@ class ClusterNode(Asker, Protocol):
         """Kill the process, as SIGKILL does."""
         ...
 
+    def freeze(self) -> None:
+        """Lose the machine: its process ends, and its address answers nothing."""
+        ...
+
     def pause(self) -> None:
         """Stop the process, as SIGSTOP does."""
         ...
