@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import tomllib
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring._internal.commands import NAMESPACE
-from swimring._internal.text_files import decode_text_file, read_file
+from swimring._internal.text_files import read_toml
 from swimring._internal.value_class import value_class
 from swimring.errors import ConfigError
 from swimring.identity import check_name
@@ -18,7 +17,6 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 SETTING: Final = "tls-access"
-MAX_FILE: Final = 1024 * 1024
 ALL: Final = "*"
 """As a caller, all identities. As a command, the handlers of a service that do not have to be named."""
 
@@ -49,14 +47,7 @@ def read_access_file(path: str | Path) -> AccessFile:
     Raises:
         ConfigError: it cannot be read, or is wrong. The error names the file and the key.
     """
-    # One byte more, because the part of a file up to the limit may be valid TOML.
-    content, _ = read_file(path, setting=SETTING, kind="a TOML file", limit=MAX_FILE + 1)
-    if len(content) > MAX_FILE:
-        raise ConfigError(SETTING, str(path), "a file of at most 1 MiB")
-    try:
-        tables = tomllib.loads(decode_text_file(content, setting=SETTING, path=path))
-    except (ValueError, RecursionError) as error:
-        raise ConfigError(SETTING, str(path), f"a file in TOML: {error}") from error
+    tables = read_toml(path, setting=SETTING)
     try:
         return _check(tables)
     except ConfigError as error:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from swimring._internal.durations import Duration, to_seconds
 from swimring._internal.signatures import signature_of
 from swimring._internal.value_class import value_class
+from swimring._internal.wrapped_functions import refuse_plain_wrapper
 from swimring.errors import ConfigError
 
 from .endpoint import NodeView
@@ -58,6 +59,7 @@ class HealthChecks:
         every = to_seconds(every, f"{setting}: every")
         if not _is_duration(every):
             raise ConfigError(f"{setting}: every", every, "seconds, above 0")
+        refuse_plain_wrapper(function, setting)
         if not inspect.iscoroutinefunction(function) or not takes_one_argument(function):
             raise ConfigError(setting, repr(function), "async def NAME(node: NodeView)")
         if name in self._checks:

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from swimring._internal.signatures import signature_of
+from swimring._internal.wrapped_functions import refuse_plain_wrapper
 from swimring.calls.item_versions import note_middleware
 from swimring.errors import ConfigError
 
@@ -77,6 +78,7 @@ def check_middleware(function: Middleware, *, setting: str) -> None:
     plain = function.func if isinstance(function, functools.partial) else function
     called = plain if inspect.isroutine(plain) else getattr(plain, "__call__", plain)  # noqa: B004 - for its signature
     allowed = "an async function with a request and call_next"
+    refuse_plain_wrapper(called, setting)
     if not inspect.iscoroutinefunction(called):
         raise ConfigError(setting, getattr(plain, "__qualname__", repr(plain)), allowed)
     try:

@@ -238,7 +238,7 @@ def test_config_check_reports_the_first_wrong_setting(folder: Path, run: Run) ->
     assert "from 1 to 64" in run("config", "check")[2]
     file.write_text("weight =\n")
     assert "a file in TOML" in run("config", "check")[2]
-    assert "No such file" in run("config", "check", "--config", "nowhere.toml")[2]
+    assert "no such file" in run("config", "check", "--config", "nowhere.toml")[2]
 
 
 def test_a_port_or_a_name_may_be_a_number_in_the_file(folder: Path, run: Run) -> None:
@@ -330,3 +330,19 @@ def test_client_commands_use_the_settings_file_of_nodes(folder: Path, run: Run) 
     status, _, err = run("members")
     assert status == 3
     assert err == "swimring: no node answers at 127.0.0.1:1 (connection refused)\n"
+
+
+@pytest.mark.parametrize(
+    "text", ["join = " + "[" * 5000 + "]" * 5000, "[join" + ".a" * 1500 + "]"], ids=["arrays", "dotted keys"]
+)
+def test_a_deeply_nested_settings_file_is_refused(tmp_path, text):
+    (tmp_path / "swimring.toml").write_text(text)
+    with pytest.raises(ConfigError, match="at most 32 levels of nesting"):
+        read_file(tmp_path / "swimring.toml")
+
+
+def test_a_settings_file_of_a_gibibyte_is_refused(tmp_path):
+    with (tmp_path / "swimring.toml").open("wb") as file:
+        file.truncate(2**30)  # a hole, which takes no space
+    with pytest.raises(ConfigError, match="at most 1 MiB"):
+        read_file(tmp_path / "swimring.toml")

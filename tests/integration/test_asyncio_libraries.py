@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
 import gc
 import re
 import sys
@@ -260,3 +261,27 @@ async def test_an_error_in_the_cleanup_of_a_generator_that_is_left_is_logged(loo
     async with contextlib.aclosing(loop.iterate(rows)) as items:
         assert await anext(items) == 1
     assert [one.exc_info[0] for one in caplog.records if one.name == "swimring.asyncio"] == [ConnectionError]
+
+
+@pytest.mark.parametrize("use", ["call", "within", "sleep"])
+async def test_a_use_of_the_node_or_of_trio_on_asyncio_names_the_cause_and_the_remedy(use):
+    app = Service("app")
+    app.resource(asyncio_loop)
+
+    @app.on("inner")
+    async def inner(request: Request) -> int:
+        return 1
+
+    @app.on("outer")
+    async def outer(request: Request) -> None:
+        uses = {
+            "call": lambda: request.node.call(inner, "k"),
+            "within": lambda: request.node.within(5).call(inner, "k"),
+            "sleep": functools.partial(trio.sleep, 1),
+        }
+        await asyncio_loop.of(request).run(uses[use])
+
+    async with open_node(app, **ALONE) as node:
+        with pytest.raises(HandlerFailed, match=r"runs on asyncio.*make the call in the handler"):
+            await node.call(outer, "k")
+        assert await node.call(inner, "k") == 1

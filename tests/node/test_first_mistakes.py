@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,6 +15,7 @@ from swimring.client import connect
 from swimring.errors import ConfigError, HandlerFailed, InvalidRequest, StoreError
 from swimring.instrument import Instruments
 from swimring.node.settings import check_settings
+from swimring.recipes import Schedule, Workflows
 from swimring.service import Request, Service
 from tests.support.simulation.simulated_nodes import node_at, simulated
 
@@ -206,3 +208,25 @@ def unawaited() -> object:
     waiting = nothing()
     waiting.close()  # so that Python does not warn about it as well
     return waiting
+
+
+DECLARATIONS = {
+    "handler": lambda: Service("s").on("work"),
+    "reminder": lambda: Service("s").own_keys(int).on_reminder("work"),
+    "middleware": lambda: Service("s").middleware,
+    "health check": lambda: Service("s").health_check(every=5),
+    "job": lambda: Schedule("s").run("work", every=5),
+    "workflow": lambda: Workflows("s").workflow("work"),
+}
+
+
+@pytest.mark.parametrize("wraps", [True, False])
+@pytest.mark.parametrize("place", DECLARATIONS)
+def test_a_decorator_with_a_plain_wrapper_is_named_as_the_cause(place, wraps):
+    async def work(request): ...
+
+    def timed(*args):
+        return work(*args)
+
+    with pytest.raises(ConfigError, match=r"decorator.*plain `def`.*make that wrapper an `async def`"):
+        DECLARATIONS[place]()(functools.wraps(work)(timed) if wraps else timed)

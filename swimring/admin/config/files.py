@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import tomllib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from swimring._internal.text_files import decode_text_file
+from swimring._internal.text_files import read_toml
 from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -35,7 +34,7 @@ def find_file(folder: Path) -> Path | None:
     own, project = folder / NAME, folder / _PROJECT
     if own.is_file():
         return own
-    if project.is_file() and "swimring" in _load(project).get("tool", {}):
+    if project.is_file() and "swimring" in read_toml(project, setting="config").get("tool", {}):
         return project
     return None
 
@@ -46,18 +45,10 @@ def read_file(path: Path) -> ConfigFile:
     Raises:
         ConfigError: the file cannot be read, is not TOML, or has no table with settings.
     """
-    keys, where = _load(path), str(path)
+    keys = read_toml(path, setting="config")
+    where = str(path)
     if path.name == _PROJECT:
         keys, where = keys.get("tool", {}).get("swimring"), f"[tool.swimring] of {path}"
     if not isinstance(keys, dict):
         raise ConfigError("config", str(path), "a table [tool.swimring] with the settings")
     return ConfigFile(where=where, keys=keys)
-
-
-def _load(path: Path) -> dict[str, Any]:
-    try:
-        return tomllib.loads(decode_text_file(path.read_bytes(), setting="config", path=path))
-    except OSError as error:
-        raise ConfigError("config", str(path), error.strerror or "a file that can be read") from error
-    except ValueError as error:
-        raise ConfigError("config", str(path), f"a file in TOML: {error}") from error

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from swimring import Caller
+
+OF_DECORATORS: Final = "; if a decorator wraps it in a plain `def`, make that wrapper an `async def`"
+"""The end of the message for a function that has to be async."""
 
 
 @contextmanager
