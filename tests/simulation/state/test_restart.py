@@ -24,12 +24,13 @@ both = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "dura
 
 
 class Shop:
-    def __init__(self, **options):
+    def __init__(self, **options):  # noqa: PLR0915 - a whole program
         self.app = app = Service("shop")
         self.keys = keys = app.own_keys(int, **options)
         self.wallets = Service("wallets")
         wallets = self.wallets.own_keys(int)
         self.hung, self.mailed = [], []
+        self.thread_ended = trio.Event()
 
         @self.wallets.on("debit", once=True)
         async def debit(request: Request, cents: int) -> int:
@@ -65,6 +66,14 @@ class Shop:
             await request.node.call(debit, "ada", 100)
             if reminder.attempt == 1:
                 await trio.sleep_forever()
+
+        @keys.on_reminder("print")
+        async def print_(request: Request, reminder: Reminder) -> None:
+            self.hung.append(reminder.attempt)
+            keys.of(request).state += 10 * reminder.attempt
+            if reminder.attempt == 1:
+                with trio.CancelScope(shield=True, relative_deadline=100):  # as `to_thread.run_sync` waits
+                    await self.thread_ended.wait()
 
         @keys.on_reminder("mail")
         async def mail(request: Request, reminder: Reminder) -> None:
@@ -193,6 +202,58 @@ def test_a_call_may_end_within_the_budget_and_one_that_resists_is_not_repeated(d
         assert (type(resisting[0]), shop.hung, await shop.node.call(shop.add, "k")) == (DeadlineExceeded, ["k"], 3)
 
     Shop(durable=durable, budget=5).simulate(scenario, seed)
+
+
+@both
+def test_reminders_go_on_beside_one_that_cannot_be_cancelled_and_its_late_end_stores_nothing(durable, seed):
+    async def scenario(shop):
+        shop.nursery.start_soon(shop.store, {"name": "print"}, {"name": "mail", "id": "7"})
+        await trio.sleep(15)
+        await shop.restart()
+        await trio.sleep(3)
+        assert (shop.hung, shop.mailed) == ([1, 2], ["7"])
+        shop.thread_ended.set()
+        await trio.sleep(3)
+        assert (await shop.node.call(shop.add, "k"), await shop.reminders()) == (22, ())
+
+    Shop(durable=durable, reminders_at_once=1).simulate(scenario, seed)
+
+
+@both
+def test_calls_go_on_beside_an_initial_that_cannot_be_cancelled(durable, seed):
+    delays = [0, 20]
+
+    async def initial(key: str) -> int:
+        with trio.CancelScope(shield=True):
+            await trio.sleep(delay := delays.pop())
+        return delay
+
+    async def scenario(shop):
+        waiting = await shop.begin(shop.add)
+        await shop.restart()
+        await trio.sleep(1)
+        assert waiting == [1]
+        await trio.sleep(20)
+        assert await shop.node.call(shop.add, "k") == 2
+
+    Shop(durable=durable, initial=initial).simulate(scenario, seed)
+
+
+def test_an_export_reads_a_key_while_it_is_restarted():
+    async def scenario(shop):
+        shop.nursery.start_soon(shop.store, {"name": "pay"})
+        await trio.sleep(15)
+        await shop.begin(shop.add)
+        shop.nursery.start_soon(shop.restart)
+        await trio.sleep(0.99)
+        with trio.fail_after(5):
+            async with trio.open_nursery() as readers:
+                for _ in range(40):
+                    readers.start_soon(shop.reminders)
+                    await trio.sleep(0.001)
+
+    for seed in range(4):
+        Shop(durable=True).simulate(scenario, seed)
 
 
 @both
