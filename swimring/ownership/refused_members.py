@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
     from swimring.gossip import Gossiper
     from swimring.identity import NodeId
+    from swimring.rpc import NodeRouter
 
 
 def is_refusal(error: CallError) -> bool:
@@ -33,9 +34,9 @@ def is_refusal(error: CallError) -> bool:
 class RefusedMembers:
     """Decides whether a refused member may have copies."""
 
-    def __init__(self, membership: Gossiper, has_accepted: Callable[[NodeId], bool]) -> None:
+    def __init__(self, membership: Gossiper, router: Callable[[], NodeRouter | None]) -> None:
         self._membership = membership
-        self._has_accepted = has_accepted
+        self._router = router
         self._serving_since_ms = math.inf
         self._earlier: frozenset[NodeId] = frozenset()
 
@@ -57,13 +58,15 @@ class RefusedMembers:
 
     def _has_no_copies(self, name: str) -> bool:
         member = self._membership.member(name)
-        if member is None or self._has_accepted(member.id):
+        router = self._router()
+        if member is None or router is None or router.has_accepted(member.id):
             return False
         # A generation is the time at which a process has started. A node that has started alone finds old members late.
         if member.id in self._earlier or member.generation < self._serving_since_ms:
             return False
         # Nodes with another file may have accepted it. Its record shows that it has copies, but not of which service.
-        mine = set(self._membership.me.metadata.services)
+        # Only a service of another team explains them: a new id may come with a new service of this team.
         its = set(member.metadata.services)
-        has_services_of_its_own = bool(its & mine and its - mine)
-        return has_services_of_its_own or not member.metadata.serving_state.stateful
+        shares_a_service = not its.isdisjoint(self._membership.me.metadata.services)
+        is_of_other_team = shares_a_service and any(map(router.is_run_by_others, its))
+        return is_of_other_team or not member.metadata.serving_state.stateful

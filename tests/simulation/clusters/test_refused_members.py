@@ -201,11 +201,21 @@ async def test_the_planted_bug_of_passing_over_each_refused_member_is_caught(clu
         await test_a_node_that_joins_with_another_run_by_reads_no_key_as_new(cluster, teams, starts_alone=False)
 
 
-async def test_a_new_id_that_one_file_lacks_loses_no_write(cluster, teams):
+async def test_the_keys_of_its_own_team_do_not_make_a_wrong_node_a_holder_of_copies(cluster, teams):
+    (owner,) = await filled(cluster, teams, 1)
+    wrong = await add(cluster, teams.unchecked("orders"), Service("orders"))
+    async with wrong.node.own("cart", int, service="orders") as cart:
+        await cart.checkpoint(1)
+        await trio.sleep(5)
+        assert {await outcome(owner.node.call(put, key, 1)) for key in owned_by(owner.node, owner.name)} == {1}
+
+
+@pytest.mark.parametrize("more", [(), (shelves,)], ids=["same services", "a further service"])
+async def test_a_new_id_that_one_file_lacks_loses_no_write(cluster, teams, more):
     teams.write(BOTH_IDS)
     (behind,) = await cluster.start(1, inventory, tls=teams.with_file(teams["inventory"], ACCESS))
     (owner,) = await filled(cluster, teams, 1)
-    new = await add(cluster, teams.with_file(teams.issue("new", NEW_ID), BOTH_IDS))
+    new = await add(cluster, teams.with_file(teams.issue("new", NEW_ID), BOTH_IDS), *more)
     written = [key for key in KEYS if await outcome(owner.node.call(put, key, 8)) == 8]
     await new.node.cordon()
     owner.crash()  # of some keys, only the new node has the last write
