@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handle
 import pytest
 import trio
 
-from swimring import ConnectionLost, NodesLost, Request, Service
+from swimring import ConnectionLost, NodesLost, Request, Service, recipes
 from swimring.mux import CallHeader, encode_fields
 from swimring.testing import SimNode, run_simulation
 from tests.support.calls.direct_client import outsider_at
@@ -67,6 +67,36 @@ def test_a_followed_handler_that_ends_its_process_reaches_two_nodes(seed: int) -
             assert len(reached) == 2
 
     run_simulation(scenario, seed=seed)
+
+
+async def test_a_subscription_outlasts_quick_crashes_unless_its_opening_ends_the_nodes(cluster):
+    news = recipes.Topics("news", str)
+    reached = []
+    is_deadly = False
+
+    async def watch_openings(request, call_next):
+        if request.message["cmd"] == "listen":
+            reached.append(next(one for one in cluster.running if one.name == request.node.name))
+            if is_deadly:
+                reached[-1].crash()
+                await trio.sleep_forever()
+        return await call_next(request)
+
+    await cluster.start(7, news, middleware=[watch_openings])
+    (caller,) = await cluster.start(1)
+    await cluster.settled()
+    async with news.subscribe(caller.node, "tea") as messages:
+        for text in "abc":
+            reached[-1].crash()
+            await news.publish(caller.node, "tea", text)
+            assert (await anext(messages)).payload == text
+        await trio.sleep(5)
+        is_deadly = True
+        reached[-1].crash()
+        reached.clear()
+        with pytest.raises(NodesLost):
+            await anext(messages)
+        assert len(reached) == 2
 
 
 def test_a_handler_that_repeats_a_deadly_call_costs_no_third_node(seed: int) -> None:
