@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from swimring import Request, Service, recipes
+from swimring import Request, Service, ServiceDown, StateUnavailable, recipes
 from swimring.recipes import WorkflowRun
 from swimring.recipes.workflows.run_state import Waiter
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
@@ -321,6 +321,21 @@ async def test_the_right_to_a_result_reaches_only_runs_of_its_workflow(cluster, 
     assert [await caller.call(R.flows._keys.subscribe, run, Waiter("x", "y", 1)) for run in "sa"] == [True, False]
     with pytest.raises(recipes.NoSuchRun):
         await R.ship.result(caller, "a")
+    teams.write("enforce = false\n" + teams.text)
+    await owner.reload()
+    assert await caller.call(R.flows._keys.subscribe, "a", Waiter("x", "y", 1))
+
+
+@pytest.mark.parametrize("right", ["*", "ship.result"])
+async def test_a_wait_for_a_result_ends_at_its_limit_in_an_outage_and_without_nodes(cluster, teams, right):
+    _, caller, _ = await start(cluster, teams, R.flows, [right])
+    with trio.move_on_after(200) as patience:
+        with cluster.storage_away(), pytest.raises((StateUnavailable, trio.TooSlowError)):
+            await R.ship.result(caller.within(20), "s")
+        await cluster.running[0].drain()
+        with pytest.raises(ServiceDown):
+            await R.ship.result(caller.within(20), "s")
+    assert not patience.cancelled_caught
 
 
 async def test_a_name_that_the_program_has_registered_means_only_that_handler(cluster, teams):
