@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import atexit
 import logging
-import math
 import os
 import threading
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from swimring.errors import ConfigError, MissingExtra
@@ -72,17 +72,12 @@ def _set_provider(default_name: str) -> None:
 
 
 def _time_limit() -> float:
-    """Return the time limit of the exporter. The SDK for Python reads it as seconds."""
-    name = next((name for name in _TIME_LIMITS if os.getenv(name)), None)
-    if name is None:
-        return _FLUSH_WITHIN
-    try:
-        seconds = float(os.environ[name])
-    except ValueError:
-        seconds = math.nan
-    if not 0 <= seconds < threading.TIMEOUT_MAX:
-        raise ConfigError(name, os.environ[name], "a number of seconds")
-    return seconds
+    """Return the time limit of the exporter. The SDK for Python reads it as seconds, and reports a wrong one."""
+    with suppress(ValueError):
+        seconds = float(next(filter(None, map(os.getenv, _TIME_LIMITS)), _FLUSH_WITHIN))
+        if 0 <= seconds < threading.TIMEOUT_MAX:
+            return seconds
+    return _FLUSH_WITHIN
 
 
 def _flush_at_exit(flush: Callable[[], object], *, within: float) -> None:

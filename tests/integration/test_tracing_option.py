@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import Service
-from swimring.cli.trace_export import tracing_for
+from swimring.cli.trace_export import _time_limit, tracing_for
 from swimring.errors import ConfigError, MissingExtra
 from tests.support.monitoring.span_collector import receiving
 from tests.support.suite.hanging import HANGS
@@ -146,3 +146,9 @@ def test_the_exit_does_not_wait_for_each_batch_that_a_silent_collector_leaves_un
         command = [sys.executable, "-c", MANY_BATCHES]
         done = subprocess.run(command, env=environment() | variables, capture_output=True, text=True, check=True)
     assert "has not taken the last spans within 0.5 s" in done.stderr
+
+
+@pytest.mark.parametrize("text", ["10s", "inf", "-1"])
+def test_a_time_limit_that_the_sdk_tolerates_does_not_keep_a_node_from_starting(monkeypatch, text):
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", text)
+    assert _time_limit() == 10
