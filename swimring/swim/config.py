@@ -229,13 +229,13 @@ class Profile:
         )
 
 
-@functools.lru_cache(maxsize=1024)
 def budget_between(sender: str, receiver: str, profile: Profile) -> int:
     """Return the most bytes of a datagram between these members. The largest record and broadcast always fit."""
     spare = 2 * MAX_NAME_CHARACTERS - len(sender) - len(receiver)
     return max(profile.datagram_budget, _LARGEST_RECORD - spare)
 
 
+@functools.lru_cache(maxsize=1024)
 def _digits(members: int) -> int:
     return math.ceil(math.log10(max(members, 10) + 1))
 
