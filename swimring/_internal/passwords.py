@@ -3,23 +3,21 @@
 import re
 from typing import Final
 
-_AS_OPTION: Final = re.compile(r"""((?:password|\bpwd)\s*=|password["']\s*:).*""", re.IGNORECASE | re.DOTALL)
+# These patterns are compiled by their first use, so that a node or command without a database starts sooner.
+_AS_OPTION: Final = r"""(?is)((?:password|\bpwd)\s*=|password["']\s*:).*"""
 # No possessive quantifier: Python 3.11.2, which Debian 12 has, matches those of groups wrongly.
-_AFTER_USER: Final = re.compile(
-    r"""^((?:[\w+]+:/ | (?![\w+]+:/))[^:]*:)  # the scheme, if there is one, and the user
-    (?:.*(?=@) | (?!\d*(?:[/?,]|\Z))[^/]*)  # up to the last @; without one, a port that is no number""",
-    re.DOTALL | re.VERBOSE,
-)
-
-_PGPASS: Final = re.compile(r"^([^:]*:(?:\d+|\*):[^:@]*:[^:]*:).*", re.DOTALL)
+_AFTER_USER: Final = r"""(?sx)
+    ^((?:[\w+]+:/ | (?![\w+]+:/))[^:]*:)  # the scheme, if there is one, and the user
+    (?:.*(?=@) | (?!\d*(?:[/?,]|\Z))[^/]*)  # up to the last @; without one, a port that is no number"""
+_PGPASS: Final = r"(?s)^([^:]*:(?:\d+|\*):[^:@]*:[^:]*:).*"
 """A line of libpq's password file: host, port, database, user and password."""
 
 
 def looks_like_login(text: str) -> bool:
     """Return whether ``text`` has a password as an option, in JSON, or as a line of ``.pgpass``."""
-    return bool(_AS_OPTION.search(text) or _PGPASS.match(text))
+    return bool(re.search(_AS_OPTION, text) or re.match(_PGPASS, text))
 
 
 def hide_password(text: str) -> str:
     """Return ``text`` without anything that may be a password, even if it is no valid URL."""
-    return _AFTER_USER.sub(r"\1***", _AS_OPTION.sub(r"\1***", _PGPASS.sub(r"\1***", text)))
+    return re.sub(_AFTER_USER, r"\1***", re.sub(_AS_OPTION, r"\1***", re.sub(_PGPASS, r"\1***", text)))
