@@ -1,4 +1,4 @@
-"""Parked reminders in a roll from release 0.5 and back, on PostgreSQL. Real deaths of processes park them."""
+"""Parked reminders, deadlocks and due rows in a roll with release 0.5, with real processes and PostgreSQL."""
 
 import json
 import signal
@@ -8,8 +8,11 @@ from pathlib import Path
 import pytest
 import trio
 
+from swimring import CallError
+from swimring.builtin import describe
 from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, start
+from tests.support.releases import waiting_keys
 from tests.support.state import stuck_shop
 from tests.support.suite.hanging import HANGS
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
@@ -81,3 +84,35 @@ async def test_each_parked_reminder_stays_stored_and_runs_after_the_roll(each_re
             assert (await swimring(node, f"state restart inventory {key} --parked"))[1].endswith("run again: 1\n")
             assert (await swimring(node, f"call inventory wait_sent --key {key}"))[1] == "1\n"
         assert await parked(node) == {}
+
+
+async def test_new_nodes_end_a_deadlock_and_find_due_rows_although_an_old_node_is_their_reader(each_release, postgres):
+    options = {"program": Path(waiting_keys.__file__), "storage": postgres.url(postgres.new_database())}
+    errors = []
+
+    async def call_in_order(first, *others):
+        try:
+            await mesh.call(waiting_keys.pass_on, keys[first], [keys[one] for one in others])
+        except CallError as error:
+            errors.append(str(error))
+
+    async with AsyncExitStack() as stack:
+        stack.enter_context(trio.fail_after(3 * HANGS))
+        old, *new = "d", "a", "b", "c"
+        nodes = [await start(stack, each_release, old, "127.0.0.1:1", **options)]
+        nodes += [await start(stack, ROOT, name, await nodes[0].wait_address(), **options) for name in new]
+        mesh = await stack.enter_async_context(connect(await nodes[0].wait_address()))
+        while [describe(one)["takes"] for one in mesh.members] != ["all"] * 4:
+            await mesh.wait_changed(mesh.members)
+        assert mesh.lookup("swimring.due").name == old
+        keys = {mesh.lookup(f"due {number}").name: f"due {number}" for number in range(200)}
+        for key in keys.values():
+            await mesh.call(waiting_keys.plan, key, 33)  # beyond the 30 s for which a node remembers a closed key
+        keys = {mesh.lookup(str(number)).name: str(number) for number in range(200)}
+        while not errors:  # on a busy machine, the calls may not overlap
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(call_in_order, new[0], old, new[1])
+                nursery.start_soon(call_in_order, new[1], new[0])
+        assert ["deadlock" in error for error in errors] == [True]
+        for node in nodes:
+            await node.wait_said("has rung")

@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import threading
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -58,6 +59,20 @@ async def test_a_handler_that_blocks_the_event_loop_is_named_while_it_does(caplo
     assert re.match(
         r"handler slow:work has blocked the event loop for \d+\.\d s, in compute, .*test_loop_watch\.py:\d+", warning
     )
+
+
+async def test_a_resource_that_blocks_while_it_opens_is_named(caplog, monkeypatch):
+    app, alarm = Service("slow"), Alarm("loop.blocked")
+    monkeypatch.setattr(logging.getLogger("swimring.node"), "handlers", [alarm])
+
+    @app.resource
+    @asynccontextmanager
+    async def connection(_node):
+        yield alarm.seen.wait(PATIENCE)
+
+    async with open_node(app, join=[]):
+        pass
+    assert "in connection, " in caplog.text
 
 
 def watching() -> bool:

@@ -7,18 +7,18 @@ its share of a page. This is only a cache: a node that gets no share reads the p
 from __future__ import annotations
 
 from collections import defaultdict
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from swimring.errors import CallError, StorageError
+from swimring.errors import CallError, NoSuchHandler, StorageError
 from swimring.storage import PAGE_ROWS, Due
 
 from .storage_client import ATTEMPT_LASTS
 
 if TYPE_CHECKING:
+    from swimring.identity import NodeId
     from swimring.ownership.context import Context
 
     from .storage_client import StorageClient
@@ -69,6 +69,7 @@ class DuePages:
         self._client = client
         self._pages: dict[tuple[str, bytes | None], _Page] = {}
         self._reading: dict[str, trio.Lock] = defaultdict(trio.Lock)
+        self._old_readers: dict[str, NodeId] = {}
 
     async def read(self, service: str, after: bytes | None) -> Share:
         """Return the share of this node from the storage.
@@ -84,10 +85,14 @@ class DuePages:
         self._drop_old_pages()  # this node may have been the reader
         ring = self._context.rings.ring(service)
         reader = self._context.rings.owner(service, _READER)
-        if reader is not None and len(ring) > _FEW_NODES:
+        if reader is not None and len(ring) > _FEW_NODES and reader.id != self._old_readers.get(service):
             fields = {"service": service, "after": after, "ring": ring.version, "storage": self._client.storage.id}
-            with suppress(CallError, PermissionError), trio.move_on_after(ASK_WITHIN):
-                return _read_share(await self._context.peers.request(reader.name, "due_rows", fields))
+            try:
+                with trio.move_on_after(ASK_WITHIN):
+                    return _read_share(await self._context.peers.request(reader.name, "due_rows", fields))
+            except (CallError, PermissionError) as error:
+                if isinstance(error, NoSuchHandler):  # or each scan of a roll would count as a failed call in alerts
+                    self._old_readers[service] = reader.id
         return None
 
     async def answer(self, node: str, service: str, after: bytes | None, *, ring: str, storage: str) -> Share | None:

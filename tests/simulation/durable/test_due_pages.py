@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from swimring import NoSuchHandler, Reminder, Request, Service
+from swimring import CallError, NoSuchHandler, Reminder, Request, Service
 from swimring.ownership.durable import due_pages
 from swimring.ownership.durable.due_pages import DuePages
 from swimring.ownership.peer_client import PeerClient
@@ -31,6 +31,7 @@ async def ring_alarms(cluster, nodes, *, keys=60):
     await trio.sleep(52)
     assert len(delays) == keys
     assert max(delays) < 1
+    return plan
 
 
 @pytest.fixture
@@ -75,9 +76,11 @@ async def test_every_page_is_shared(cluster, monkeypatch, rows_read):
 @pytest.mark.parametrize("trouble", ["silent", "earlier release", "malformed", "ring", "storage"])
 async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monkeypatch, rows_read, trouble):
     request = PeerClient.request
+    asking = []
 
     async def troubled(self, name, cmd, fields):
         if cmd == "due_rows":
+            asking.append(self.me)
             if trouble == "silent":
                 await trio.sleep_forever()
             if trouble == "earlier release":
@@ -91,6 +94,7 @@ async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monk
     monkeypatch.setattr(due_pages, "PAGE_ROWS", 1)
     await ring_alarms(cluster, 4, keys=20)
     assert sum(rows_read) >= 2 * 4 * 20
+    assert (len(asking) == 4) == (trouble == "earlier release")
 
 
 async def test_each_node_reads_for_itself_after_a_change_of_the_rings(cluster, rows_read):
@@ -99,6 +103,21 @@ async def test_each_node_reads_for_itself_after_a_change_of_the_rings(cluster, r
     await cluster.nodes[0].drain()
     await trio.sleep(3)
     assert len(rows_read) >= 4
+    rows_read.clear()
+    await trio.sleep(20)
+    assert len(rows_read) == 2
+
+
+async def test_a_node_reads_for_itself_after_a_failed_lease(cluster, rows_read):
+    plan = await ring_alarms(cluster, 5, keys=1)
+    owner = cluster.owner_of("k")
+    await owner.node.call(plan, "k", 500)
+    with cluster.storage_away([owner]), pytest.raises(CallError):
+        await owner.node.call(plan, "k", 600)
+    rows_read.clear()
+    await trio.sleep(20)
+    assert len(rows_read) > 2
+    await trio.sleep(20)
     rows_read.clear()
     await trio.sleep(20)
     assert len(rows_read) == 2
