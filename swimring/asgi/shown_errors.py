@@ -6,17 +6,8 @@ import inspect
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from swimring.codec import (
-    RESULT,
-    WEB_RESULT,
-    compile_validator,
-    decode,
-    is_excluded,
-    json_form,
-    may_withhold,
-    struct_type,
-)
-from swimring.service import CONTRACTS, argument_hints, arguments_as_base
+from swimring.codec import NOTES, RESULT, WEB_RESULT, compile_validator, decode, is_excluded, json_form, struct_type
+from swimring.service import argument_hints, arguments_as_base
 
 from .contract_routes import without_extra_fields
 
@@ -33,24 +24,31 @@ def show_error(error: BaseException, failed: HandlerFailed) -> tuple[str, object
     own = decode(failed.declared[1])
     of_base = arguments_as_base(failed, kind)
     arguments = own if of_base is None else decode(of_base)
-    if of_base is not None and isinstance(own, dict):
-        # The text and the `args` may list the fields of a subclass, which are not declared here.
-        return kind.__name__, json_form(_reader(kind)(arguments)) if isinstance(arguments, dict) else []
-    return kind.__name__ if _lists_withheld(error) else str(error), json_form(_reader(kind)(arguments))
+    shown = _reader(kind)(arguments)
+    if not isinstance(own, dict):
+        return str(error), json_form(shown)
+    if of_base is not None:  # the text and the `args` may list the fields of a subclass, which are not declared here
+        return kind.__name__, json_form(shown) if isinstance(shown, dict) else []
+    withheld = [name for name, item in own.items() if _has_more({name: item}, shown)]
+    return kind.__name__ if _may_list(error, failed, withheld) else str(error), json_form(shown)
 
 
-def _lists_withheld(error: BaseException) -> bool:
-    """Return whether the text of an error may show excluded fields, since they are in its ``args``."""
-    kind: type = type(error)
-    is_copy = any(kind in contract.errors.declared for contract in CONTRACTS)
-    if inspect.isfunction(kind.__str__) and not is_copy:  # the program has chosen the text
+def _may_list(error: BaseException, failed: HandlerFailed, names: list[str]) -> bool:
+    """Return whether the text of an error may show one of the arguments with these names."""
+    if str(error) is failed.message:  # a contract's copy returns the service's text, which may list any of them
+        return bool(names)
+    if inspect.isfunction(type(error).__str__):  # this program has chosen the text
         return False
-    return any(one is getattr(error, name, None) for name in _withholding(kind) for one in error.args)
+    return any(one is getattr(error, name) for name in names if hasattr(error, name) for one in error.args)
 
 
-@cache
-def _withholding(kind: type) -> list[str]:
-    return [name for name, hint in (argument_hints(kind) or {}).items() if may_withhold(hint)]
+def _has_more(sent: object, shown: object) -> bool:
+    """Return whether a wire value has fields that ``shown`` lacks, at any depth."""
+    if isinstance(sent, dict) and isinstance(shown, dict):
+        return any(name not in shown or _has_more(sent[name], shown[name]) for name in sent.keys() - NOTES)
+    if isinstance(sent, list) and isinstance(shown, list):
+        return len(sent) > len(shown) or any(map(_has_more, sent, shown))
+    return False
 
 
 @cache

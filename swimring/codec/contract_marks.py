@@ -24,7 +24,7 @@ from .program_code import is_of_program
 from .struct_types import ClassType
 from .structs import struct_type
 from .validator import ARGUMENT
-from .web_answers import is_excluded, is_withheld
+from .web_answers import is_withheld
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
@@ -180,8 +180,12 @@ def marked_fields(struct: StructType) -> list[Field]:
 
 def _serialized_names(kind: type) -> Iterator[str]:
     """Yield the fields for which a class has a method or an option that serializes them; ``*`` stands for all."""
-    if getattr(kind, "model_config", getattr(kind, "__pydantic_config__", {})).get("json_encoders"):
+    options = getattr(kind, "model_config" if is_from(kind, "pydantic") else "__pydantic_config__", {})
+    if options.get("json_encoders"):
         yield "*"
+    for base in getattr(kind, "__orig_bases__", ()):  # those of a TypedDict are not in its __mro__
+        if hasattr(parent := get_origin(base) or base, "__required_keys__"):
+            yield from _serialized_names(parent)
     # pydantic also obeys its decorators and options in a plain dataclass, but does not collect them in the class.
     for name, field in getattr(kind, "__dataclass_fields__", {}).items():
         if field.metadata.get("exclude") or field.metadata.get("exclude_if"):
@@ -199,11 +203,3 @@ def lacks_serializer(annotation: object) -> bool:
     """Return whether web clients would get a value that has the mark `SERIALIZED`."""
     shown = _parts(annotation, lambda field, struct: not is_withheld(field, struct))
     return any(type(one) is str and one == SERIALIZED for part in shown for one in part.metadata)
-
-
-def may_withhold(annotation: object) -> bool:
-    """Return whether a value may have fields that web clients do not get, although its ``repr`` shows them."""
-    structs = [part.struct for part in _parts(annotation) if part.struct is not None]
-    return is_excluded(annotation) or any(
-        struct.takes_extra or any(is_excluded(field.hint) for field in marked_fields(struct)) for struct in structs
-    )

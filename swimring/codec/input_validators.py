@@ -5,30 +5,52 @@ The route of a service lets pydantic run them. The route of a contract lacks the
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from datetime import date, datetime
+from decimal import Decimal
+from enum import EnumType
+from types import NoneType, UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Union, get_args, get_origin
+from uuid import UUID
 
 from .constraints import constrained, constraints_in
-from .hints import is_from
+from .hints import is_from, split
 from .scalars import as_is
 from .validator import ANYTHING, ARGUMENT, Violation, check_exit
 
 if TYPE_CHECKING:
+    from .struct_types import Field
     from .validator import Validator
 
+_PLAIN: Final = (NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime)
 _CHANGES_OF_TEXT: Final = ("strip_whitespace", "to_lower", "to_upper")
 
 
 def is_validator(part: object) -> bool:
     """Return whether pydantic may change input because of this part of an `Annotated`."""
-    return is_from(type(part), "pydantic") and (type(part).__name__.endswith("Validator") or _changes_text(part))
+    kind = type(part)
+    return is_from(kind, "pydantic") and (kind.__name__.endswith(("Validator", "ValidateAs")) or _changes_text(part))
 
 
 def _changes_text(part: object) -> bool:
     return any(getattr(part, option, None) for option in _CHANGES_OF_TEXT)
 
 
-def validated(plain: Validator, metadata: list[object]) -> Validator:
+def _is_plain(hint: object) -> bool:
+    if get_origin(hint) in (Union, UnionType, list, set, dict):
+        return all(map(_is_plain, get_args(hint)))
+    return hint in _PLAIN or isinstance(hint, EnumType)
+
+
+def sparing_default(part: Validator, field: Field) -> Validator:
+    """Return ``part``, which does not validate a default, like pydantic. A contract's dataclass sends all fields."""
+    if field.required or any(getattr(one, "validate_default", False) for one in split(field.hint)[1]):
+        return part
+    return replace(part, load=lambda wire: copy(wire) if field.is_default(wire) else part.load(wire))
+
+
+def validated(plain: Validator, hint: object, metadata: list[object]) -> Validator:
     """Return ``plain``, whose `load` also applies the validators and bounds in ``metadata``, in pydantic's order."""
     from pydantic import AfterValidator, TypeAdapter, ValidationError  # noqa: PLC0415 - the program has imported it
 
@@ -40,8 +62,8 @@ def validated(plain: Validator, metadata: list[object]) -> Validator:
             steps.append(part)
         elif bounds := constraints_in([part]):
             steps.append(AfterValidator(constrained(replace(plain, load=as_is), bounds, ARGUMENT).load))
-    # With the real type in place of Any, pydantic would run the validators of its items and fields a second time.
-    adapter = TypeAdapter[Any](Annotated[Any, *steps])
+    # The type converts what a BeforeValidator returns. But any other than a plain one may run its own code again.
+    adapter = TypeAdapter[Any](Annotated[hint if _is_plain(hint) else Any, *steps])
 
     def load(wire: object) -> object:
         value = plain.load(wire)

@@ -87,6 +87,22 @@ def test_an_error_shows_no_excluded_private_or_secret_field(kind):
         assert (problem["error"], problem["detail"]) == ({"left": {"pin": "**********"}}, "Sold")
 
 
+@pytest.mark.parametrize(
+    ("added", "detail"), [("", "[User(age=3)]"), ("hash: str = Field('H', exclude=True)", "Banned")]
+)
+def test_the_text_that_a_service_has_composed_is_shown_only_if_all_its_fields_are(added, detail):
+    user = "class User(BaseModel):\n age: int"
+    error = "class Banned(Exception):\n def __init__(self, who: list[User]): super().__init__(who); self.who = who"
+    rest = "@app.error", error, raising("Banned([User(age=3)])")
+    [problem] = answers([program(f"{user}\n {added}", *rest).app], contract_of(program(user, *rest)).api)
+    assert (problem["error"], problem["detail"]) == ({"who": [{"age": 3}]}, detail)
+
+
+def test_the_text_of_an_error_lacks_a_field_that_its_default_excludes():
+    own = program("@app.error", ERRORS["fields"][0].format("str = Field(exclude=True)"), raising("Sold('H')"))
+    assert [one["detail"] for one in answers([own.app], own.app, contract_of(own).api)] == ["Sold"] * 2
+
+
 def test_an_error_that_arrives_as_its_base_shows_no_field_of_its_own_class():
     base = "@app.error\nclass Refused(Exception): ..."
     new = program(base, "@app.error\n@dataclass\nclass Sold(Refused): cost: int", raising("Sold(777)"))
@@ -107,6 +123,7 @@ SERIALIZERS = {
     "whole root": "class Card(RootModel[str]):\n @model_serializer\n def mask(self): return '*'",
     "annotated root": f"Card = RootModel[{MASKED}]",
     "plain dataclass": "@dataclass\nclass Card:\n number: str" + METHOD.format("number"),
+    "inherited entry": f"class Base(TypedDict):\n number: str{METHOD.format('number')}\nclass Card(Base): ...",
     "metadata": "@dataclass\nclass Card: number: str = field(metadata={'exclude': True})",
     "own schema": "class Mask:\n def __get_pydantic_core_schema__(self, kind, make): return make(kind)\n"
     "Card = Annotated[str, Mask()]",
@@ -206,7 +223,7 @@ def test_the_route_of_a_contract_sends_no_field_that_the_route_of_the_service_hi
         ),
         (
             shown_errors.show_error,
-            "_lists_withheld(error)",
+            "_may_list(error, failed, withheld)",
             "False",
             test_an_error_shows_no_excluded_private_or_secret_field,
             "fields",

@@ -99,6 +99,11 @@ def test_a_change_that_may_be_meant_is_a_warning(source, before, after, warning)
     assert warning not in str(changed(new, new))
 
 
+def test_a_field_may_have_the_name_of_the_options_of_a_model():
+    own = program("@dataclass\nclass Value: model_config: str = 'small'", PUT)
+    Service("s").implements(contract_of(own).put)(own.put.function)
+
+
 def test_a_description_has_only_checksums_of_defaults():
     described = description(program(PUT.replace("Value", "str = 'tulip'")).put)
     assert "tulip" not in json.dumps(described)

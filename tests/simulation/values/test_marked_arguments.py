@@ -89,6 +89,7 @@ async def test_each_kind_of_class_converts_once_for_programs_and_for_browsers(cl
     assert check(api, own) == ([], [])
 
 
+WITH_DEFAULT = "dataclass\nclass Comment: text: Wrapped = 'a'"
 VALIDATED = {
     "parameter": ("", "Wrapped", "value", "a", "(a)"),
     "items": ("", "Annotated[list[Wrapped], AfterValidator(sorted)]", "value[0]", ["b", "a"], "(a)"),
@@ -112,6 +113,19 @@ VALIDATED = {
     "field": ("@dataclass\nclass Comment: text: Wrapped", "Comment", "value.text", TEXT, "(a)"),
     "optional field": ("@dataclass\nclass Comment: text: Wrapped | int | None", "Comment", "value.text", TEXT, "(a)"),
     "entry": ("class Comment(TypedDict): text: Wrapped", "Comment", "value['text']", TEXT, "(a)"),
+    "type": ("", "Annotated[Decimal | None, BeforeValidator(str)]", "repr(value)", "1.5", "Decimal('1.5')"),
+    "member": ("class Role(StrEnum): A = 'a'", "Annotated[Role, BeforeValidator(str.lower)]", "value.name", "a", "A"),
+    "as another type": ("", "Annotated[str, pydantic.ValidateAs(str, wrap)]", "value", "a", "(a)"),
+    "default": (f"@{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
+    "default of pydantic": (f"@pydantic.dataclasses.{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
+    "validated default": (
+        "@dataclass\nclass Comment: text: Annotated[Wrapped, Field(validate_default=True)] = 'a'",
+        "Comment",
+        "value.text",
+        {},
+        "(a)",
+    ),
+    "no default": (f"@{WITH_DEFAULT}", "Comment", "value.text", {"text": "b"}, "(b)"),
     "around a model": (MODEL, "Annotated[Comment, AfterValidator(lambda x: x)]", "value.text", TEXT, "(a)"),
 }
 
