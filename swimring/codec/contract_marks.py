@@ -18,7 +18,7 @@ from swimring.errors import ConfigError
 
 from .compiler import marked_form, registered_schema
 from .constraints import is_field_info
-from .hints import is_from, split
+from .hints import is_from, options_of, split
 from .input_validators import is_validator
 from .program_code import is_of_program
 from .struct_types import ClassType
@@ -180,8 +180,7 @@ def marked_fields(struct: StructType) -> list[Field]:
 
 def _serialized_names(kind: type) -> Iterator[str]:
     """Yield the fields for which a class has a method or an option that serializes them; ``*`` stands for all."""
-    options = getattr(kind, "model_config" if is_from(kind, "pydantic") else "__pydantic_config__", {})
-    if options.get("json_encoders"):
+    if options_of(kind, {}).get("json_encoders"):
         yield "*"
     for base in getattr(kind, "__orig_bases__", ()):  # those of a TypedDict are not in its __mro__
         if hasattr(parent := get_origin(base) or base, "__required_keys__"):

@@ -68,7 +68,7 @@ def validated(plain: Validator, hint: object, metadata: list[object]) -> Validat
     def load(wire: object) -> object:
         value = plain.load(wire)
         try:
-            return adapter.validate_python(value)
+            return adapter.validate_python(value, from_attributes=True)  # as FastAPI does
         except ValidationError as error:
             found = type(wire).__name__  # without the value, which may be a password
             raise Violation(found, f"{plain.allowed}: {error.errors()[0]['msg']}") from error

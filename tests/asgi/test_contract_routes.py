@@ -159,6 +159,16 @@ def test_an_excluded_field_reaches_programs_but_no_browser(kind):
     assert "HASH" in repr(api.get.load_result(own.get.dump_result(own.User(name="ada", hash="HASH"))))
 
 
+def test_a_contract_copies_the_fields_that_a_dataclass_of_pydantic_does_not_take():
+    user = (
+        HEADS["pydantic dataclass"].format("User") + "\n name: str\n hash: str = Field('H', init=False, exclude=True)"
+    )
+    own = program(user, returning("User", "User('ada')"))
+    api = contract_of(own)
+    assert api.get.load_result(own.get.dump_result(own.User("ada"))).hash == "H"
+    assert answers([own.app], own.app, api.api) == [{"name": "ada"}] * 2
+
+
 CONTAINERS = [("{}", "{}"), ("list[{}]", "[{}]"), ("dict[str, {}]", "{{'k': {}}}"), ("{} | None", "{}")]
 MARKS = [*["'shown'"] * 12, *["Field(exclude=True)"] * 6, "Field(exclude_if=bool)", "PlainSerializer(lambda _: '*')"]
 

@@ -100,7 +100,7 @@ def test_a_change_that_may_be_meant_is_a_warning(source, before, after, warning)
 
 
 def test_a_field_may_have_the_name_of_the_options_of_a_model():
-    own = program("@dataclass\nclass Value: model_config: str = 'small'", PUT)
+    own = program("@dataclass\nclass Job: model_config: str = 'small'", "class Value(BaseModel): job: Job", PUT)
     Service("s").implements(contract_of(own).put)(own.put.function)
 
 

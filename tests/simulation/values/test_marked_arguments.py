@@ -115,7 +115,13 @@ VALIDATED = {
     "entry": ("class Comment(TypedDict): text: Wrapped", "Comment", "value['text']", TEXT, "(a)"),
     "type": ("", "Annotated[Decimal | None, BeforeValidator(str)]", "repr(value)", "1.5", "Decimal('1.5')"),
     "member": ("class Role(StrEnum): A = 'a'", "Annotated[Role, BeforeValidator(str.lower)]", "value.name", "a", "A"),
-    "as another type": ("", "Annotated[str, pydantic.ValidateAs(str, wrap)]", "value", "a", "(a)"),
+    "as another type": (
+        f"{MODEL}\n@dataclass\nclass Post: text: str",
+        "Annotated[Post, pydantic.ValidateAs(Comment, lambda one: Post(one.text))]",
+        "value.text",
+        TEXT,
+        "(a)",
+    ),
     "default": (f"@{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
     "default of pydantic": (f"@pydantic.dataclasses.{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
     "validated default": (
