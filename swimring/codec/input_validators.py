@@ -63,7 +63,8 @@ def validated(plain: Validator, hint: object, metadata: list[object]) -> Validat
         elif bounds := constraints_in([part]):
             steps.append(AfterValidator(constrained(replace(plain, load=as_is), bounds, ARGUMENT).load))
     # The type converts what a BeforeValidator returns. But any other than a plain one may run its own code again.
-    adapter = TypeAdapter[Any](Annotated[hint if _is_plain(hint) else Any, *steps])
+    whole: Any = Annotated[hint if _is_plain(hint) else Any, *steps]
+    adapter = TypeAdapter[Any](whole)
 
     def load(wire: object) -> object:
         value = plain.load(wire)
