@@ -195,6 +195,25 @@ async def test_the_undo_of_a_handler_that_finds_an_invalid_state_keeps_the_write
     assert await bank.act() == 20
 
 
+async def test_an_error_that_has_changed_nothing_disturbs_no_handler_that_has_given_its_turn_back(cluster):
+    bank = Bank(one_at_a_time=True)
+
+    @bank.app.on("bonus")
+    async def bonus(request: Request) -> int:
+        own = bank.accounts.of(request)
+        account = own.state
+        async for committed in own.changes():
+            if committed.cents == 20:
+                break
+        account.cents += 100
+        await own.checkpoint()
+        return account.cents
+
+    await bank.start(cluster)
+    assert await bank.beside([bonus], ["raise", "add"]) == [120]
+    assert await bank.act() == 120
+
+
 async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_replaced_object(cluster):
     bank = Bank(one_at_a_time=True)
 
