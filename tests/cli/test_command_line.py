@@ -47,6 +47,7 @@ __all__ = ["run"]
         (["call", "hello", "greet", "World"], "write NAME=VALUE"),
         (["call", "hello", "greet", "key=k1"], "--key"),
         (["run", "hello"], "write MODULE:NAME"),
+        (["config", "check", "--weight", "0.1"], "raise the weight of the other nodes"),
         (["run", "examples/hello.py:app", "--log-level", "loud"], "use one of: debug, info"),
         (["run", "examples/hello.py:app", "--listen", "0.0.0.0:0"], "--insecure"),
         (["run", "examples/hello.py:app", "--listen", "127.0.0.1:http"], "listen"),
