@@ -131,7 +131,7 @@ class DeadlockDetector:
             del self._waits[key][wait]
             if not self._waits[key]:
                 del self._waits[key]
-        text = f"{wait.reason}. The call that waited has not run: let this error end your handler, which frees its key"
+        text = f"{wait.reason}. A handler's call was refused: let this error end that handler, which frees its key"
         raise with_code(ErrorCode.DEADLOCK, InvalidRequest(text, owner=self._context.me))
 
     async def _run(self) -> None:

@@ -111,6 +111,7 @@ async def test_a_cycle_has_one_victim_which_has_not_run(cluster, caplog, size):
     assert [(type(error), error.maybe_executed) for error in bank.errors] == [(InvalidRequest, False)]
     assert sum(await bank.balances(node, keys)) == size - 1
     assert "keys of bank wait for each other" in str(bank.errors[0])
+    assert "has not run" not in bank.errors[0].reason, "the caller of the handler reads it too"
     assert not any(key in bank.errors[0].reason for key in keys)
     [line] = logged(caplog, "turn.deadlock")
     assert sum(repr(key) in line for key in keys) == min(size, 32)

@@ -411,3 +411,9 @@ def test_the_log_has_the_command_for_each_kind_of_stuck_work(caplog):
     assert logged(caplog, "reminder.unknown")[0].endswith(r"""state restart shop k --drop 'old mail' --id '"\x2da"'""")
     assert logged(caplog, "reminder.parked")[0].endswith(": swimring state restart shop k --parked")
     assert logged(caplog, "turn.slow")[0].endswith(": swimring state restart shop 'a b'")
+
+
+@pytest.mark.slow
+def test_the_log_names_a_restarted_key_as_the_command_does(caplog):
+    Shop().simulate(frees_a_key, 0)
+    assert "shop k was restarted" in caplog.text
