@@ -264,6 +264,30 @@ async def test_errors_of_handlers_have_their_statuses_and_mistakes_stay_in_the_l
             assert (keyless.status, "add ?key=NAME" in keyless.json["detail"]) == (400, True)
 
 
+@simulated
+async def test_a_refusal_is_not_executed_unless_a_handler_has_passed_it_on(network):
+    class Closed(Exception):
+        pass
+
+    guarded = Service("guarded", errors=[Closed])
+
+    @guarded.middleware
+    async def guard(request, call_next):
+        if request.message["depth"] == 0:
+            raise Closed if request.message["declared"] else PermissionError
+        return await call_next(request)
+
+    @guarded.on("enter")
+    async def enter(request: Request, depth: int, declared: bool) -> None:
+        await request.node.call(enter, None, depth - 1, declared)
+
+    async with served(network, guarded) as web:
+        for declared, status in (False, 403), (True, 409):
+            for depth in 0, 1:
+                answer = await web.post("/api/guarded/enter", {"depth": depth, "declared": declared})
+                assert (answer.status, answer.json["maybe_executed"]) == (status, depth > 0)
+
+
 @pytest.mark.parametrize(
     ("error", "status", "maybe_executed", "pause"),
     [

@@ -15,3 +15,10 @@ def test_the_advice_on_tls_follows_the_refusal_and_not_its_text():
     seeds = SCANNED[:1]
     assert "Give this client" in _no_answer(seeds, {seeds[0]: "reworded"}, tls=False, need_tls=seeds)
     assert "Give this client" not in _no_answer(seeds, {seeds[0]: "TLS is required on this node"}, tls=False)
+
+
+def test_a_search_with_a_certificate_says_why_an_open_port_has_failed():
+    silent = dict.fromkeys(SCANNED, "connection refused")
+    assert "start one" in _no_answer((), silent, tls=True)
+    silent[SCANNED[1]] = "certificate has expired"
+    assert _no_answer((), silent, tls=True).startswith(f"no node answers at {SCANNED[1]} (certificate has expired).")
