@@ -164,7 +164,7 @@ def test_the_unit_runs_a_node_with_valid_settings(secret: Path, tmp_path: Path) 
 
 def test_a_reload_of_the_unit_reads_the_secret_that_its_page_installs() -> None:
     service = unit()["Service"]
-    ((group, file),) = re.findall(r"^# install -m 640 -g (\S+) -D ring.secret (\S+)$", howto(), re.M)
+    ((group, file),) = re.findall(r"^\$ sudo install -m 640 -g (\S+) -D ring.secret (\S+)$", howto(), re.M)
     assert f"--secret-file {file} " in service["ExecStart"]  # and no copy that systemd has made at the start
     assert service["SupplementaryGroups"] == group
     assert f"groupadd --system {group}" in howto()
