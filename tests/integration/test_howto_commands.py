@@ -46,6 +46,7 @@ NOT_RUN = {
     "see-who-calls-whom": "test_mesh_example.py and test_tracing_option.py run its example",
     "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
     "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
+    "when-something-is-stuck": "test_stuck_commands.py runs these commands on hung keys and parked reminders",
     "work-beside-your-tables": "test_own_tables.py runs its program on a real PostgreSQL",
     "write-an-invariant": "its commands are pytest, which tests/house/test_howto.py runs on its code",
 }
