@@ -67,6 +67,21 @@ def test_with_one_of_three_nodes_sick_under_one_percent_of_the_calls_fail(seed, 
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.parametrize("places", [(1, 2, 2), (1, 3), (1, 1, 1, 1, 4)], ids=str)
+def test_nodes_of_equal_weight_and_unequal_capacity_carry_a_full_load_together(places):
+    async def scenario():
+        async with open_sim_cluster(rules=()) as cluster:
+            for count in places:
+                await cluster.start(1, Work(places=count).service)
+            (caller,) = await cluster.start(1, weight=0)
+            await cluster.settled()
+            capacity = 10 * sum(places)
+            offered = await offer(caller.node, {"wait": 0.1, "pooled": True}, capacity, key=None, warm=8, seconds=10)
+            assert offered.goodput(capacity) > 0.9
+
+    run_simulation(scenario, seed=1)
+
+
 def test_healthy_nodes_are_served_in_round_robin_and_one_that_has_recovered_does_so_again(seed):
     async def scenario():
         async with ward_of(3) as (ward, caller, _):
