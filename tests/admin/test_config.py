@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.admin.config import ConfigFile, Kind, Option, Origin, find_file, parse_value, read_file, resolve
-from swimring.admin.options.config_sources import OPTIONS
+from swimring.admin.options.config_sources import OPTIONS, read_run_options
 from swimring.errors import ConfigError
+from swimring.swim import Profile
 from tests.support.system.command_runner import Run, run
 
 if TYPE_CHECKING:
@@ -296,6 +297,13 @@ def test_durations_sizes_and_words_are_the_same_in_all_places(
         name: value for name, (_, value) in SPELLINGS.items()
     }
     assert run("config", "check", *flags)[0] == 0
+
+
+def test_the_datagram_budget_that_doctor_advises_changes_the_chosen_profile(folder):
+    assert read_run_options(None)[0].settings()["profile"] == Profile.local()
+    (folder / "swimring.toml").write_text('profile = "LAN"\ndatagram-budget = 1232')
+    profile = read_run_options(None)[0].settings()["profile"]
+    assert (profile.name, profile.datagram_budget) == ("lan", 1232)
 
 
 def test_words_of_settings_may_have_capital_letters(folder: Path, run: Run) -> None:

@@ -52,6 +52,7 @@ __all__ = ["run"]
         (["run", "examples/hello.py:app", "--listen", "0.0.0.0:0"], "--insecure"),
         (["run", "examples/hello.py:app", "--listen", "127.0.0.1:http"], "listen"),
         (["run", "examples/hello.py:app", "--profile", "moon"], "local"),
+        (["run", "examples/hello.py:app", "--datagram-budget", "1000"], "use 1232 to 1400 bytes"),
         (["run", "examples/hello.py:app", "--hand-over-within", "-1"], "hand_over_within: found -1.0; seconds"),
         (
             ["run", "examples/hello.py:app", "--hand-over-bandwidth", "0"],

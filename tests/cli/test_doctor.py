@@ -59,7 +59,7 @@ def test_a_path_that_blocks_the_largest_datagram_is_bad(
 def test_a_small_mtu_comes_with_the_setting_that_fits_it(mtu, large, verdict, budget):
     [finding] = mtu_findings("a", mtu, small=5, large=large)
     assert finding.verdict == verdict
-    assert f"datagram_budget={budget} " in finding.found + finding.do
+    assert f"--datagram-budget={budget} " in finding.found + finding.do
     [after] = mtu_findings("a", mtu, small=5, large=5, budget=budget)
     assert (after.verdict, after.found) == ("good", f"datagrams of {budget} bytes pass")
 

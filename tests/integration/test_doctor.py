@@ -240,7 +240,7 @@ async def test_a_tunnel_of_1280_bytes_that_passes_fragments_is_good(cluster: str
     with trio.fail_after(HANGS), open_tunnel(mtu=1280, tells=True) as (here, there, host):
         async with nodes_at({"a": (there, host)}, cluster):
             status, out, _ = await swimring("doctor", "--join", f"{host}:7979", prefix=here)
-            assert (status, "datagram_budget=1232" in out) == (0, True), out
+            assert (status, "--datagram-budget=1232" in out) == (0, True), out
 
 
 async def test_the_large_pings_have_the_size_that_the_profile_of_the_member_allows(cluster: str) -> None:
