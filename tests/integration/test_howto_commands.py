@@ -32,7 +32,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs" / "howto"
 RUN = {
     "change-a-class", "roll-without-downtime", "secrets-and-tls",
-    "ship-it", "watch-and-alert",
+    "ship-it", "watch-and-alert", "when-something-is-stuck",
 }  # fmt: skip
 WITH_OTHER_PROGRAMS = {"open-it-to-browsers"}
 """Pages that need dig and packages of npm: tests/dashboard/test_other_programs.py runs their commands."""
@@ -46,7 +46,6 @@ NOT_RUN = {
     "see-who-calls-whom": "test_mesh_example.py and test_tracing_option.py run its example",
     "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
     "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
-    "when-something-is-stuck": "test_stuck_commands.py runs these commands on hung keys and parked reminders",
     "work-beside-your-tables": "test_own_tables.py runs its program on a real PostgreSQL",
     "write-an-invariant": "its commands are pytest, which tests/house/test_howto.py runs on its code",
 }
@@ -262,3 +261,35 @@ async def test_ship_it(machines: list[Machine], typed: list[str]) -> None:
             await node.wait_address()
             assert await machine.type(f'python -c "{ask}"') == "200\n"
     assert set(typed) >= set(commands_of("ship-it")) - set(commands_of("ship-it#Three machines"))
+
+
+SHOP_WITHOUT_MAIL = """
+from swimring import Service
+
+app = Service("shop")
+
+@app.own_keys(int).on_reminder("mail")
+async def mail(request, reminder):
+    raise ConnectionError  # so the reminder stays until it is dropped
+"""
+PARKED_MAIL = """\
+{"format": "swimring states", "version": 1, "service": "shop"}
+{"key": "ada", "state": 0, "reminders": [{"name": "mail", "id": "7", "due": 0, "lost": 7, "parked": true}]}
+{"exported": 1}
+"""
+
+
+async def test_when_something_is_stuck(machines: list[Machine]) -> None:
+    """The key has a parked reminder. test_stuck_commands.py has calls that hang."""
+    machine, page = machines[0], "when-something-is-stuck"
+    (machine.folder / "shop.py").write_text(SHOP_WITHOUT_MAIL)
+    (machine.folder / "shop.jsonl").write_text(PARKED_MAIL)
+    with trio.fail_after(HANGS):
+        async with machine.go_on("swimring run shop:app") as node:
+            await node.wait_said(" in cluster ")
+            await machine.type("swimring state import shop.jsonl")
+            *_, listed, revived, dropped = [await machine.type(line) for line in commands_of(page)]
+    text = (PAGES / f"{page}.md").read_text()
+    assert "after state restart --parked" in listed
+    assert f"--parked\n{revived}```" in text
+    assert f"--id 7\n{dropped}```" in text
