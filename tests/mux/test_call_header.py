@@ -155,6 +155,7 @@ LATER = st.lists(
 
 
 @given(LATER, LATER, st.integers(0, 7))
+@pytest.mark.slow
 def test_a_header_that_is_changed_and_written_again_keeps_what_later_versions_have_added(items, of_id, flags):
     def message(parent, age):
         return with_extension(

@@ -220,8 +220,11 @@ DECLARATIONS = {
 }
 
 
-@pytest.mark.parametrize("wraps", [True, False])
-@pytest.mark.parametrize("place", DECLARATIONS)
+@pytest.mark.parametrize(
+    ("place", "wraps"),
+    # A workflow works behind a plain wrapper that has `wraps`.
+    [(place, wraps) for place in DECLARATIONS for wraps in (True, False) if not (wraps and place == "workflow")],
+)
 def test_a_decorator_with_a_plain_wrapper_is_named_as_the_cause(place, wraps):
     async def work(request): ...
 
