@@ -2,6 +2,7 @@
 
 # ruff: noqa: ASYNC105 - a lambda returns the sleep, and its caller awaits it
 import shlex
+from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from contextvars import ContextVar
 from functools import partial
@@ -248,7 +249,7 @@ def test_a_call_without_streams_is_repeated_for_45_seconds_after_a_fault(has_had
         raise Unreachable("refused")
 
     async def main():
-        calls = PatientCalls(Timetable({}), has_had_fault=lambda: has_had_fault, sends_late=False)
+        calls = PatientCalls(Timetable({}, sends_late=False, hold=None), has_had_fault=lambda: has_had_fault)
         with pytest.raises(Unreachable):
             await calls.make(refuse, OutgoingCall(streams=streams))
         return trio.current_time()
@@ -452,6 +453,104 @@ def test_a_test_that_fails_from_a_late_request_or_answer_is_undecided(late):
         assert (times[-1] - began if late == "request" else trio.current_time() - times[0]) < 0.2
 
     assert "from the delay alone" in summary_of(test)
+
+
+def verdict_of(test, fault):
+    search = Search(partial(errors_of, test), most_trials=1)
+    search._try(Trial(faults=(PointFault.read(fault),)))
+    return f"fails with {search.failure.describe()}" if search.failure else "".join(search._undecided)
+
+
+async def serve_http(answer, task_status):
+    async def serve(stream):
+        request = await stream.receive_some()
+        status = await answer(request.split()[1].decode())
+        await stream.send_all(f"HTTP/1.0 {status} \r\n\r\n".encode())
+
+    await trio.serve_tcp(serve, 80, task_status=task_status)
+
+
+async def get(path):
+    async with httpx.AsyncClient(trust_env=False, verify=False, timeout=60) as client:
+        return await client.get(f"http://web{path}")
+
+
+@pytest.mark.parametrize(("number", "checks_by"), [(1, "http"), (2, "http"), (1, "call")])
+def test_a_session_that_expires_during_a_late_http_request_is_undecided(number, checks_by):
+    async def test(cluster):
+        app = Service("sessions")
+        logins = []
+
+        async def answer(path):
+            if path == "/login":
+                logins.append(trio.current_time())
+            await trio.sleep(0.01)
+            return 200 if trio.current_time() < logins[0] + 5 else 401
+
+        @app.on("age")
+        async def age(request: Request) -> float:
+            return trio.current_time() - logins[0]
+
+        node = await start(cluster, app)
+        await cluster.run("web", serve_http, answer)
+        await get("/login")
+        if checks_by == "call":
+            assert await node.call(age, "a") < 5
+        else:
+            assert (await get("/me")).status_code == 200
+
+    assert "from the delay alone" in verdict_of(test, f"pause at serve+2 > answer+3 #{number}")
+
+
+@pytest.mark.parametrize(("rule", "verdict"), [("fresh", "from the delay alone"), ("no fault", "fails with a pause")])
+def test_an_item_that_expires_in_a_late_stream_is_undecided(rule, verdict):
+    app = Service("quotes")
+
+    @app.on("watch")
+    async def watch(request: Request) -> AsyncIterator[float]:
+        made_at = trio.current_time()
+        await trio.sleep(0.01)
+        yield made_at
+
+    async def test(cluster):
+        async with (await start(cluster, app)).open(watch, "a") as items:
+            async for made_at in items:
+                assert trio.current_time() < made_at + 1 if rule == "fresh" else not cluster.history.faults
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setitem(KINDS, "pause", 2)  # a longer pause breaks the stream
+        assert verdict in verdict_of(test, "pause at watch+3 #1")
+
+
+@pytest.mark.parametrize(
+    ("status", "is_tolerated", "verdict"),
+    [(503, False, "ends with HTTP status 503"), (500, False, "fails with"), (503, True, "fails with")],
+)
+def test_an_http_status_that_only_reports_the_fault_leaves_a_trial_undecided(status, is_tolerated, verdict):
+    async def test(cluster):
+        async def answer(path):
+            await trio.sleep(0.01)
+            return status if cluster.history.faults else 200
+
+        await cluster.run("web", serve_http, answer)
+        response = await get("/")
+        assert response.status_code == 200 or is_tolerated
+        assert not cluster.history.faults
+
+    assert verdict in verdict_of(test, "pause at serve+2 > answer+1 #1")
+
+
+def test_a_failure_at_an_answer_names_the_handler_and_one_at_a_commit_the_line_of_the_test():
+    app, add = counter(idempotent=True)
+
+    async def test(cluster):
+        await (await start(cluster, app)).call(add, "a")
+        assert not cluster.history.faults
+
+    line = add.function.__code__.co_firstlineno
+    assert verdict_of(test, "crash at the answer of counter add #1").endswith(f"add (test_exploration.py:{line})")
+    line = test.__code__.co_firstlineno + 1
+    assert verdict_of(test, "crash after a commit of counter #1").endswith(f"waits at test_exploration.py:{line})")
 
 
 @pytest.mark.parametrize(

@@ -45,6 +45,19 @@ async def test_globals(done):
     runs.append(1)
     assert runs == [1]
 
+@pytest.fixture
+def ledger():
+    entries = []
+    yield entries
+    assert entries == [1]
+
+async def test_audited(done, ledger):
+    ledger += done
+
+async def test_parts(done, subtests):
+    with subtests.test("once"):
+        assert done == [1]
+
 def test_unit():
     pass
 """
@@ -95,6 +108,13 @@ def run(pytester, monkeypatch):
     [
         ("sound", 0, ["1 passed", "explored test_it.py::test_sound: 4 of 4 faults survived"]),
         ("buggy", 1, ["fails with a crash at test_it.py:6", "assert [1, 1] == [1]", "picture: "]),
+        ("audited", 1, ["fails with a crash at test_it.py:6", "assert [1, 1] == [1]", "the teardown of a fixture"]),
+        pytest.param(
+            "parts",
+            1,
+            ["fails with a crash at test_it.py:6", " 1 failed"],
+            marks=pytest.mark.skipif(pytest.version_tuple < (9,), reason="subtests came with pytest 9"),
+        ),
         ("broken", 1, ["1 failed", "it fails without a fault"]),
         ("members", 5, ["1 skipped", "when an extra member sends its calls"]),
         ("globals", 5, ["1 skipped", "reset the globals"]),

@@ -7,6 +7,7 @@ that has failed. If none has, it is the test as it is written.
 from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
 
 import pytest
 
@@ -50,6 +51,8 @@ class Explorer:
             raise pytest.UsageError(str(error)) from None
         self._most_trials: int = option.swimring_explore_faults
         self._search: Search | None = None
+        self._teardown_error: BaseException | None = None
+        self._failed_in_teardown: WeakSet[TrialRun] = WeakSet()
         self._summaries: list[str] = []
         self._lacks_verdict = not (self._replayed or option.collectonly or hasattr(config, "workerinput"))
 
@@ -65,7 +68,11 @@ class Explorer:
             if now() >= shown_at + PROGRESS_INTERVAL:
                 shown_at = now()
                 show(search.progress())
-            return run_test(run)
+            errors = run_test(run)
+            if errors or self._teardown_error is None:
+                return errors
+            self._failed_in_teardown.add(run)
+            return [self._teardown_error]
 
         search = self._search = Search(run_with_progress, most_trials=self._most_trials)
         search.run()
@@ -86,10 +93,18 @@ class Explorer:
             pytest.fail(f"the test does not reach the point of '{run.missed[0]}': explore it again", pytrace=False)
         if self._search is None:
             return
+        if run is not None and self._search.failure in self._failed_in_teardown:
+            pytest.fail(f"the teardown of a fixture fails with {run.describe()}", pytrace=False)
         if run is not None:
             pytest.fail(f"the failure with {run.trial} does not repeat: try --swimring-twice", pytrace=False)
         if self._search.no_verdict:
             pytest.skip(f"the exploration has no verdict: {self._search.no_verdict}")
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_makereport(self, call: pytest.CallInfo[None]) -> None:
+        """Keep the error of a teardown: a synchronous fixture may check its fake there, after the simulation."""
+        if call.when == "teardown":
+            self._teardown_error = call.excinfo.value if call.excinfo else None
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Collect the summary of a test."""

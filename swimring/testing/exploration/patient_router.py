@@ -38,12 +38,11 @@ _TRANSIENT: Final = (Unreachable, ConnectionLost, ServiceDown, StateUnavailable,
 class PatientCalls:
     """The calls of the test in one run."""
 
-    def __init__(self, timetable: Timetable, *, has_had_fault: Callable[[], bool], sends_late: bool) -> None:
-        """End calls as ``timetable`` demands: by a wait before each call if ``sends_late``, else by one after it."""
+    def __init__(self, timetable: Timetable, *, has_had_fault: Callable[[], bool]) -> None:
+        """Begin and end calls as ``timetable`` demands."""
         self.last_began = -math.inf
         self._timetable = timetable
         self._has_had_fault = has_had_fault
-        self._sends_late = sends_late
         self._numbers = itertools.count(1)
 
     def through(self, router: NodeRouter) -> object:
@@ -62,13 +61,13 @@ class PatientCalls:
         """Return the result of ``call``, or raise its error, at the time that the timetable has for it."""
         wait, due = self._timetable.begin((call.ns, call.cmd, call.key))
         try:
-            if self._sends_late and due > trio.current_time():
-                await trio.sleep_until(due)
+            if due.began > trio.current_time():
+                await trio.sleep_until(due.began)
             return await self._repeat(send, call)
         finally:
             self._timetable.end(wait)
-            if due > trio.current_time():
-                await trio.sleep_until(due)
+            if due.ended > trio.current_time():
+                await trio.sleep_until(due.ended)
 
     async def _repeat(self, send: _Send, call: OutgoingCall) -> Any:
         deadline = math.inf

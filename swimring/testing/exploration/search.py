@@ -16,7 +16,10 @@ The standard name is systematic fault injection; Filibuster does it for HTTP ser
 from __future__ import annotations
 
 import heapq
+import inspect
 import itertools
+import linecache
+import re
 import sys
 import traceback
 from dataclasses import replace
@@ -174,11 +177,11 @@ class Search:
         if run.ended >= run.trial.deadline:
             return f"the test hangs for {HANGS_AFTER:g} s"
         if not _has_failed(run, errors):
-            return f"the test ends with {type(errors[0]).__name__}" if errors else ""
+            return f"the test ends with {_gateway_error(errors[0]) or type(errors[0]).__name__}" if errors else ""
         if run.unprotected:
             return f"the test fails, but keys in memory need not survive that ({', '.join(sorted(run.unprotected))})"
         for sends_late in (False, True):
-            control = Trial(timetable=run.timetable.ends, sends_late=sends_late, deadline=run.trial.deadline)
+            control = Trial(timetable=run.timetable.spans, sends_late=sends_late, deadline=run.trial.deadline)
             if self._run_test(TrialRun(control)):
                 return "the test fails, but it does so from the delay alone"
         return ""
@@ -193,11 +196,26 @@ def _has_checked(run: TrialRun) -> bool:
     return run.calls.last_began >= run.began[-1] or run.ended > run.began[-1] + _UNCHECKED_WITHIN
 
 
+def _gateway_error(error: BaseException) -> str:
+    """Return the status of a response with 502, 503 or 504 that the failing line uses; nothing if it uses none.
+
+    A route reports `ConnectionLost` and its like by these. HTTP clients do not raise them, so an assertion fails.
+    """
+    for frame, line in list(traceback.walk_tb(error.__traceback__))[-1:]:
+        words = re.findall(r"\w+", linecache.getline(frame.f_code.co_filename, line))
+        for name, value in frame.f_locals.items():
+            status = inspect.getattr_static(value, "status_code", None)
+            # pytest keeps the parts of an assertion in variables such as @py_assert1.
+            if status in range(502, 505) and (name in words or name.startswith("@")):
+                return f"HTTP status {status}"
+    return ""
+
+
 def _shows_bug(error: BaseException, packages_of_user: Container[str]) -> bool:
     """Return whether ``error`` is more than the report of swimring, Trio or a library that a fault has happened."""
     if is_mistake_of_handler(error) or isinstance(error, InvariantBroken | NotLinearizable):
         return True
-    if isinstance(error, OSError | pytest.skip.Exception):
+    if isinstance(error, OSError | pytest.skip.Exception) or _gateway_error(error):
         return False
     if type(error) is AssertionError:  # `cluster.owner_of` raises it while the nodes disagree
         functions = [frame.f_code for frame, _ in traceback.walk_tb(error.__traceback__)]

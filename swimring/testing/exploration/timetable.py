@@ -1,4 +1,4 @@
-"""When the calls and sleeps of an explored test end.
+"""When the calls, sleeps and other waits of an explored test begin and end.
 
 A plain test sleeps to say "until the work in the background is done". That takes longer after a fault, so its sleeps
 are stretched. But then a test of expiry fails from the delay alone. A *control run* detects this: it has no fault, and
@@ -7,46 +7,74 @@ follows the timetable of the trial that failed.
 
 from __future__ import annotations
 
+import itertools
 from collections import Counter
-from typing import TYPE_CHECKING, Final, TypeAlias, cast
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, cast
 
 import trio
 
+from swimring.testing.runtime.call_sites import Origin, origin_of
 from swimring.testing.runtime.fault_points import package_of
 from swimring.testing.runtime.timers import end_of_sleep, timers_of
 
 if TYPE_CHECKING:
-    from collections.abc import Hashable, Mapping
+    from collections.abc import Callable, Hashable, Mapping
+    from types import CodeType, FrameType
 
+    from swimring.testing.runtime.fault_points import Lines
     from swimring.testing.runtime.virtual_clock import Timer, VirtualClock
 
 Wait: TypeAlias = "tuple[Hashable, int]"
-"""A call or the line of a sleep, and which time this is. A loop that polls more often thus shifts no other wait."""
+"""A call or a line of the test, and which time this is. A loop that polls more often thus shifts no other wait."""
 
 _SLEEP_ITSELF: Final = ("trio.", "anyio.", "swimring.testing.runtime.")
 
 
-class Timetable(trio.abc.Instrument):
-    """Records when the waits of one run end, and stretches the sleeps of the test's main task."""
+class Span(NamedTuple):
+    """The virtual times of one wait."""
 
-    def __init__(self, followed: Mapping[Wait, float]) -> None:
-        """Serve the current task. No wait ends earlier than it does in ``followed``."""
-        self.ends: dict[Wait, float] = {}
+    began: float = 0.0
+    ended: float = 0.0
+
+
+class Timetable(trio.abc.Instrument):
+    """Records the waits of one run, and delays those of the test's main task.
+
+    Attributes:
+        spans: the waits that have ended after a fault. Earlier ones need no delay in a control run.
+        lines: where the main task waits.
+    """
+
+    def __init__(self, followed: Mapping[Wait, Span], *, sends_late: bool, hold: Callable[[float], None]) -> None:
+        """Serve the current task, whose next step ``hold`` postpones.
+
+        A wait begins no earlier than it began in ``followed``; with ``sends_late``, no earlier than it ended there.
+        """
+        self.spans: dict[Wait, Span] = {}
+        self.lines: Lines = ()
         self._followed = followed
+        self._sends_late = sends_late
+        self._hold = hold
+        self._began: dict[Wait, float] = {}
         self._counts: Counter[Hashable] = Counter()
         self._test = trio.lowlevel.current_task()
-        self._sleep: tuple[Wait, Timer] | None = None
+        self._awaited: tuple[Wait, FrameType] | None = None
+        self._sleep: Timer | None = None
         self._recovered_at = 0.0
 
-    def begin(self, what: Hashable) -> tuple[Wait, float]:
-        """Return the next wait for ``what``, and the time before which it must not end."""
+    def begin(self, what: Hashable) -> tuple[Wait, Span]:
+        """Return the next wait for ``what``, and the times before which it must not begin and end."""
         self._counts[what] += 1
         wait = what, self._counts[what]
-        return wait, self._followed.get(wait, 0.0)
+        self._began[wait] = trio.current_time()
+        due = self._followed.get(wait, Span())
+        return wait, Span(due.ended, due.ended) if self._sends_late else due
 
     def end(self, wait: Wait) -> None:
         """Record that ``wait`` ends now."""
-        self.ends[wait] = trio.current_time()
+        began = self._began.pop(wait)
+        if self._recovered_at:
+            self.spans[wait] = Span(began, trio.current_time())
 
     def stretch_sleeps(self, until: float) -> None:
         """Let the current sleep of the test, and all later ones, last at least ``until`` that time."""
@@ -54,30 +82,46 @@ class Timetable(trio.abc.Instrument):
         self._postpone(self._recovered_at)
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        """Follow the test into and out of its sleeps."""
+        """Follow the test from one ``await`` to the next."""
         if task is not self._test:
             return
-        if self._sleep is not None:
-            self.end(self._sleep[0])
-            self._sleep = None
-        if (line := _line_of_sleep(task)) is not None:
-            wait, due = self.begin(line)
-            _, timer = next(timers_of(task))
-            self._sleep = wait, timer
-            self._postpone(max(due, self._recovered_at))
+        self.lines, callee = _await_of_user(task)
+        self._sleep = next(timers_of(task))[1] if _sleeps(task) else None
+        self._postpone(self._recovered_at)
+        if self._awaited is not None and self._awaited[1] is not callee:
+            self.end(self._awaited[0])
+            self._awaited = None
+        if self._awaited is None and callee is not None:
+            wait, due = self.begin(self.lines)
+            self._awaited = wait, callee
+            self._postpone(due.ended)
+            if due.began > trio.current_time():
+                self._hold(due.began)  # an HTTP request, or the read of a stream, has no timer to postpone
 
     def _postpone(self, until: float) -> None:
         if self._sleep is not None:
-            cast("VirtualClock", trio.lowlevel.current_clock())._postpone(self._sleep[1], until)  # noqa: SLF001
+            cast("VirtualClock", trio.lowlevel.current_clock())._postpone(self._sleep, until)  # noqa: SLF001
 
 
-def _line_of_sleep(task: trio.lowlevel.Task) -> Hashable | None:
-    """Return where ``task`` sleeps, unless swimring does: a back-off, or a simulated handshake, keeps its length."""
+def _await_of_user(task: trio.lowlevel.Task) -> tuple[Lines, FrameType | None]:
+    """Return the user's lines at which ``task`` waits, and the frame that the innermost of them awaits."""
+    lines: list[tuple[CodeType, int]] = []
+    callee = None
+    for (frame, line), (inner, _) in itertools.pairwise(task.iter_await_frames()):
+        origin = origin_of(frame.f_code.co_filename)
+        if origin is Origin.USER or (origin is Origin.LIBRARY and not lines):  # a test can be installed, too
+            lines.append((frame.f_code, line))
+            callee = inner
+    return tuple(lines), callee
+
+
+def _sleeps(task: trio.lowlevel.Task) -> bool:
+    """Return whether ``task`` sleeps, unless swimring does: a back-off, or a simulated handshake, keeps its length."""
     if end_of_sleep(task) is None:
-        return None
-    for frame, line in reversed(list(task.iter_await_frames())):
+        return False
+    for frame, _ in reversed(list(task.iter_await_frames())):
         if frame.f_code is trio.lowlevel.checkpoint.__code__:
-            return None  # a sleep of no length has no timer
+            return False  # a sleep of no length has no timer
         if not str(frame.f_globals.get("__name__")).startswith(_SLEEP_ITSELF):
-            return None if package_of(frame) == "swimring" else (frame.f_code, line)
-    return None
+            return package_of(frame) != "swimring"
+    return False

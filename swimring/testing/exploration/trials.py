@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import re
 import shlex
@@ -17,6 +18,8 @@ import trio
 from swimring.errors import ConfigError
 from swimring.testing.clusters.fault_plans import FaultStep
 from swimring.testing.clusters.sim_cluster import create_cluster, open_sim_cluster
+from swimring.testing.runtime.call_sites import Origin, origin_of
+from swimring.testing.runtime.fault_points import describe_lines
 
 from .explored_cluster import ExploredCluster
 from .patient_router import PatientCalls
@@ -28,7 +31,7 @@ if TYPE_CHECKING:
     from swimring.testing.clusters.sim_cluster import SimCluster
     from swimring.testing.runtime.virtual_clock import VirtualClock
 
-    from .timetable import Wait
+    from .timetable import Span, Wait
 
 _DOWN_FOR: Final = 0.1
 _SILENT_FOR: Final = 15.0
@@ -72,8 +75,8 @@ class Trial:
     """Seconds after the end of each fault until which the sleeps of the test last."""
     deadline: float = math.inf
     """The virtual time at which the run is given up."""
-    timetable: Mapping[Wait, float] = field(default_factory=dict)
-    """For a control run, when the calls and sleeps of the test have to end."""
+    timetable: Mapping[Wait, Span] = field(default_factory=dict)
+    """For a control run, the times of the test's waits in the trial that failed."""
     sends_late: bool = False
     """Whether a control run waits before each call, and not after it."""
 
@@ -102,6 +105,7 @@ class TrialRun:
         self.ended: float | None = None
         self.has_own_faults = False
         self.unprotected: set[str] = set()
+        self._descriptions: list[str] = []
 
     @property
     def missed(self) -> tuple[PointFault, ...]:
@@ -110,16 +114,18 @@ class TrialRun:
 
     def describe(self) -> str:
         """Return the faults that have begun in words, such as "a crash at orders.py:31"."""
-        begun = self.trial.faults[: len(self.began)]
-        return ", and then ".join(f"a {fault.kind} {self.cluster._points.describe(fault.point)}" for fault in begun)
+        return ", and then ".join(self._descriptions)
 
     @asynccontextmanager
     async def open_cluster(self, **settings: Any) -> AsyncIterator[SimCluster]:
         """Open a cluster as `open_sim_cluster` does, and inject the faults while the block runs the test."""
-        self.timetable = Timetable(self.trial.timetable)
-        self.calls = PatientCalls(
-            self.timetable, has_had_fault=lambda: bool(self.began), sends_late=self.trial.sends_late
+        test = trio.lowlevel.current_task()
+        self.timetable = Timetable(
+            self.trial.timetable,
+            sends_late=self.trial.sends_late,
+            hold=lambda until: self.cluster.gate.hold_task(test, until),
         )
+        self.calls = PatientCalls(self.timetable, has_had_fault=lambda: bool(self.began))
         async with AsyncExitStack() as blocks:
             token = create_cluster.set(partial(ExploredCluster, wrap_router=self.calls.through))
             cluster = await blocks.enter_async_context(open_sim_cluster(**settings))
@@ -147,6 +153,7 @@ class TrialRun:
         for fault in self.trial.faults:
             host = await cluster._points.wait(partial(self._is_due, fault))
             self.began.append(trio.current_time())
+            self._descriptions.append(f"a {fault.kind} {self._locate(fault.point)}")
             cluster.hit.add(host)
             if fault.kind in _KILLS:
                 cluster.killed.append(host)
@@ -155,6 +162,22 @@ class TrialRun:
             step = FaultStep(0, fault.kind, (host,), KINDS[fault.kind], isolates=True)
             nursery.start_soon(cluster._run_step, step, cluster._everyone())
             self.timetable.stretch_sleeps(trio.current_time() + step.seconds + self.trial.recovers_within)
+
+    def _locate(self, point: str) -> str:
+        """Return ``point`` with a file and a line. A commit can serve many handlers, so it gets the test's line."""
+        if point in self.cluster._points.lines:
+            return self.cluster._points.describe(point)
+        endpoints = {one for node in self.cluster.nodes for service in node.setup.services for one in service.endpoints}
+        handlers = [
+            getattr(inspect.unwrap(one.function), "__code__", None)
+            for one in endpoints
+            if point == f"at the answer of {one.service} {one.pattern.literals.get('cmd')}"
+        ]
+        match handlers:
+            case [code] if code is not None and origin_of(code.co_filename) is not Origin.OURS:
+                return f"{point} ({describe_lines(((code, code.co_firstlineno),))})"
+        lines = self.timetable.lines[-1:]
+        return f"{point} (the test waits at {describe_lines(lines)})" if lines else point
 
     def _is_due(self, fault: PointFault, _host: str, point: str) -> bool:
         return point == fault.point and self.cluster._points.passed[point] >= fault.number

@@ -44,6 +44,11 @@ def package_of(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
+def describe_lines(lines: Lines) -> str:
+    """Return ``lines`` for a report, such as ``orders.py:31 > bank.py:8``."""
+    return " > ".join(f"{code.co_filename.rpartition('/')[2]}:{line}" for code, line in lines)
+
+
 class FaultPoints(trio.abc.Instrument):
     """The points that the hosts of one cluster have passed.
 
@@ -104,8 +109,7 @@ class FaultPoints(trio.abc.Instrument):
         """Return ``point`` with files and lines in place of functions, such as ``at orders.py:31 > bank.py:8``."""
         if not self.lines.get(point):
             return point
-        places = (f"{code.co_filename.rpartition('/')[2]}:{line}" for code, line in self.lines[point])
-        return f"{point.partition(' ')[0]} {' > '.join(places)}"
+        return f"{point.partition(' ')[0]} {describe_lines(self.lines[point])}"
 
     def committed(self, host: str, service: str) -> None:
         """Report that the database has saved a row for ``host``, which has not learned of it yet."""
