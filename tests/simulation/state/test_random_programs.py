@@ -11,7 +11,7 @@ from swimring.ownership.state_holders import Holder
 from swimring.state import RecordLog, WriteLog
 from tests.support.random_programs import programs
 from tests.support.random_programs.execution import execute
-from tests.support.random_programs.programs import draw
+from tests.support.random_programs.programs import Call, Fault, Handler, Options, Program, Step, draw
 from tests.support.random_programs.reduction import describe, reduce
 from tests.support.suite.planted_source import plant
 
@@ -37,6 +37,23 @@ def test_a_random_program_keeps_the_guarantees(seed):
 @pytest.mark.parametrize("seed", A_MINUTE)
 def test_a_minute_of_further_programs_keeps_them(seed):
     check(seed)
+
+
+def test_no_handler_changes_a_first_state_that_a_pending_deletion_will_drop():
+    revives = Step("delete"), Step("remind", handler=Handler("once_reminder")), Step("add")
+    handlers = {
+        12.9409: Handler("plain", steps=(Step("add"),)),
+        16.8706: Handler("plain", steps=revives),
+        17.6091: Handler("pure"),
+        17.8876: Handler("pure", steps=(Step("delete"),)),
+    }
+    program = Program(
+        seed=288,
+        services=(Options("inner", durable=True, turns=False), Options("b", durable=True, records=True, turns=False)),
+        calls=tuple(Call(at=at, service="b", key="4", handler=handler) for at, handler in handlers.items()),
+        faults=(Fault(at=12.6113, kind="slow storage", node=0, seconds=12),),
+    )
+    assert not execute(program).anomalies
 
 
 def test_that_minute_has_every_step_fault_and_option():
