@@ -382,3 +382,27 @@ async def test_a_deleted_key_keeps_the_changes_of_later_calls_as_a_new_key_does(
     await trio.sleep(3)
     assert [key async for key in node.keys(bank.accounts)] == (["ada"] if cents else [])
     assert await node.call(change, "ada", 0) == cents
+
+
+async def test_no_handler_gets_a_first_state_that_a_pending_deletion_then_drops(cluster):
+    bank = Bank()
+    deletes_again = trio.Event()
+
+    @bank.app.on("close")
+    async def close(request: Request) -> None:
+        await trio.sleep(0.1)
+        await bank.accounts.of(request).delete()
+        deletes_again.set()
+        await bank.accounts.of(request).delete()
+
+    @bank.app.on("deposit")
+    async def deposit(request: Request) -> int:
+        await deletes_again.wait()
+        await trio.sleep(0.1)
+        bank.accounts.of(request).state.cents += 100
+        return bank.accounts.of(request).state.cents
+
+    await bank.start(cluster)
+    with cluster.slow_storage(0.5, 0.5):
+        _, answer = await bank.beside([close, deposit], [""])
+    assert (answer, await bank.act()) == (110, 0)  # the deposit counts as made before the deletion

@@ -70,8 +70,8 @@ class Key:
     reminders: frozenset = frozenset()
     reminding: str = ""
     """The attempt of a reminder that has begun last, unless another call has deleted the key since."""
-    deletion: tuple[str, int, bool] | None = None
-    """The attempt, the tick, and whether the key was deleted already.
+    deletion: tuple[str, int] | None = None
+    """The attempt that has deleted the key, and the tick.
 
     The items and records of a deleted key are those that running handlers still see.
     """
@@ -120,9 +120,7 @@ def _apply(key, part):
                 key.records = _with(key.records, id_)
             case "delete", tick:
                 reminding = key.reminding if key.reminding == part.attempt else ""
-                key = Key(
-                    key.items, reminding=reminding, deletion=(part.attempt, tick, bool(key.deletion)), used=key.used
-                )
+                key = Key(key.items, reminding=reminding, deletion=(part.attempt, tick), used=key.used)
             case "remind" | "forget", slot, *data:
                 key.reminders = _with(key.reminders, slot, *data)
                 key.deletion = None
@@ -159,7 +157,7 @@ class Model:
                 yield _apply(Key(), part)
 
     def _outcomes_on_deleted_state(self, key, part):
-        deleter, tick, is_repeated = key.deletion
+        deleter, tick = key.deletion
         reason = Allowance.USES_OWN_DELETED_STATE if deleter == part.attempt else Allowance.SEES_DELETED_STATE
         if reason not in self.allowed or part.attempt_tick > tick:
             return
@@ -167,8 +165,6 @@ class Model:
             without_records = replace(key, records=frozenset(), last_id=0)  # they end with each write of the deletion
             yield _apply(key, part)
             yield _apply(without_records, part)
-            if is_repeated:  # it also deletes the first state that was made for a call which waits
-                yield _apply(replace(without_records, items=()), part)
         elif not part.does("add", "append", "put", "delete", "remind", "forget", "start"):
             yield _apply(key, part) and key
 
