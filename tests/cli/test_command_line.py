@@ -47,7 +47,6 @@ __all__ = ["run"]
         (["call", "hello", "greet", "World"], "write NAME=VALUE"),
         (["call", "hello", "greet", "key=k1"], "--key"),
         (["run", "hello"], "write MODULE:NAME"),
-        (["config", "check", "--weight", "0.1"], "raise the weight of the other nodes"),
         (["run", "examples/hello.py:app", "--log-level", "loud"], "use one of: debug, info"),
         (["run", "examples/hello.py:app", "--listen", "0.0.0.0:0"], "--insecure"),
         (["run", "examples/hello.py:app", "--listen", "127.0.0.1:http"], "listen"),
@@ -382,3 +381,9 @@ def test_a_key_may_begin_with_a_hyphen(run: Run) -> None:
     for command in (["call", "hello", "greet", "--key", "-x"], ["lookup", "--", "-x"], ["trace", "--", "-x"]):
         status, _, err = run(command[0], "--join", "127.0.0.1:1", *command[1:])
         assert (status, "connection refused" in err) == (3, True)
+
+
+def test_a_weight_that_is_rounded_to_zero_gives_a_warning(run):
+    status, _, err = run("config", "check", "--weight", "0.1")
+    assert status == 0
+    assert err.count("--weight 0.1 is rounded to 0") == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import cyclopts
@@ -47,7 +48,8 @@ def read_weight(_expected: Any, tokens: Sequence[Token]) -> int:
     text = tokens[-1].value
     weight: int = cyclopts.convert(int, tokens)
     if weight == 0 and any(digit in text for digit in "123456789"):
-        raise ConfigError("weight", text, "a whole number; for a small share, raise the weight of the other nodes")
+        remedy = "for a small share, raise the weight of the other nodes"
+        sys.stderr.write(f"warning: --weight {text} is rounded to 0, so this node gets no calls; {remedy}\n")
     return weight
 
 
