@@ -169,8 +169,10 @@ def test_a_failure_of_an_installed_product_under_xdist_repeats_in_a_new_process(
     (tmp_path / "site-packages" / "shop.py").write_text(PRODUCT)
     (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = site-packages")
     (tmp_path / "test_shop.py").write_text(TEST_OF_PRODUCT)
+    (tmp_path / "conftest.py").write_text(f"import {explorer.__name__} as explorer\nexplorer.PROGRESS_INTERVAL = 0")
     status, first = run_pytest(tmp_path, "--swimring-explore", "-n", "1")
     assert status == 1
+    assert re.search(r"test_order: \d+ of \d+ faults tried", first), "a worker shows its progress"
     assert "explored test_shop.py::test_order: fails with a crash at shop.py:13" in first
     status, second = run_pytest(tmp_path, *shlex.split(re.search(r"PYTHONHASHSEED=\d+ pytest (.*)", first)[1]))
     assert status == 1
