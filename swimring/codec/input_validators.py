@@ -43,10 +43,12 @@ def _is_plain(hint: object) -> bool:
     return hint in _PLAIN or isinstance(hint, EnumType)
 
 
-def sparing_default(part: Validator, field: Field) -> Validator:
+def sparing_default(part: Validator, field: Field, kind: type) -> Validator:
     """Return ``part``, which does not validate a default, like pydantic. A contract's dataclass sends all fields."""
     if field.required or any(getattr(one, "validate_default", False) for one in split(field.hint)[1]):
         return part
+    of_named_tuple = getattr(kind, "_field_defaults", {})
+    field = field._replace(default=of_named_tuple.get(field.name, field.default))
     return replace(part, load=lambda wire: copy(wire) if field.is_default(wire) else part.load(wire))
 
 

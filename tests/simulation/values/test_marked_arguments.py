@@ -124,6 +124,13 @@ VALIDATED = {
     ),
     "default": (f"@{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
     "default of pydantic": (f"@pydantic.dataclasses.{WITH_DEFAULT}", "Comment", "value.text", {}, "a"),
+    "default of a tuple": (
+        "class Pair(NamedTuple): a: Wrapped; b: Wrapped = 'b'",
+        "Pair",
+        "value.a + value.b",
+        ["a"],
+        "(a)b",
+    ),
     "validated default": (
         "@dataclass\nclass Comment: text: Annotated[Wrapped, Field(validate_default=True)] = 'a'",
         "Comment",
