@@ -21,14 +21,14 @@ def show_error(error: BaseException, failed: HandlerFailed) -> tuple[str, object
     """Return the text and the arguments of an error that was raised as itself, with ``failed`` as its cause."""
     assert failed.declared is not None
     kind: type = type(error)
+    if (of_base := arguments_as_base(failed, kind)) is not None:
+        # The text and the `args` may list the fields of a subclass, which are not declared here.
+        shown = _reader(kind)(decode(of_base))
+        return kind.__name__, json_form(shown) if isinstance(shown, dict) else []
     own = decode(failed.declared[1])
-    of_base = arguments_as_base(failed, kind)
-    arguments = own if of_base is None else decode(of_base)
-    shown = _reader(kind)(arguments)
+    shown = _reader(kind)(own)
     if not isinstance(own, dict):
         return str(error), json_form(shown)
-    if of_base is not None:  # the text and the `args` may list the fields of a subclass, which are not declared here
-        return kind.__name__, json_form(shown) if isinstance(shown, dict) else []
     withheld = [name for name, item in own.items() if _has_more({name: item}, shown)]
     return kind.__name__ if _may_list(error, failed, withheld) else str(error), json_form(shown)
 

@@ -110,6 +110,39 @@ def test_an_error_that_arrives_as_its_base_shows_no_field_of_its_own_class():
     assert (problem["status"], problem["error"], problem["detail"]) == (409, [], "Refused")
 
 
+@pytest.mark.parametrize(
+    ("base", "subclass", "content", "detail"),
+    [
+        ("class Refused(Exception): ...", "@dataclass\nclass Sold(Refused): cost: int", [], "Refused"),
+        (
+            "class Refused(Exception):\n def __str__(self): return f'for {self.args[0]}'",
+            "@dataclass\nclass Sold(Refused): cost: int",
+            [],
+            "Refused",
+        ),
+        (
+            "@dataclass\nclass Refused(Exception):\n def __str__(self): return repr(self)",
+            "@dataclass\nclass Sold(Refused): cost: int",
+            {},
+            "Refused",
+        ),
+        ("class Refused(Exception): ...", "class Sold(Refused): ...", [777], "777"),
+    ],
+    ids=["args", "text", "typed base", "no fields"],
+)
+def test_a_front_that_passes_on_the_base_of_an_error_shows_no_more_than_the_contract(base, subclass, content, detail):
+    new = program("@app.error", base, "@app.error", subclass, raising("Sold(777)"))
+    api = contract_of(program("@app.error", base, raising("Refused")))
+    front = Service("front", errors=[api.Refused])
+
+    @front.on("get")
+    async def get(request: Request) -> None:
+        await request.node.call(api.get)
+
+    for problem in answers([new.app, front], api.api, front):
+        assert (problem["status"], problem["error"], problem["detail"]) == (409, content, detail)
+
+
 MASKED = "Annotated[str, PlainSerializer(lambda _: '*')]"
 METHOD = "\n @field_serializer('{}')\n def mask(self, value): return '*'"
 SERIALIZERS = {
