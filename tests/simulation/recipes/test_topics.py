@@ -283,3 +283,28 @@ async def test_a_subscriber_that_waits_in_short_scopes_gets_no_error_when_the_ow
             with trio.move_on_after(0.03):
                 got.append(await anext(messages))
     assert got == [Message("c", 1)]
+
+
+@pytest.mark.slow
+async def test_a_subscriber_gets_all_of_a_burst_of_repeated_calls_that_wait_for_their_receipts(cluster, seed):
+    news = Topics("news", str, durable=True)
+    [one] = await cluster.start(1, news)
+
+    async def publish(name, age=0):
+        await news.publish(one.node.repeated_as(name, age=age), "c", name.ljust(60_000))
+
+    for name in "becomes a receipt", "a minute later":
+        await publish(name)
+        await trio.sleep(70)
+    names = [f"{number:02}" for number in range(24)]
+    async with news.subscribe(one.node, "c") as messages, trio.open_nursery() as nursery:
+        with cluster.slow_storage(0.01, 0.2):
+            for name in names[:12] * 2:
+                nursery.start_soon(publish, name, 1)
+            await trio.sleep(0.01)
+            for name in names[12:]:  # first attempts read no receipt, and fill the window meanwhile
+                nursery.start_soon(publish, name)
+            while names:
+                message = await anext(messages)
+                assert isinstance(message, Message)
+                names.remove(message.payload.strip())
