@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import pytest
 import trio
 
-from swimring import CallError, OwnershipLost, Reminder, Request, Service
+from swimring import CallError, OwnershipLost, Reminder, Reply, Request, Service
 
 pytestmark = pytest.mark.swimring(time_limit=300)
 
@@ -195,7 +195,8 @@ async def test_the_undo_of_a_handler_that_finds_an_invalid_state_keeps_the_write
     assert await bank.act() == 20
 
 
-async def test_an_error_that_has_changed_nothing_disturbs_no_handler_that_has_given_its_turn_back(cluster):
+@pytest.mark.parametrize(("what", "left"), [("raise", 120), ("add raise", 20)], ids=["kept", "documented_limit"])
+async def test_a_handler_that_has_given_its_turn_back_holds_the_state_until_a_change_is_undone(cluster, what, left):
     bank = Bank(one_at_a_time=True)
 
     @bank.app.on("bonus")
@@ -210,8 +211,8 @@ async def test_an_error_that_has_changed_nothing_disturbs_no_handler_that_has_gi
         return account.cents
 
     await bank.start(cluster)
-    assert await bank.beside([bonus], ["raise", "add"]) == [120]
-    assert await bank.act() == 120
+    assert await bank.beside([bonus], [what, "add"]) == [120]
+    assert await bank.act() == left
 
 
 async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_replaced_object(cluster):
@@ -231,6 +232,48 @@ async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_repl
         await bank.act("add raise")
         with pytest.raises(OwnershipLost, match=r"read own\.state anew"):
             await anext(balances)
+
+
+@pytest.mark.parametrize(("what", "saved", "left"), [("raise", [110], 110), ("add raise", [], 10)])
+async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluster, what, saved, left):
+    bank = Bank(one_at_a_time=True)
+    acknowledged = []
+
+    @bank.app.on("bonus")
+    async def bonus(request: Request) -> Reply[None]:
+        own = bank.accounts.of(request)
+
+        async def pay(stream):
+            account = own.state
+            await trio.sleep(1)
+            account.cents += 100
+            await own.checkpoint()
+            acknowledged.append(account.cents)
+
+        return Reply(None, streams={"paid": pay})
+
+    await bank.start(cluster)
+    async with bank.node.open(bonus, "ada") as call:
+        await call.result()
+        await bank.beside([], [what])
+        await trio.sleep(1)
+    assert (acknowledged, await bank.act()) == (saved, left)
+
+
+@pytest.mark.parametrize(("index", "outcome"), [(6, OwnershipLost), (7, None), (8, OwnershipLost)])
+async def test_only_the_first_seven_replaced_objects_and_the_last_are_checked(cluster, index, outcome):
+    bank = Bank()
+
+    @bank.app.on("collect")
+    async def collect(request: Request) -> None:
+        held = []
+        for _ in range(9):
+            held.append(bank.accounts.of(request).state)
+            await bank.act("add raise")
+        held[index].cents += 100
+
+    await bank.start(cluster)
+    assert (await bank.beside([collect], []), await bank.act()) == ([outcome], 10)
 
 
 # ----------------------------------------------------------------------------------------------------------- reminders
