@@ -57,7 +57,8 @@ def commands_of(page: str) -> list[str]:
     name, _, heading = page.partition("#")
     text = (PAGES / f"{name}.md").read_text()
     text = text.split(f"\n## {heading}\n")[1].partition("\n## ")[0] if heading else text
-    blocks = re.findall(r"^ *```(?:text|console|sh)?\n(.*?)^ *```$", text, re.M | re.S)
+    fenced = re.findall(r"^ *```(\S*)\n(.*?)^ *```$", text, re.M | re.S)
+    blocks = [block for kind, block in fenced if kind in {"", "text", "console", "sh"}]
     lines = (line.removeprefix("$ ") for block in blocks for line in dedent(block).splitlines())
     return [
         line.partition("  #")[0].partition(" # ")[0].strip() for line in lines if re.match("swimring |python ", line)

@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from swimring import DeadlineExceeded
+from swimring.builtin import describe
 from swimring.client import connect
 from tests.support.access.access_teams import SECRET, Teams
 from tests.support.state import stuck_shop
@@ -18,6 +19,14 @@ from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.processes import nodes_of
 
 ODD, ODD_LINE = b"\xff\n", r'"\xff\n"'
+
+
+async def wait_until_keys_have_moved(address, tls):
+    """A node that joins takes its keys in steps, and a move would end a call that hangs."""
+    with trio.fail_after(HANGS):
+        async with connect(address, tls=tls, secret=SECRET) as mesh:
+            while [describe(member)["takes"] for member in mesh.members] != ["all", "all"]:
+                await mesh.wait_changed(mesh.members)
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +42,8 @@ def shop(tmp_path_factory):
 
     each = [*options("inventory"), "--storage", str(folder / "shop.sqlite")]
     with nodes_of(f"{stuck_shop.__name__}:app", {"a": each, "b": each}, cluster=f"stuck-{os.getpid()}") as nodes:
+        for node in nodes.values():
+            trio.run(wait_until_keys_have_moved, node.address, teams["inventory"])
         yield SimpleNamespace(nodes=nodes, options=options, tls=teams["inventory"], address=nodes["a"].address)
 
 

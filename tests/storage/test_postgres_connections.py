@@ -1,6 +1,8 @@
 """The connections to PostgreSQL: silent hosts, quiet connections, rotating passwords, and callers that leave."""
 
 import errno
+import os
+import selectors
 import socket
 import tempfile
 from contextlib import ExitStack, suppress
@@ -45,8 +47,15 @@ def silent_host():
 
 def end_connections(postgres, database, count=2):
     for (process,) in postgres.execute(PROCESSES, [database])[:count]:
-        postgres.execute("SELECT pg_terminate_backend(%s)", [process])
-        postgres.wait_until("SELECT count(*) = 0 FROM pg_stat_activity WHERE pid = %s", [process])
+        # A process leaves pg_stat_activity before it closes its socket, so only its end shows that it is closed.
+        ended = os.pidfd_open(process)
+        try:
+            postgres.execute("SELECT pg_terminate_backend(%s)", [process])
+            with selectors.DefaultSelector() as waiting:
+                waiting.register(ended, selectors.EVENT_READ)
+                waiting.select()
+        finally:
+            os.close(ended)
 
 
 @pytest.mark.slow

@@ -152,7 +152,7 @@ def test_the_log_does_not_advise_shared_for_a_reminder_that_keeps_others_waiting
     assert ("reminder ring has kept" in warning, "shared=True" in warning) == (True, False)
 
 
-def test_reminders_that_call_each_other_s_keys_get_on_with_the_time_limit_that_the_log_advises(seed, caplog) -> None:
+def test_reminders_that_call_each_other_s_keys_get_on_with_a_time_limit(seed, caplog) -> None:
     pairs = Service("pairs")
     counts = pairs.own_keys(int, durable=True)
 
@@ -179,7 +179,7 @@ def test_reminders_that_call_each_other_s_keys_get_on_with_the_time_limit_that_t
             assert [await node.within(1).call(add, key, 0) for key in "ab"] == [1, 1]
 
     run_simulation(scenario, seed=seed)
-    assert "give its call a time limit" in slow_turns(caplog)[0]
+    assert "swimring state restart pairs" in slow_turns(caplog)[0]
 
 
 def test_a_shared_handler_cannot_write(seed: int) -> None:
