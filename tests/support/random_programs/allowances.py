@@ -32,7 +32,7 @@ class Allowance(Enum):
         "The handler can go on using `own.state` afterwards, but only `own.checkpoint()` gives the key a stored state",
     )
     SEES_DELETED_STATE = "state.md", "handlers that are running already still see the deleted state."
-    HOLDS_OLD_OBJECT = "state.md", "Without turns, read `own.state` anew after each `await`, because an undo"
+    HOLDS_OLD_OBJECT = "state.md", "Without a turn, read `own.state` anew after each `await`, because an undo"
     CHANGED_OLD_OBJECT = (
         "state.md",
         "changes an object which swimring has replaced fails with `OwnershipLost`, or runs again if it has `once=True`",
