@@ -15,6 +15,8 @@ from tests.support.system.command_runner import run
 
 __all__ = ["run"]
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = """
 import re
 from dataclasses import dataclass, field
