@@ -12,6 +12,9 @@ with ``once=True`` and a reminder run again. A handler that reads ``own.state`` 
 
 Python does not report who changes an object. So a replaced object is encoded before and after each *step* of a handler
 that has read it, which is its code from one wait to the next. Until an object is replaced, nothing is encoded.
+
+A handler with a turn needs no holder. It gets one when it gives the turn back, and so does each stream of a `Reply`.
+No record says what was read before that, so these holders *inherit* the object that was the state then.
 """
 
 from __future__ import annotations
@@ -21,7 +24,10 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
+import trio
+
 from swimring.errors import OwnershipLost
+from swimring.service import Reply
 
 from .change_feed import is_immutable
 from .working_state import Holders
@@ -87,12 +93,30 @@ class _Replaced:
         return has_changed or self._blames_all
 
 
+class HoldingReply(Reply[Any]):
+    """A reply with the objects that its handler may have given to its streams, which begin later."""
+
+    __slots__ = ("replaced", "state")
+
+    def __init__(self, reply: Reply[Any], state: object, replaced: tuple[_Replaced, ...]) -> None:
+        super().__init__(reply.value, reply.sources)
+        self.state, self.replaced = state, replaced
+
+
+def pass_to_streams(result: T, kept: KeptState, replaced: tuple[_Replaced, ...] = ()) -> T:
+    """Return the result of a handler that has just ended; as a `HoldingReply` if it has streams."""
+    if isinstance(result, Reply) and result.sources and not isinstance(result, HoldingReply):
+        kept.is_lent = True
+        return cast("T", HoldingReply(result, kept.live_object, replaced))
+    return result
+
+
 class Holder:
     """One run of a handler beside others, with the objects that it has got as the state."""
 
     __slots__ = (
-        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_is_behind", "_is_once", "_kept",
-        "_last_write", "_replaced", "_state", "failure",
+        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_inherited", "_is_behind", "_is_once",
+        "_kept", "_last_write", "_replaced", "_state", "failure",
     )  # fmt: skip
 
     def __init__(self, kept: KeptState, *, is_once: bool = False, ends_with_key: bool = False) -> None:
@@ -101,24 +125,52 @@ class Holder:
         self._is_once = is_once
         self._ends_with_key = ends_with_key
         self._state: object = None
+        self._inherited: object = None
         self._replaced: tuple[_Replaced, ...] = ()
         self._is_behind = False
         """Whether the last object that it has read was replaced."""
         self._in_step = True
         self._last_write = kept.log.last
-        """The state of the last write when its last step began."""
+        """The state of the last write when the handler was last seen to run."""
         self._before: tuple[bytes, int, int, int] | None = None
         """For a step that may have to be undone: the state, and the numbers of edits, starts and writes."""
         self._has_changed_deleted = False
         self.failure = ""
         """Why it may store nothing more; empty while it may."""
 
-    async def run(self, handling: Awaitable[T]) -> T:
-        """Await the handler; raises as `check` in place of its result or its error."""
-        _ticket.set(ticket := object())
-        holders = cast("_ByTicket", self._kept.holders or _ByTicket())
+    @classmethod
+    def join(cls, kept: KeptState, handler: trio.lowlevel.Task) -> None:
+        """Watch a running ``handler`` that gives its turn back, until `Holders.leave`, unless it has a holder.
+
+        Its steps cannot be told apart any more, so each change of a replaced object counts as its own.
+        """
+        holders = cast("_ByTicket", kept.holders or {})
+        if _ticket.get() not in holders and handler not in holders:
+            holder = cls(kept)
+            holder._in_step, holder._inherited = False, kept.live_object
+            holder._register(handler)
+            if handler is not trio.lowlevel.current_task():
+                handler.context.run(_ticket.set, handler)
+
+    @classmethod
+    def of_stream(cls, kept: KeptState, reply: HoldingReply) -> Holder:
+        """Return the holder for a stream of ``reply`` that begins now."""
+        holder = cls(kept)
+        holder._inherited, holder._replaced = reply.state, reply.replaced
+        if reply.state is not kept.live_object:
+            holder.lose_object({})
+        return holder
+
+    def _register(self, ticket: object) -> _ByTicket:
+        _ticket.set(ticket)
+        holders = cast("_ByTicket", self._kept.holders or _ByTicket(self._kept))
         holders[ticket] = self
         self._kept.set_holders(holders)
+        return holders
+
+    async def run(self, handling: Awaitable[T]) -> T:
+        """Await the handler; raises as `check` in place of its result or its error."""
+        holders = self._register(ticket := object())
         try:
             value: T = await run_in_steps(handling, self._end_step, self._begin_step)
         except Exception:
@@ -126,10 +178,9 @@ class Holder:
             raise
         else:
             self._check_outcome()
-            return value
+            return pass_to_streams(value, self._kept, self._replaced)
         finally:
-            del holders[ticket]
-            self._kept.set_holders(holders or None)
+            holders.remove(ticket)
             self._end_step()
 
     def _check_outcome(self) -> None:
@@ -184,7 +235,9 @@ class Holder:
         # A handler that can store nothing must not act on the state of later calls: it could pay that balance out.
         if self.failure and self._kept.log.is_usable:
             self.check()
-        self._state = state
+        if not self._in_step:
+            self._last_write = self._kept.log.last
+        self._state, self._inherited = state, None
         self._is_behind = self._is_behind and not is_read
 
     def lose_key(self) -> None:
@@ -201,8 +254,8 @@ class Holder:
 
     def lose_object(self, replaced: dict[int, _Replaced]) -> None:
         """Begin to watch the object that the handler has got last. ``replaced`` has those of the others, by id."""
-        state = self._state
-        self._state = None
+        state = self._inherited if self._state is None else self._state
+        self._state = self._inherited = None
         if id(state) not in replaced:
             if is_immutable(state):
                 return
@@ -211,8 +264,31 @@ class Holder:
         self._is_behind = True
 
 
+async def run_attempt(kept: KeptState, handling: Awaitable[object], *, is_alone: bool) -> None:
+    """Await the handler of a reminder; raises as `Holder.check`. One that ``is_alone`` may give its turn back."""
+    has_returned = False
+    try:
+        await (handling if is_alone else Holder(kept, ends_with_key=True).run(handling))
+        has_returned = True
+    finally:
+        if kept.holders:
+            kept.holders.leave(answers=has_returned)
+
+
 class _ByTicket(dict[object, Holder], Holders):
     """The holders of one key, by their tickets. Code outside of their handlers is not restricted."""
+
+    def __init__(self, kept: KeptState) -> None:
+        self._kept = kept
+
+    def remove(self, ticket: object) -> Holder | None:
+        holder = self.pop(ticket, None)
+        self._kept.set_holders(self or None)
+        return holder
+
+    def leave(self, *, answers: bool) -> None:
+        if (holder := self.remove(trio.lowlevel.current_task())) and answers:
+            holder.check()
 
     def check(self) -> None:
         if holder := self.get(_ticket.get()):

@@ -195,24 +195,64 @@ async def test_the_undo_of_a_handler_that_finds_an_invalid_state_keeps_the_write
     assert await bank.act() == 20
 
 
-@pytest.mark.parametrize(("what", "left"), [("raise", 120), ("add raise", 20)], ids=["kept", "documented_limit"])
-async def test_a_handler_that_has_given_its_turn_back_holds_the_state_until_a_change_is_undone(cluster, what, left):
-    bank = Bank(one_at_a_time=True)
+async def wait_for_twenty(own):
+    async for committed in own.changes():
+        if committed.cents == 20:
+            return
+
+
+@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize("follows_in_task", [True, False])
+@pytest.mark.parametrize(
+    ("how", "what", "outcome", "left"),
+    [
+        ("held", "raise", 120, 120),
+        ("held", "add raise", OwnershipLost, 20),
+        ("unsaved", "add raise", OwnershipLost, 20),
+        ("anew", "add raise", 120, 120),
+        ("anew", "spoil", 120, 120),
+    ],
+)
+async def test_a_handler_that_has_given_its_turn_back_saves_no_change_of_a_replaced_object(
+    cluster, durable, follows_in_task, how, what, outcome, left
+):
+    bank = Bank(one_at_a_time=True, durable=durable)
 
     @bank.app.on("bonus")
     async def bonus(request: Request) -> int:
         own = bank.accounts.of(request)
         account = own.state
-        async for committed in own.changes():
-            if committed.cents == 20:
-                break
+        if follows_in_task:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wait_for_twenty, own)
+        else:
+            await wait_for_twenty(own)
+        account = own.state if how == "anew" else account
         account.cents += 100
-        await own.checkpoint()
+        if how != "unsaved":
+            await own.checkpoint()
+            bank.runs["checkpoints"] += 1
         return account.cents
 
     await bank.start(cluster)
-    assert await bank.beside([bonus], [what, "add"]) == [120]
-    assert await bank.act() == left
+    assert await bank.beside([bonus], [bank.spoil if what == "spoil" else what, "add"]) == [outcome]
+    assert (await bank.act(), bank.runs["checkpoints"]) == (left, int(outcome == 120))
+
+
+async def test_a_reminder_that_has_given_its_turn_back_runs_again_if_its_object_was_replaced(cluster):
+    bank = Bank(one_at_a_time=True)
+
+    @bank.accounts.on_reminder("due")
+    async def due(request: Request, reminder: Reminder) -> None:
+        account = bank.accounts.of(request).state
+        await wait_for_twenty(bank.accounts.of(request))
+        account.cents += 100
+
+    await bank.start(cluster)
+    await bank.act("0")
+    await bank.beside([], ["add raise", "add"])
+    await trio.sleep(5)
+    assert await bank.act() == 120
 
 
 async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_replaced_object(cluster):
@@ -235,16 +275,21 @@ async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_repl
 
 
 @pytest.mark.parametrize(("what", "saved", "left"), [("raise", [110], 110), ("add raise", [], 10)])
-async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluster, what, saved, left):
-    bank = Bank(one_at_a_time=True)
+@pytest.mark.parametrize("turns", [True, False])
+@pytest.mark.parametrize("reader", ["stream", "handler", "slow handler"])
+async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluster, turns, reader, what, saved, left):
+    bank = Bank(one_at_a_time=turns)
     acknowledged = []
 
     @bank.app.on("bonus")
     async def bonus(request: Request) -> Reply[None]:
         own = bank.accounts.of(request)
+        given = None if reader == "stream" else own.state
+        if reader == "slow handler":  # the other call then runs before the stream begins
+            await trio.sleep(1)
 
         async def pay(stream):
-            account = own.state
+            account = given or own.state
             await trio.sleep(1)
             account.cents += 100
             await own.checkpoint()
@@ -254,10 +299,31 @@ async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluste
 
     await bank.start(cluster)
     async with bank.node.open(bonus, "ada") as call:
-        await call.result()
         await bank.beside([], [what])
-        await trio.sleep(1)
+        await call.result()
+        await trio.sleep(2)
     assert (acknowledged, await bank.act()) == (saved, left)
+
+
+async def test_the_stream_of_a_reply_may_use_up_the_state_that_its_handler_has_deleted(cluster):
+    bank = Bank(one_at_a_time=True)
+
+    @bank.app.on("close")
+    async def close(request: Request) -> Reply[None]:
+        account = bank.accounts.of(request).state
+        await bank.accounts.of(request).delete()
+
+        async def pay(stream):
+            await trio.sleep(1)
+            account.cents = 0
+            await stream.send(b"paid")
+
+        return Reply(None, streams={"paid": pay})
+
+    await bank.start(cluster)
+    async with bank.node.open(close, "ada") as call:
+        await bank.beside([], ["add"])
+        assert await (await call.result()).streams["paid"].receive() == b"paid"
 
 
 @pytest.mark.parametrize(("index", "outcome"), [(6, OwnershipLost), (7, None), (8, OwnershipLost)])
