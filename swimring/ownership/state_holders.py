@@ -106,7 +106,7 @@ class HoldingReply(Reply[Any]):
 def pass_to_streams(result: T, kept: KeptState, replaced: tuple[_Replaced, ...] = ()) -> T:
     """Return the result of a handler that has just ended; as a `HoldingReply` if it has streams."""
     if isinstance(result, Reply) and result.sources and not isinstance(result, HoldingReply):
-        kept.is_lent = True
+        kept.set_holders(kept.holders or _NO_HOLDERS)
         return cast("T", HoldingReply(result, kept.live_object, replaced))
     return result
 
@@ -152,25 +152,27 @@ class Holder:
             if handler is not trio.lowlevel.current_task():
                 handler.context.run(_ticket.set, handler)
 
-    @classmethod
-    def of_stream(cls, kept: KeptState, reply: HoldingReply) -> Holder:
-        """Return the holder for a stream of ``reply`` that begins now."""
-        holder = cls(kept)
-        holder._inherited, holder._replaced = reply.state, reply.replaced
-        if reply.state is not kept.live_object:
-            holder.lose_object({})
-        return holder
+    def inherit(self, reply: HoldingReply) -> None:
+        """Take over the objects of the handler that has returned ``reply``, for one of its streams."""
+        self._inherited, self._replaced = reply.state, reply.replaced
+        if reply.state is not self._kept.live_object:
+            self.lose_object({})
 
-    def _register(self, ticket: object) -> _ByTicket:
+    def _register(self, ticket: object) -> None:
         _ticket.set(ticket)
-        holders = cast("_ByTicket", self._kept.holders or _ByTicket(self._kept))
+        holders = cast("_ByTicket", self._kept.holders or _ByTicket())
         holders[ticket] = self
         self._kept.set_holders(holders)
-        return holders
+
+    def unregister(self, ticket: object) -> None:
+        """Stop getting reports about the key."""
+        holders = cast("_ByTicket", self._kept.holders)
+        del holders[ticket]
+        self._kept.set_holders(holders or _NO_HOLDERS)
 
     async def run(self, handling: Awaitable[T]) -> T:
         """Await the handler; raises as `check` in place of its result or its error."""
-        holders = self._register(ticket := object())
+        self._register(ticket := object())
         try:
             value: T = await run_in_steps(handling, self._end_step, self._begin_step)
         except Exception:
@@ -180,7 +182,7 @@ class Holder:
             self._check_outcome()
             return pass_to_streams(value, self._kept, self._replaced)
         finally:
-            holders.remove(ticket)
+            self.unregister(ticket)
             self._end_step()
 
     def _check_outcome(self) -> None:
@@ -278,17 +280,11 @@ async def run_attempt(kept: KeptState, handling: Awaitable[object], *, is_alone:
 class _ByTicket(dict[object, Holder], Holders):
     """The holders of one key, by their tickets. Code outside of their handlers is not restricted."""
 
-    def __init__(self, kept: KeptState) -> None:
-        self._kept = kept
-
-    def remove(self, ticket: object) -> Holder | None:
-        holder = self.pop(ticket, None)
-        self._kept.set_holders(self or None)
-        return holder
-
     def leave(self, *, answers: bool) -> None:
-        if (holder := self.remove(trio.lowlevel.current_task())) and answers:
-            holder.check()
+        if holder := self.get(handler := trio.lowlevel.current_task()):
+            holder.unregister(handler)
+            if answers:
+                holder.check()
 
     def check(self) -> None:
         if holder := self.get(_ticket.get()):
@@ -309,3 +305,7 @@ class _ByTicket(dict[object, Holder], Holders):
             if drops_changes:
                 holder.lose_unwritten_changes()
             holder.lose_object(replaced)
+
+
+_NO_HOLDERS: Final = _ByTicket()
+"""Stays empty. Unlike None, it lets an undo spare an unchanged object, for the streams that have yet to begin."""
