@@ -15,6 +15,7 @@ that has read it, which is its code from one wait to the next. Until an object i
 
 A handler with a turn needs no holder. It gets one when it gives the turn back, and so does each stream of a `Reply`.
 No record says what was read before that, so these holders *inherit* the object that was the state then.
+They stop watching it at a deletion: the deleting call may use the object up, and their change counts as made before.
 """
 
 from __future__ import annotations
@@ -103,11 +104,12 @@ class HoldingReply(Reply[Any]):
         self.state, self.replaced = state, replaced
 
 
-def pass_to_streams(result: T, kept: KeptState, replaced: tuple[_Replaced, ...] = ()) -> T:
-    """Return the result of a handler that has just ended; as a `HoldingReply` if it has streams."""
+def pass_to_streams(result: T, kept: KeptState) -> T:
+    """Return the result of the current handler, which has just ended; as a `HoldingReply` if it has streams."""
     if isinstance(result, Reply) and result.sources and not isinstance(result, HoldingReply):
-        kept.set_holders(kept.holders or _NO_HOLDERS)
-        return cast("T", HoldingReply(result, kept.live_object, replaced))
+        kept.set_holders(holders := cast("_ByTicket", kept.holders or _NO_HOLDERS))
+        holder = holders.get(_ticket.get())
+        return cast("T", HoldingReply(result, kept.live_object, holder.replaced if holder else ()))
     return result
 
 
@@ -115,23 +117,23 @@ class Holder:
     """One run of a handler beside others, with the objects that it has got as the state."""
 
     __slots__ = (
-        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_inherited", "_is_behind", "_is_once",
-        "_kept", "_last_write", "_replaced", "_state", "failure",
+        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_inherited", "_is_behind", "_is_joined",
+        "_is_once", "_kept", "_last_write", "_state", "failure", "replaced",
     )  # fmt: skip
 
     def __init__(self, kept: KeptState, *, is_once: bool = False, ends_with_key: bool = False) -> None:
         """A reminder ``ends_with_key``: it stores nothing after another call has deleted the key."""
         self._kept = kept
-        self._is_once = is_once
+        self._is_once, self._is_joined = is_once, False
         self._ends_with_key = ends_with_key
         self._state: object = None
         self._inherited: object = None
-        self._replaced: tuple[_Replaced, ...] = ()
+        self.replaced: tuple[_Replaced, ...] = ()
         self._is_behind = False
         """Whether the last object that it has read was replaced."""
         self._in_step = True
         self._last_write = kept.log.last
-        """The state of the last write when the handler was last seen to run."""
+        """The state of the last write when its last step began."""
         self._before: tuple[bytes, int, int, int] | None = None
         """For a step that may have to be undone: the state, and the numbers of edits, starts and writes."""
         self._has_changed_deleted = False
@@ -147,14 +149,14 @@ class Holder:
         holders = cast("_ByTicket", kept.holders or {})
         if _ticket.get() not in holders and handler not in holders:
             holder = cls(kept)
-            holder._in_step, holder._inherited = False, kept.live_object
+            holder._is_joined, holder._in_step, holder._inherited = True, False, kept.live_object
             holder._register(handler)
             if handler is not trio.lowlevel.current_task():
                 handler.context.run(_ticket.set, handler)
 
     def inherit(self, reply: HoldingReply) -> None:
         """Take over the objects of the handler that has returned ``reply``, for one of its streams."""
-        self._inherited, self._replaced = reply.state, reply.replaced
+        self._inherited, self.replaced = reply.state, reply.replaced
         if reply.state is not self._kept.live_object:
             self.lose_object({})
 
@@ -180,7 +182,7 @@ class Holder:
             raise
         else:
             self._check_outcome()
-            return pass_to_streams(value, self._kept, self._replaced)
+            return pass_to_streams(value, self._kept)
         finally:
             self.unregister(ticket)
             self._end_step()
@@ -200,14 +202,14 @@ class Holder:
         self.failure = self.failure or _REPLACED
 
     def _look_for_changes(self) -> None:
-        for one in self._replaced:
+        for one in self.replaced:
             if one.blames(in_step=self._in_step):
                 self._fail()
 
     def _begin_step(self) -> None:
         kept, log = self._kept, self._kept.log
         self._last_write = log.last
-        if self._replaced or self.failure or not log.is_usable:
+        if self.replaced or self.failure or not log.is_usable:
             self._look_for_changes()
             self._before = kept.try_encoded(), kept.record_position, len(log.starts), log.begun
         self._in_step = True
@@ -232,14 +234,13 @@ class Holder:
 
     def hold(self, state: object, *, is_read: bool) -> None:
         """Record that the handler reads or assigns ``state``; raises as `check`."""
-        if not is_read and any(one.state is state for one in self._replaced):
+        if not is_read and any(one.state is state for one in self.replaced):
             self._fail()
         # A handler that can store nothing must not act on the state of later calls: it could pay that balance out.
         if self.failure and self._kept.log.is_usable:
             self.check()
-        if not self._in_step:
-            self._last_write = self._kept.log.last
-        self._state, self._inherited = state, None
+        # Without steps, a handler that only reads cannot be told from one whose change an invalid state takes along.
+        self._state, self._inherited = (None, state) if self._is_joined else (state, None)
         self._is_behind = self._is_behind and not is_read
 
     def lose_key(self) -> None:
@@ -254,16 +255,23 @@ class Holder:
         if self._has_changed_deleted or (self._kept.log.is_usable and has_run_since and self._state is not None):
             self._fail()
 
-    def lose_object(self, replaced: dict[int, _Replaced]) -> None:
+    def lose_object(self, replaced: dict[int, _Replaced | None]) -> None:
         """Begin to watch the object that the handler has got last. ``replaced`` has those of the others, by id."""
-        state = self._inherited if self._state is None else self._state
+        state = self._inherited if self._state is None and self._kept.log.is_usable else self._state
         self._state = self._inherited = None
         if id(state) not in replaced:
-            if is_immutable(state):
-                return
-            replaced[id(state)] = _Replaced(state, self._kept.owned.dump)
-        self._replaced = (*self._replaced[: _MOST_REPLACED - 1], replaced[id(state)])
-        self._is_behind = True
+            replaced[id(state)] = None if is_immutable(state) else _Replaced(state, self._kept.owned.dump)
+        if (watched := replaced[id(state)]) is not None:
+            self.replaced = (*self.replaced[: _MOST_REPLACED - 1], watched)
+            self._is_behind = True
+
+
+def checked_result(result: T, kept: KeptState) -> T:
+    """Return the result of the current handler, which may have given its turn back; raises as `Holder.check`."""
+    result = pass_to_streams(result, kept)
+    if kept.holders:
+        kept.holders.leave(answers=True)
+    return result
 
 
 async def run_attempt(kept: KeptState, handling: Awaitable[object], *, is_alone: bool) -> None:
@@ -300,7 +308,7 @@ class _ByTicket(dict[object, Holder], Holders):
                 holder.lose_key()
 
     def lose_object(self, *, drops_changes: bool) -> None:
-        replaced: dict[int, _Replaced] = {}
+        replaced: dict[int, _Replaced | None] = {}
         for holder in self.values():
             if drops_changes:
                 holder.lose_unwritten_changes()

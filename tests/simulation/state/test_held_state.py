@@ -239,6 +239,57 @@ async def test_a_handler_that_has_given_its_turn_back_saves_no_change_of_a_repla
     assert (await bank.act(), bank.runs["checkpoints"]) == (left, int(outcome == 120))
 
 
+@pytest.mark.parametrize("durable", [True, False])
+async def test_the_stream_of_a_follower_saves_no_change_of_an_object_that_was_replaced_before(cluster, durable):
+    bank = Bank(one_at_a_time=True, durable=durable)
+
+    @bank.app.on("bonus")
+    async def bonus(request: Request) -> Reply[None]:
+        own = bank.accounts.of(request)
+        account = own.state
+        await wait_for_twenty(own)
+
+        async def pay(stream):
+            account.cents += 100
+            await own.checkpoint()
+            await stream.send(b"paid")
+
+        return Reply(None, streams={"paid": pay})
+
+    await bank.start(cluster)
+    async with bank.node.open(bonus, "ada") as call:
+        await bank.beside([], ["add raise", "add"])
+        paid = (await call.result()).streams["paid"]
+        with pytest.raises(CallError, match="its source failed: OwnershipLost"):
+            await paid.receive()
+
+
+async def test_a_follower_that_only_reads_outlasts_an_invalid_state_and_a_deleted_one_that_is_used_up(cluster):
+    bank = Bank(one_at_a_time=True)
+
+    @bank.app.on("poll")
+    async def poll(request: Request) -> int:
+        own = bank.accounts.of(request)
+        own.changes()
+        for _ in range(15):
+            await trio.sleep(0.2)
+            cents = own.state.cents
+        return cents
+
+    @bank.app.on("close")
+    async def close(request: Request) -> None:
+        own = bank.accounts.of(request)
+        own.changes()
+        await trio.sleep(1)
+        account = own.state
+        await own.delete()
+        await bank.act("add add")
+        account.cents = 0
+
+    await bank.start(cluster)
+    assert await bank.beside([poll, close], [bank.spoil, ""]) == [20, None]
+
+
 async def test_a_reminder_that_has_given_its_turn_back_runs_again_if_its_object_was_replaced(cluster):
     bank = Bank(one_at_a_time=True)
 
