@@ -94,7 +94,8 @@ async def test_garbage_behind_a_tls_hello_ends_the_handshake(authority: Authorit
             await accept_tls(theirs, Certificates(authority.issue()), b"")
 
 
-async def test_garbage_in_the_middle_breaks_the_stream_for_good(authority: Authority) -> None:
+@pytest.mark.parametrize("header", [b"\x17\x03\x03\x00\x20", b"\x17??\x00\x20"], ids=["content", "header"])
+async def test_garbage_in_the_middle_breaks_the_stream_for_good(authority: Authority, header: bytes) -> None:
     certificates = Certificates(authority.issue())
     ours, theirs = memory_stream_pair()
     async with trio.open_nursery() as nursery:
@@ -102,7 +103,7 @@ async def test_garbage_in_the_middle_breaks_the_stream_for_good(authority: Autho
         nursery.start_soon(dialled.shake_hands)
         accepted = await accept_tls(theirs, certificates, b"")
     await dialled.send_all(b"fine")
-    await ours.send_all(b"\x17\x03\x03\x00\x20" + b"?" * 32)
+    await ours.send_all(header + b"?" * 32)
     assert await accepted.receive_some() == b"fine"
     for _ in range(2):
         with pytest.raises(trio.BrokenResourceError, match="TLS failed"):
