@@ -46,17 +46,23 @@ def openssl(tmp_path):
         pytest.skip("openssl is not installed")
     (folder := tmp_path / "openssl").mkdir()
     (folder / "access.toml").write_text(ACCESS)
+    (folder / "issued").touch()
+    (folder / "ca.cnf").write_text(
+        "[ca]\ndefault_ca=ca\ndatabase=issued\nserial=serial\nunique_subject=no\npolicy=names\n[names]\nCN=supplied\n"
+    )
     new_key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
 
     def command(line):
         subprocess.run(["openssl", *line.split()], cwd=folder, check=True, capture_output=True)
 
-    def issue(name, *extensions, days=1, ca="ca"):
+    def issue(name, *extensions, validity="-days 1", ca="ca"):
         if not (folder / f"{ca}.pem").exists():
             command(f"req -x509 {new_key} -subj /CN={ca} -keyout {ca}.key -out {ca}.pem")
         (folder / "extensions").write_text("\n".join(extensions))
         command(f"req -new {new_key} -subj /CN={name} -keyout {name}.key -out request")
-        command(f"x509 -req -in request -CA {ca}.pem -CAkey {ca}.key -days {days} -extfile extensions -out {name}.pem")
+        # `openssl x509` has no way to issue an expired certificate that works in all versions.
+        authority = f"ca -batch -notext -config ca.cnf -outdir . -rand_serial -md sha256 -cert {ca}.pem"
+        command(f"{authority} -keyfile {ca}.key -in request {validity} -extfile extensions -out {name}.pem")
         files = (folder / one for one in (f"{name}.pem", f"{name}.key", "ca.pem", "access.toml"))
         return TlsSettings(**dict(zip(("cert", "key", "ca", "access"), files, strict=True)))
 
@@ -99,7 +105,10 @@ async def test_the_planted_bug_of_accepting_two_uris_is_caught(openssl, monkeypa
         await test_a_certificate_without_an_identity_gives_the_cause_at_both_ends(openssl, "has 2 URIs")
 
 
-@pytest.mark.parametrize(("options", "cause"), [({"days": -1}, "has expired"), ({"ca": "other"}, "local issuer")])
+EXPIRED = {"validity": "-startdate 20200101000000Z -enddate 20200102000000Z"}
+
+
+@pytest.mark.parametrize(("options", "cause"), [(EXPIRED, "has expired"), ({"ca": "other"}, "local issuer")])
 async def test_an_expired_certificate_and_one_of_another_authority_give_the_cause(openssl, caplog, options, cause):
     right = openssl("inventory", f"subjectAltName=URI:{INVENTORY}")
     wrong = openssl("orders", f"subjectAltName=URI:{ORDERS}", **options)

@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import inspect
 import re
 from typing import TYPE_CHECKING, Any
 
@@ -122,7 +123,7 @@ async def test_a_setting_that_does_not_exist_is_a_type_error_and_starts_nothing(
 def test_every_setting_has_a_name_a_default_and_a_line_that_explains_it() -> None:
     settings = list(DEFAULTS)
     assert list(NodeSettings.__annotations__) == settings
-    assert re.findall(r"^ {8}(\w+): ", NodeSettings.__doc__ or "", re.MULTILINE) == settings
+    assert re.findall(r"^ {4}(\w+): ", inspect.getdoc(NodeSettings), re.MULTILINE) == settings
 
 
 @pytest.mark.parametrize("listen", ["127.0.0.1:7979", "127.8.8.8", "localhost", "[::1]:7979", "::1"])
