@@ -70,24 +70,36 @@ async def _look_up(host: Any, port: Any, **options: Any) -> Any:
         return look_up()
 
 
+def _replace_running(loop: Any, task: Any, hooks: Any) -> tuple[Any, Any, Any]:
+    """Set the running loop, its current task and the hooks of async generators. Return those that the thread had."""
+    old_loop: Any = asyncio._get_running_loop()  # noqa: SLF001 - exported for event loops
+    old_task = None if old_loop is None else asyncio.current_task(old_loop)
+    old_hooks = sys.get_asyncgen_hooks()
+    if old_task is not None:
+        asyncio._leave_task(old_loop, old_task)  # noqa: SLF001 - the same
+    asyncio._set_running_loop(loop)  # noqa: SLF001 - the same
+    if task is not None:
+        asyncio._enter_task(loop, task)  # noqa: SLF001 - the same
+    sys.set_asyncgen_hooks(*hooks)
+    return old_loop, old_task, old_hooks
+
+
 @contextmanager
 def _hide_loop_from_greenlets() -> Iterator[None]:
     """Let an event loop that the block starts count as running only while the current greenlet runs.
 
     asyncio stores the running loop for each real thread. Other greenlets would find it there: Django would refuse each
-    query as one from async code, and a second client could start no loop.
+    query as one from async code, and a second client could start no loop. From Python 3.14 on, it stores the current
+    task there too, so a task that waits for a greenlet would keep the tasks of a second client from running.
     """
     greenlet = sys.modules["greenlet"]
     mine = greenlet.getcurrent()
-    absent: Any = None, (None, None)  # the running loop and the hooks of async generators, of the side that waits
+    absent: Any = None, None, (None, None)  # the loop, task and hooks of async generators, of the side that waits
     is_open = True
 
     def swap() -> None:
         nonlocal absent
-        loop, hooks = absent
-        absent = asyncio._get_running_loop(), sys.get_asyncgen_hooks()  # noqa: SLF001 - exported for event loops
-        asyncio._set_running_loop(loop)  # noqa: SLF001 - the same
-        sys.set_asyncgen_hooks(*hooks)
+        absent = _replace_running(*absent)
 
     def on_switch(event: str, greenlets: tuple[object, object]) -> None:
         # From one client's greenlet to another's, the first has to leave before the second enters, whichever of their
