@@ -29,6 +29,14 @@ JOURNEYS = 1.0
 """Seconds for which a copy may be on its way: its age does not grow meanwhile."""
 
 
+def count_entries() -> int:
+    """Count the entries of all dicts, sets and lists. Before Python 3.14, `gc` lists no dict of plain values."""
+    gc.collect()
+    tracked = gc.get_objects()
+    plain = {id(one): len(one) for one in gc.get_referents(*tracked) if type(one) is dict and not gc.is_tracked(one)}
+    return sum(plain.values()) + sum(len(one) for one in tracked if isinstance(one, dict | set | list))
+
+
 @pytest.fixture
 def short_grace(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let keys end within `GRACE`."""
@@ -111,8 +119,10 @@ async def disturb(cluster: SimCluster, visits: Visits) -> None:
 
 
 @pytest.mark.costly
-def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int) -> None:
+def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """New keys come all the time. Nodes without gossip, so that a week takes seconds."""
+    for bound in ("calls.rings._MAX_CACHED_OWNERS", "placement.ring_history._MAX_CACHED", "ring.hashring._MOST_FOUND"):
+        monkeypatch.setattr(f"swimring.{bound}", 2)  # so the caches of look-ups are full on the first day
     pages = Service("kv").own_keys(bytes, replicas=1, idle=HOUR / 2, forget_after=3 * HOUR)
     an_hour = 5  # keys; two or three are open at a time
 
@@ -135,8 +145,7 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int) -> None:
                 if day in {1, 6} and not rest:  # a leak only grows, and a look at all objects of the suite is slow
                     for one in (a, b):
                         one.said.clear()
-                    gc.collect()
-                    entries.append(sum(len(one) for one in gc.get_objects() if isinstance(one, dict | set | list)))
+                    entries.append(count_entries())
             assert sizes[0] > 2 * 100 * 2.6 * an_hour
             assert entries[1] < entries[0] + 10 * an_hour  # a leak in one key of 10 is more
             assert max(sizes) < 1.1 * sizes[0]
