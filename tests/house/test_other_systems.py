@@ -21,9 +21,10 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 AS_ON_WINDOWS = """
-import asyncio, os, signal, socket, ssl, sys, time
+import asyncio, os, shutil, signal, socket, ssl, sys, time
 import anyio._backends._asyncio
 
+asyncio.new_event_loop().close()  # asyncio chooses its kind of loop once, and this machine has none of Windows
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios", "tty"]))
 for module, names in {
     os: "fork register_at_fork getuid geteuid killpg sched_getaffinity sysconf waitid O_CLOEXEC O_NOCTTY",

@@ -15,7 +15,16 @@ import trio
 
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import HELLO, STUCK, environment, in_terminal, started, swimring, swimring_json
+from tests.support.system.processes import (
+    HELLO,
+    STUCK,
+    environment,
+    in_terminal,
+    open_pidfd,
+    started,
+    swimring,
+    swimring_json,
+)
 
 if TYPE_CHECKING:
     from tests.support.system.processes import Running
@@ -136,7 +145,7 @@ async def test_nodes_leave_when_their_parent_is_killed(cluster: str) -> None:
     with trio.fail_after(HANGS):
         async with started("dev", HELLO, "-n", "1", "--cluster", cluster) as dev:
             _, pid = await serving(dev, "n1")
-            end = os.pidfd_open(pid)
+            end = open_pidfd(pid)
             dev.signal(signal.SIGKILL)
             await trio.lowlevel.wait_readable(end)
             os.close(end)
@@ -148,7 +157,7 @@ async def test_a_frozen_node_ends_when_its_parent_is_killed(cluster: str) -> Non
             _, pid = await serving(dev, "n1")
             await dev.press("p")
             await dev.wait_said("n1 is paused")
-            end = os.pidfd_open(pid)
+            end = open_pidfd(pid)
             dev.signal(signal.SIGKILL)
             await trio.lowlevel.wait_readable(end)
             os.close(end)

@@ -13,7 +13,7 @@ import trio
 from swimring.client import connect
 from swimring.recipes import Schedule
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import EXAMPLES, Running, address_in, started
+from tests.support.system.processes import EXAMPLES, Running, address_in, open_pidfd, started
 from tests.support.web.web_workers import wait_members
 
 if TYPE_CHECKING:
@@ -73,7 +73,7 @@ async def find_run(mesh: Mesh, job: str) -> RunStatus:
 
 async def kill_node_of(command: int, node: Running) -> None:
     """Kill a node, and wait until the command that it has started ends as well."""
-    ended = os.pidfd_open(command)
+    ended = open_pidfd(command)
     try:
         node.signal(signal.SIGKILL)
         await trio.lowlevel.wait_readable(ended)

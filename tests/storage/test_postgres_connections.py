@@ -16,6 +16,7 @@ from swimring.recipes import KeyValue
 from swimring.storage import Save, location, open_storage
 from swimring.storage.postgres_options import is_refusal
 from tests.support.databases.fail_over import open_nodes
+from tests.support.system.processes import open_pidfd
 
 KEY = ("links", b"k")
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)
@@ -48,7 +49,7 @@ def silent_host():
 def end_connections(postgres, database, count=2):
     for (process,) in postgres.execute(PROCESSES, [database])[:count]:
         # A process leaves pg_stat_activity before it closes its socket, so only its end shows that it is closed.
-        ended = os.pidfd_open(process)
+        ended = open_pidfd(process)
         try:
             postgres.execute("SELECT pg_terminate_backend(%s)", [process])
             with selectors.DefaultSelector() as waiting:

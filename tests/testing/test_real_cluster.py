@@ -17,6 +17,7 @@ from swimring.service import Service
 from swimring.testing.clusters.import_path import ImportPath
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, run_pytest
+from tests.support.system.processes import open_pidfd
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -123,7 +124,7 @@ async def test_waits(cluster):
         )
         try:
             pid = await _pid_in(process)
-            watch = os.pidfd_open(pid)
+            watch = open_pidfd(pid)
             process.send_signal(signal.SIGKILL)
             await trio.lowlevel.wait_readable(watch)
             os.close(watch)
