@@ -9,6 +9,7 @@ Each SOURCE is a folder with another version of the package ``swimring``, which 
 
 from __future__ import annotations
 
+import inspect
 import os
 import subprocess
 import sys
@@ -58,6 +59,7 @@ async def count_bytecodes(folder: Path, *, has_file: bool) -> int:
     ):
         for _ in range(CALLS):
             await node.call(echo, "key", "hello")
+        inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
         sys.settrace(trace)
         try:
             for _ in range(CALLS):

@@ -8,6 +8,7 @@ for 3 and 30 nodes come from a simulation, and leave out the simulation's own co
 # ruff: noqa: T201 - a program that prints
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import subprocess
@@ -44,6 +45,7 @@ async def fewest_bytecodes(call) -> int:
 
     for _ in range(CALLS):
         await call()
+    inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
     sys.settrace(trace)
     try:
         for _ in range(CALLS):

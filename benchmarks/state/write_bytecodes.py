@@ -5,6 +5,7 @@ column. The nodes are simulated and use the codec in Python, so a count depends 
 """
 
 # ruff: noqa: T201 - a program prints
+import inspect
 import json
 import logging
 import os
@@ -48,6 +49,7 @@ async def count_bytecodes(work: Awaitable[object]) -> int:
         frame.f_trace_opcodes = file.startswith(str(PACKAGE)) and not file.startswith(BESIDE)
         return step if frame.f_trace_opcodes else None
 
+    inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
     sys.settrace(enter)
     try:
         await work
