@@ -12,7 +12,7 @@ import trio
 
 from swimring import Request, Service, open_node
 from swimring.client import connect, connect_blocking
-from swimring.errors import ConfigError, MissingExtra, NotJoined
+from swimring.errors import CallError, ConfigError, MissingExtra, NotJoined
 from swimring.identity import Address
 from swimring.mux import TLS_MARK
 from swimring.net import SocketNetwork
@@ -63,6 +63,14 @@ async def test_a_relay_between_client_and_node_sees_neither_key_nor_value(client
     assert len(relay.passed) > 1_100_000
     assert not any(text in relay.passed for text in (b"account-7", b"the balance", b"THE BALANCE"))
     assert warnings(caplog) == []
+
+
+async def test_a_call_whose_reply_was_damaged_names_that_cause():
+    async with relayed_node() as relay, connect(relay.address, secret=KEY) as mesh:
+        await mesh.call(swap, "account-7", "whole")
+        relay.damages_replies = True
+        with pytest.raises(CallError, match="TLS failed"):
+            await mesh.call(swap, "account-7", "damaged")
 
 
 async def test_a_downgrade_that_a_relay_forces_is_refused():

@@ -28,6 +28,7 @@ class Relay:
         """The first byte of each connection."""
         self.passed = bytearray()
         self.breaks_tls = False
+        self.damages_replies = False
         self.change_hello: Callable[[bytes], bytes] = lambda hello: hello
         self._network = network
 
@@ -43,9 +44,12 @@ class Relay:
                     await self._copy(near, far, first, nursery.cancel_scope)
 
     async def _copy(self, source: trio.abc.Stream, sink: trio.abc.Stream, data: bytes, both: trio.CancelScope) -> None:
+        is_reply = not data  # the other direction begins with the bytes that `serve` has read
         with suppress(trio.BrokenResourceError):
             while data := data or bytes(await source.receive_some()):
                 self.passed += data
+                if is_reply and self.damages_replies:
+                    data = data[:1] + b"??" + data[3:]  # the version in the header of a TLS record
                 await sink.send_all(self.change_hello(data) if data[:1] == CALLS else data)
                 data = b""
         both.cancel()
