@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import enum
 import inspect
 import json
 import os
@@ -69,7 +70,9 @@ def describe(value: object) -> Any:
             for name, member in inspect.getmembers_static(value)
             if not name.startswith("_") and any(name in vars(base) for base in value.__mro__ if is_ours(base))
         }
-        return {"class": members, "parameters": parameters(value)}
+        # From Python 3.12 on, the signature of an enum shows fewer parameters than a call of it takes.
+        constructor = value.__call__ if isinstance(value, enum.EnumType) else value
+        return {"class": members, "parameters": parameters(constructor)}
     return describe_member(value)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import enum
 import functools
 import importlib
 import json
@@ -75,8 +74,7 @@ def broken_entry(entry: str) -> list[str]:
     module, _, name = entry.partition(":")
     if (found := getattr(importlib.import_module(module), name, None)) is None:
         return ["it is gone"]
-    # The constructor of an enum is Python's, and its signature differs between Python's versions.
-    constructed = name not in NOT_CONSTRUCTED and not isinstance(found, enum.EnumType)
+    constructed = name not in NOT_CONSTRUCTED
     return sorted(
         {one for old in RELEASED[entry] for one in broken_name(old, describe(found), constructed=constructed)}
     )
