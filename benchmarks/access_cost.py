@@ -59,7 +59,7 @@ async def count_bytecodes(folder: Path, *, has_file: bool) -> int:
     ):
         for _ in range(CALLS):
             await node.call(echo, "key", "hello")
-        inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
+        inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
         sys.settrace(trace)
         try:
             for _ in range(CALLS):

@@ -45,7 +45,7 @@ async def fewest_bytecodes(call) -> int:
 
     for _ in range(CALLS):
         await call()
-    inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
+    inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
     sys.settrace(trace)
     try:
         for _ in range(CALLS):

@@ -49,7 +49,7 @@ async def count_bytecodes(work: Awaitable[object]) -> int:
         frame.f_trace_opcodes = file.startswith(str(PACKAGE)) and not file.startswith(BESIDE)
         return step if frame.f_trace_opcodes else None
 
-    inspect.currentframe().f_trace_opcodes = True  # Python 3.12 reports none unless a frame has asked before
+    inspect.currentframe().f_trace_opcodes = True  # without this, Python 3.12 traces no opcodes
     sys.settrace(enter)
     try:
         await work

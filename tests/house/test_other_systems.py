@@ -24,7 +24,7 @@ AS_ON_WINDOWS = """
 import asyncio, os, shutil, signal, socket, ssl, sys, time
 import anyio._backends._asyncio
 
-asyncio.new_event_loop().close()  # asyncio chooses its kind of loop once, and this machine has none of Windows
+asyncio.new_event_loop().close()  # asyncio has to choose its event loop before the platform is faked
 sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios", "tty"]))
 for module, names in {
     os: "fork register_at_fork getuid geteuid killpg sched_getaffinity sysconf waitid O_CLOEXEC O_NOCTTY",
