@@ -311,6 +311,8 @@ class TinyNode:
 
     async def _tell(self, connection: _Connection, stream: int, message: Mapping[str, Any]) -> None:
         async def send(items: list[dict[str, Any]]) -> None:
+            # A call and its cancellation can arrive in one read. The stream is then closed before this task starts.
+            await anyio.lowlevel.checkpoint_if_cancelled()
             for item in items:
                 connection.session.send(stream, pack_item(item, limit=1 << 20))
             await connection.flush()
