@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 
 import pytest
 import trio
@@ -277,7 +278,15 @@ async def test_a_busy_process_does_not_take_its_peers_for_silent(clock: MockCloc
         ours, theirs = memory_stream_pair()
         session = Session(me=NodeId("c", 1), cluster="test", limits=Limits(), dialled=True)
         nursery.start_soon(b.pool.serve_stream, theirs, SOMEWHERE, b"")
-        nursery.start_soon(ours.send_all, session.bytes_to_send())
+
+        async def greet_and_answer_pings() -> None:
+            with suppress(trio.ClosedResourceError):
+                await ours.send_all(session.bytes_to_send())
+                async for data in ours:
+                    session.receive(bytes(data))
+                    await ours.send_all(session.bytes_to_send())
+
+        nursery.start_soon(greet_and_answer_pings)
         for turn in range(200):
             clock.jump(7)  # a task computes for so long in each iteration of the event loop
             await trio.lowlevel.checkpoint()
@@ -286,6 +295,25 @@ async def test_a_busy_process_does_not_take_its_peers_for_silent(clock: MockCloc
                 await ours.aclose()
         assert a.lost == b.witness.refused == []
         assert wires.dials == 1
+
+
+async def test_a_hello_that_was_read_counts_although_each_wait_for_it_ends_late(clock: MockClock) -> None:
+    class Busy(trio.abc.Instrument):
+        def before_io_wait(self, _seconds: float) -> None:
+            clock.jump(1)
+
+    without_pings = Limits(idle_interval=3600)  # this peer would answer none
+    async with two_ends(limits=without_pings) as (_, b, _), trio.open_nursery() as nursery:
+        ours, theirs = memory_stream_pair()
+        await ours.send_all(Session(me=NodeId("c", 1), cluster="test", limits=Limits(), dialled=True).bytes_to_send())
+        nursery.start_soon(b.pool.serve_stream, theirs, SOMEWHERE, b"")
+        trio.lowlevel.add_instrument(busy := Busy())
+        for _ in range(30):
+            await trio.lowlevel.checkpoint()
+        trio.lowlevel.remove_instrument(busy)
+        assert b.witness.refused == []
+        assert [connection.peer_name for connection in b.pool.connections] == ["c"]
+        await ours.aclose()
 
 
 async def test_a_retired_connection_ends_on_both_sides_and_counts_on_neither_as_lost(clock: MockClock) -> None:
