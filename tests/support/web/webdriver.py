@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 import shutil
 import subprocess
 from contextlib import asynccontextmanager
@@ -12,6 +11,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import h11
 import trio
+
+from tests.support.system.free_ports import free_port
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -109,11 +110,12 @@ class Browser:
 @asynccontextmanager
 async def open_browser() -> AsyncIterator[Browser]:
     """A browser of its own, with nothing remembered; ended with the block."""
+    # With --port=0, the driver takes a port that is free on ::1, and exits if that port is taken on 127.0.0.1.
+    port = free_port()
     async with trio.open_nursery() as nursery:
-        command = ["chromedriver", "--port=0"]
-        driver: trio.Process = await nursery.start(_run, command)
+        driver: trio.Process = await nursery.start(_run, ["chromedriver", f"--port={port}"])
         try:
-            port = await _port_of(driver)
+            await _wait_listening(driver)
             options = {"args": _OPTIONS, "binary": shutil.which("chromium")}
             wanted = {
                 "goog:chromeOptions": options,
@@ -139,12 +141,14 @@ async def _run(command: list[str], *, task_status: trio.TaskStatus[trio.Process]
         await process.wait()
 
 
-async def _port_of(driver: trio.Process) -> int:
-    said = ""
+async def _wait_listening(driver: trio.Process) -> None:
+    said = b""
     assert driver.stdout is not None
-    while (found := re.search(r"successfully on port (\d+)\.", said)) is None:
-        said += (await driver.stdout.receive_some()).decode()
-    return int(found[1])
+    async for chunk in driver.stdout:
+        said += chunk
+        if b"started successfully" in said:
+            return
+    raise RuntimeError(f"chromedriver exited with code {await driver.wait()}:\n{said.decode(errors='replace')}")
 
 
 async def _ask(port: int, method: str, path: str, parameters: dict[str, Any] | None = None) -> Any:
