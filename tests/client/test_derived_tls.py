@@ -69,7 +69,7 @@ async def test_a_call_whose_reply_was_damaged_names_that_cause():
     async with relayed_node() as relay, connect(relay.address, secret=KEY) as mesh:
         await mesh.call(swap, "account-7", "whole")
         relay.damages_replies = True
-        with pytest.raises(CallError, match="TLS failed"):
+        with pytest.raises(CallError, match=r"TLS failed.*damaged on the way"):
             await mesh.call(swap, "account-7", "damaged")
 
 

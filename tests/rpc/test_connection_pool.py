@@ -298,6 +298,11 @@ async def test_a_busy_process_does_not_take_its_peers_for_silent(clock: MockCloc
 
 
 async def test_a_hello_that_was_read_counts_although_each_wait_for_it_ends_late(clock: MockClock) -> None:
+    for _ in range(20):  # the case arises in half of the orders in which Trio runs the tasks
+        await greet_a_busy_node(clock)
+
+
+async def greet_a_busy_node(clock: MockClock) -> None:
     class Busy(trio.abc.Instrument):
         def before_io_wait(self, _seconds: float) -> None:
             clock.jump(1)
