@@ -12,6 +12,7 @@ import trio
 
 from swimring.node.node_process import NodeProcess
 from tests.support.suite.hanging import HANGS
+from tests.support.system.processes import open_pidfd
 
 CHILD = """
 import threading, time
@@ -44,7 +45,7 @@ trio.run(main)
 """
 
 
-@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="waits for a process that is no child, as Linux can")
+@pytest.mark.skipif(sys.platform != "linux", reason="waits for a process that is no child, as Linux can")
 @pytest.mark.parametrize("wrapper", [[], ["nohup"]], ids=["plain", "nohup"])
 async def test_a_frozen_process_ends_when_its_parent_dies_at_once(wrapper: list[str]) -> None:
     """The kernel wakes only processes that stall at that moment."""
@@ -58,13 +59,15 @@ async def test_a_frozen_process_ends_when_its_parent_dies_at_once(wrapper: list[
             assert parent.stdout is not None
             async with parent.stdin, parent.stdout:
                 child = int(await parent.stdout.receive_some())
-                end = os.pidfd_open(child)
+                end = open_pidfd(child)
                 try:
                     await parent.stdin.send_all(b"\n")
                     assert await parent.wait() == -signal.SIGKILL
                     await trio.lowlevel.wait_readable(end)
+                except BaseException:
+                    os.kill(child, signal.SIGKILL)
+                    raise
                 finally:
-                    signal.pidfd_send_signal(end, signal.SIGKILL)
                     os.close(end)
 
 
