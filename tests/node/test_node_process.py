@@ -64,7 +64,7 @@ async def test_a_frozen_process_ends_when_its_parent_dies_at_once(wrapper: list[
                     await parent.stdin.send_all(b"\n")
                     assert await parent.wait() == -signal.SIGKILL
                     await trio.lowlevel.wait_readable(end)
-                except BaseException:
+                except BaseException:  # also at the deadline: a failed test must not leave its paused child behind
                     os.kill(child, signal.SIGKILL)
                     raise
                 finally:
