@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from swimring.errors import StateUnavailable
-from swimring.ownership.lease import DeadlineWatch
+from swimring.ownership.leases.lease import DeadlineWatch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping

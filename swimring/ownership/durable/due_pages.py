@@ -19,7 +19,7 @@ from .storage_client import ATTEMPT_LASTS
 
 if TYPE_CHECKING:
     from swimring.identity import NodeId
-    from swimring.ownership.context import Context
+    from swimring.ownership.leases.context import Context
 
     from .storage_client import StorageClient
 

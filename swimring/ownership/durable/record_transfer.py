@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, StateUnavailable, StorageError
 from swimring.identity import check_name
-from swimring.ownership.open_records import NUMBER_SIZE, RECEIPT_LASTS
+from swimring.ownership.leases.open_records import NUMBER_SIZE, RECEIPT_LASTS
 from swimring.service import builtin_api
 from swimring.state import HEAD, LIFE_SIZE, MAX_STATE_BYTES, Mark, RecordEdit, Span, place_of, read_place, span_of
 from swimring.storage import PAGE_ROWS, Existing
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Awaitable, Callable, Sequence
 
-    from swimring.ownership.context import Context
+    from swimring.ownership.leases.context import Context
     from swimring.service import OwnedKeys
     from swimring.state import RecordId, StateKey
     from swimring.storage import Portion, RecordStorage

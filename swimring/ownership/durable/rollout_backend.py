@@ -23,9 +23,9 @@ from .row_lender import RowLender
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from swimring.ownership.context import Context
-    from swimring.ownership.lease import Claimed, Content, Lease
-    from swimring.ownership.lease_table import LeaseTable
+    from swimring.ownership.leases.context import Context
+    from swimring.ownership.leases.lease import Claimed, Content, Lease
+    from swimring.ownership.leases.lease_table import LeaseTable
     from swimring.ownership.replicated import ReplicatedBackend
     from swimring.service import KeyedStates
     from swimring.state import StateCopy, StateKey

@@ -31,7 +31,7 @@ from .row_content import is_sole, read_content, to_shared
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from swimring.ownership.context import Context
+    from swimring.ownership.leases.context import Context
     from swimring.ownership.replicated import ReplicatedBackend
     from swimring.service import KeyedStates, OwnedKeys
     from swimring.state import Precedence, StateCopy, StateKey

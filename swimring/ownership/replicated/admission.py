@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from swimring.errors import StateMemoryFull
 
 if TYPE_CHECKING:
-    from swimring.ownership.context import Context
+    from swimring.ownership.leases.context import Context
     from swimring.state import StateKey
 
 

@@ -16,7 +16,7 @@ import trio
 from swimring.state import lacks_write
 
 if TYPE_CHECKING:
-    from swimring.ownership.context import Context
+    from swimring.ownership.leases.context import Context
     from swimring.state import StateCopy, Version
 
 MAX_LOGGED: Final = 1_000

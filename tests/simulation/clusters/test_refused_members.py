@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from swimring import CallError, Service, recipes
-from swimring.ownership.refused_members import RefusedMembers
+from swimring.ownership.peers.refused_members import RefusedMembers
 from swimring.recipes import WorkflowRun
 from swimring.testing import allow
 from tests.support.access.access_teams import (

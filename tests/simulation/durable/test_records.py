@@ -441,7 +441,7 @@ def test_a_key_with_records_has_capacity_for_999_reminders():
 
 
 def test_receipts_outlast_their_key_and_end_by_their_time(monkeypatch):
-    monkeypatch.setattr("swimring.ownership.open_records.RECEIPT_LASTS", 500.0)
+    monkeypatch.setattr("swimring.ownership.leases.open_records.RECEIPT_LASTS", 500.0)
 
     async def add(own, mine):
         stored, _ = own.open_records()

@@ -6,13 +6,13 @@ from functools import partial
 import pytest
 
 from swimring.mux import error_kinds
-from swimring.ownership import deadlocks
-from swimring.ownership.activations import Activations
-from swimring.ownership.deadlocks import DeadlockDetector
 from swimring.ownership.durable import storage_client
 from swimring.ownership.durable.due_keys import DueKeys
-from swimring.ownership.reminder_runner import ReminderRunner
-from swimring.ownership.repeated_calls import OnceCall
+from swimring.ownership.key_calls import deadlocks
+from swimring.ownership.key_calls.activations import Activations
+from swimring.ownership.key_calls.deadlocks import DeadlockDetector
+from swimring.ownership.key_calls.reminder_runner import ReminderRunner
+from swimring.ownership.key_calls.repeated_calls import OnceCall
 from swimring.rpc import attempt_calls
 from swimring.state import ParkingGate, StoredReminder, next_reminder
 from tests.simulation.mistakes import test_deadlocks as cycles

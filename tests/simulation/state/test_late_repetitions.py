@@ -8,8 +8,8 @@ import pytest
 import trio
 
 from swimring import CallError, NodeClosed, Overloaded, Request, StorageError
-from swimring.ownership import open_records
 from swimring.ownership.durable import clean_up
+from swimring.ownership.leases import open_records
 from swimring.rpc import AttemptCalls
 from swimring.state import CallAnswers, call_ids
 from swimring.testing import dice, open_sim_cluster, run_simulation

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Reminder, Request, Service
-from swimring.ownership.reminder_runner import ReminderRunner
+from swimring.ownership.key_calls.reminder_runner import ReminderRunner
 
 
 class Timers:

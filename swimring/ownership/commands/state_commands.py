@@ -1,0 +1,561 @@
+"""The commands by which an operator reads, writes, deletes and restarts any key: see `swimring state`.
+
+They work on the encoded state, under a lease of their own. So no code of the application runs, reading is no use of the
+key, and a state that its type refuses can still be shown and deleted. Any node takes a command and passes it to the
+owner of the key.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import trio
+
+from swimring._internal.key_lines import to_key
+from swimring.errors import (
+    ConfigError,
+    ConnectionLost,
+    Draining,
+    InvalidRequest,
+    LocalProtocolError,
+    NotOwner,
+    OwnershipLost,
+    StateUnavailable,
+    Unreachable,
+)
+from swimring.ownership.durable import receipts_of
+from swimring.ownership.leases.lease import Lease, check_size
+from swimring.ownership.peers.messages import fields_of
+from swimring.ownership.peers.peer_client import FIRST_PAUSE, MAX_PAUSE
+from swimring.service import Request, builtin_api
+from swimring.state import (
+    MAX_ANSWERS_BYTES,
+    MAX_REMINDERS,
+    MAX_STATE_BYTES,
+    NO_STATE,
+    CallAnswers,
+    Mark,
+    read_mark,
+    read_reminders,
+    read_state_key,
+    replace_reminder,
+    size_of_reminders,
+    split_mark,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+
+    from swimring.ownership.durable import DurableKeys, RecordTransfer
+    from swimring.ownership.key_calls.activations import Activations
+    from swimring.ownership.key_calls.reminder_runner import ReminderRunner
+    from swimring.ownership.leases.context import Context
+    from swimring.ownership.leases.lease import StateBackend
+    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.service import Endpoint, KeyedStates, OwnedKeys
+    from swimring.state import Reminders, StateCopy, StateKey, StoredReminder
+
+R = TypeVar("R")
+
+_MOVES: Final = (NotOwner, Draining, Unreachable, ConnectionLost)
+"""Errors after which the key may have another owner."""
+
+
+class _Command:
+    """The holder of the lease of a command, which ends by itself: see `LeaseHolder`."""
+
+    is_running: Final = True
+    is_in_use: Final = False
+
+    def end_soon(self) -> bool:
+        return False
+
+    def ended(self) -> None:
+        pass
+
+
+class StateCommands:
+    """Answers the commands in docs/spec/storage.md. Their reminders are due at seconds since 1970."""
+
+    def __init__(
+        self,
+        context: Context,
+        leases: LeaseTable,
+        activations: Activations,
+        runner: ReminderRunner,
+        backend_of: Callable[[OwnedKeys[Any]], StateBackend],
+        states: Mapping[str, KeyedStates],
+        durable: Callable[[], DurableKeys | None],
+    ) -> None:
+        self._context = context
+        self._leases = leases
+        self._activations = activations
+        self._runner = runner
+        self._backend_of = backend_of
+        self._states = states
+        self._durable = durable
+
+    async def read_state(
+        self, request: Request, service: str, of: bytes, *, here: bool = False
+    ) -> builtin_api.StoredState | None:
+        """Return the state and the reminders of the last checkpoint of a key; null if it has none.
+
+        It refuses a key with records: the export of release 0.3, which sends this command, would silently lack them.
+        """
+        state_key = read_state_key(service, of)
+
+        def refuse_records(mark: Mark | None) -> None:
+            if mark is not None and mark.life:
+                text = "this key has records: use the command of swimring 0.4 or later, on updated nodes"
+                raise InvalidRequest(text, key=of)
+
+        async def run() -> builtin_api.StoredState | None:
+            if (stored := await self._read(state_key)) is None:
+                return None
+            refuse_records(read_mark(stored.mark))
+            return builtin_api.StoredState(stored.state, stored.reminders)
+
+        if (found := await self._at_owner(builtin_api.read_state, request, state_key, run, here=here)) is None:
+            return None
+        reminders, mark = split_mark(read_reminders(found.reminders, now=0.0))  # an owner of release 0.3 has it there
+        refuse_records(mark)
+        return builtin_api.StoredState(found.state, [one.to_wire(now=0.0) for one in reminders])
+
+    async def read_key(
+        self, request: Request, service: str, of: bytes, *, with_starts: bool = False, here: bool = False
+    ) -> builtin_api.StoredKey | None:
+        """Return state, reminders, mark and answers of the last checkpoint of a key; null if it has none.
+
+        ``with_starts`` also returns a deleted key in which starts of runs wait. Its state is empty.
+        """
+        state_key = read_state_key(service, of)
+        return await self._at_owner(
+            builtin_api.read_key, request, state_key, lambda: self._read(state_key, with_starts=with_starts), here=here
+        )
+
+    async def write_state(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        state: bytes,
+        reminders: list[Any],
+        replace: bool,
+        staged: builtin_api.Staged | None = None,
+        here: bool = False,
+    ) -> bool:
+        """Give a key a state, or delete it with an empty one. Return whether it had one, which needs ``replace``.
+
+        A state that the service has made by itself at its start gives way without ``replace``, and does not count.
+        The key's records end, and the ``staged`` ones take their place. Its starts of runs stay.
+        """
+        state_key, due = read_state_key(service, of), read_reminders(reminders, now=self._boot_time_of_1970())
+        due, mark = split_mark(due)
+        if mark is not None and mark.life:  # it would name the records of another key, or ones that are gone
+            raise InvalidRequest("release 0.3 has exported this key without its records: export it again", key=of)
+        return await self._at_owner(
+            builtin_api.write_state,
+            request,
+            state_key,
+            lambda: self._write(state_key, state, due, staged, replace=replace),
+            here=here,
+        )
+
+    async def add_starts(
+        self, request: Request, service: str, of: bytes, *, starts: list[Any], here: bool = False
+    ) -> None:
+        """Give a key those of these starts of runs that it lacks. Its state stays, and so does its lack of one."""
+        state_key, added = read_state_key(service, of), read_reminders(starts, now=self._boot_time_of_1970())
+
+        async def run() -> None:
+            owned = self._declared(state_key)
+            if other := next((one.name for one in added if not owned._is_start(one.name)), None):  # noqa: SLF001
+                raise InvalidRequest(f"the reminder {other!r} starts no run: pass these keys to started_by", key=of)
+            async with self._reopen(state_key, owned) as lease:
+                copy = lease.restored
+                state, answers, has = (
+                    (NO_STATE, b"", ()) if copy is None else (copy.state, copy.answers, copy.reminders)
+                )
+                reminders = _joined(has, added, state, has_mark=_saved_mark(lease) != Mark())
+                await lease.backend.commit(lease, lambda: (state, answers, reminders))
+
+        return await self._at_owner(builtin_api.add_starts, request, state_key, run, here=here)
+
+    async def restart_key(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        parked: bool = False,
+        drop: tuple[str, str] | None = None,
+        here: bool = False,
+    ) -> builtin_api.Restarted:
+        """Close a key as a move does, and open it again. One commit between the two changes its reminders.
+
+        ``parked`` lets the parked ones come back at once. ``drop`` removes the one with that name and id.
+        """
+        state_key = read_state_key(service, of)
+        run = partial(self._restart, state_key, parked=parked, drop=drop)
+        return await self._at_owner(builtin_api.restart_key, request, state_key, run, here=here)
+
+    # --------------------------------------------------------------------------------------------------------- records
+
+    async def has_records(self, request: Request, service: str, *, here: bool = False) -> bool:
+        """Return whether a key of ``service`` may have records or receipts."""
+
+        async def look() -> bool:
+            owned, durable = self._states.get(service, ()), self._durable()
+            if durable is None or not durable.has_service(service):
+                return False
+            return any(one.record_kinds for one in owned) or await durable.transfer.has_any(service)
+
+        return await self._at_owner(builtin_api.has_records, request, read_state_key(service, b""), look, here=here)
+
+    async def purge_keys(self, request: Request, service: str, *, keys: dict[bytes, bytes]) -> None:  # noqa: ARG002
+        """Delete the rows of keys that have ended, each with its life of records: see `CleanUp.purge_own`."""
+        if (durable := self._durable()) is not None:
+            await durable.clean_up.purge_own(service, keys)
+
+    async def read_records(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        mark: list[Any],
+        after: bytes = b"",
+        receipts: bool = False,
+        last_of: str | None = None,
+        here: bool = False,
+    ) -> list[Any] | None:
+        """Return a portion of the records or ``receipts`` of a mark, or the last records of the name ``last_of``."""
+        state_key, read = read_state_key(service, of), read_mark(mark)
+
+        async def run() -> Any:
+            _, transfer = self._with_records(state_key)
+            if last_of is not None:
+                return builtin_api.last_records.dump_result(await transfer.read_last(state_key, read, last_of))
+            if receipts:
+                return builtin_api.receipt_page.dump_result(await transfer.read_receipts(state_key, read, after))
+            return builtin_api.record_page.dump_result(await transfer.read_records(state_key, read, after))
+
+        return await self._at_owner(builtin_api.read_records, request, state_key, run, here=here)
+
+    async def stage_records(
+        self,
+        request: Request,
+        service: str,
+        of: bytes,
+        *,
+        life: bytes,
+        records: list[builtin_api.StoredRecord],
+        receipts: list[builtin_api.StoredReceipt],
+        replace: bool,
+        here: bool = False,
+    ) -> bytes | None:
+        """Store records for a later ``write_state``, and return their life. An empty ``life`` begins one.
+
+        The result is null if the key exists, and would not be replaced.
+        """
+        state_key = read_state_key(service, of)
+
+        async def run() -> bytes | None:
+            owned, transfer = self._with_records(state_key)
+            if not (life or replace) and _exists(owned, (await self._find(state_key))[0], replace=False):
+                return None
+            claimed = life or await transfer.claim(state_key)
+            await transfer.stage(owned, state_key, claimed, records, receipts)
+            return claimed
+
+        return await self._at_owner(builtin_api.stage_records, request, state_key, run, here=here)
+
+    async def abandon_records(
+        self, request: Request, service: str, of: bytes, *, life: bytes, here: bool = False
+    ) -> None:
+        """Let the sweep remove staged records."""
+        state_key = read_state_key(service, of)
+        return await self._at_owner(
+            builtin_api.abandon_records,
+            request,
+            state_key,
+            lambda: self._with_records(state_key)[1].abandon(state_key, life),
+            here=here,
+        )
+
+    def _with_records(self, state_key: StateKey) -> tuple[OwnedKeys[Any], RecordTransfer]:
+        owned, durable = self._declaration_of(state_key), self._durable()
+        if owned is None or durable is None or not owned.options.durable:
+            raise InvalidRequest(f"only durable keys have records, and this key of {state_key[0]} is none")
+        return owned, durable.transfer
+
+    # ---------------------------------------------------------------------------------------------------- at the owner
+
+    async def _at_owner(
+        self,
+        command: Endpoint[..., R],
+        request: Request,
+        state_key: StateKey,
+        run: Callable[[], Awaitable[R]],
+        *,
+        here: bool,
+    ) -> R:
+        """Run a command if this node owns the key, or else have the owner run it, until the deadline of the call."""
+        if here:
+            return await run()
+        fields = {**fields_of(request), "here": True}
+        pause = FIRST_PAUSE
+        while True:
+            if not self._context.rings.offering(state_key[0]):
+                raise InvalidRequest(f"no member offers service {state_key[0]!r}")
+            self._leases.check_open(state_key[1])
+            owner = self._context.rings.place(*state_key)[0]
+            try:
+                if owner is None or owner.name == self._context.me:
+                    return await run()
+                return await self._context.peers.pass_on(owner.name, command, fields)
+            except _MOVES:
+                await self._context.peers.wait_retry(pause)
+                pause = min(2 * pause, MAX_PAUSE)
+
+    async def _read(self, state_key: StateKey, *, with_starts: bool = False) -> builtin_api.StoredKey | None:
+        copy, mark, warning = await self._find_or_read_row(state_key)
+        if copy is None or (copy.is_deleted and not (with_starts and copy.reminders)):
+            return None
+        mark = Mark() if copy.is_deleted else mark  # the receipts of a deleted key are not exported
+        reminders = [one.to_wire(now=self._boot_time_of_1970()) for one in copy.reminders]
+        return builtin_api.StoredKey(
+            copy.state, reminders, mark.to_wire(), copy.answers if mark.receipts else b"", warning
+        )
+
+    async def _find_or_read_row(self, state_key: StateKey) -> tuple[StateCopy | None, Mark, str | None]:
+        """Do `_find`; or read the row if the key cannot be opened, and add the warning of `OperatorReads`."""
+        owned, durable = self._declaration_of(state_key), self._durable()
+        # While `durable` is turned on, the row may be older than a copy in memory.
+        if not (owned and durable and owned.options.durable) or durable.rollout.claims_memory(owned, state_key):
+            return *await self._find(state_key), None
+        durable.backend.check_usable(state_key)
+        if not durable.for_operators.is_failing:
+            with suppress(StateUnavailable, OwnershipLost):
+                return *await self._find(state_key), None
+        return await durable.for_operators.read_row(owned, state_key)
+
+    async def _find(self, state_key: StateKey) -> tuple[StateCopy | None, Mark]:
+        """Return the newest copy of a key and its mark, without disturbing the calls that run in it."""
+        owned = self._declaration_of(state_key)
+        while (lease := await self._wait_claimed(state_key)) is not None:
+            if not isinstance(lease.holder, _Command):
+                return await lease.backend.read(lease), _saved_mark(lease)
+            await lease.wait_closed()
+        if owned is None:  # a key of `Node.own`
+            return self._context.store.get(state_key), Mark()
+        async with self._open(state_key, owned) as lease:
+            return lease.restored, _saved_mark(lease)
+
+    async def _write(
+        self,
+        state_key: StateKey,
+        state: bytes,
+        reminders: Reminders,
+        staged: builtin_api.Staged | None,
+        *,
+        replace: bool,
+    ) -> bool:
+        owned = self._declared(state_key)
+        if state != NO_STATE:
+            _check_fits(owned, state, reminders)
+        if staged is not None or not replace:
+            copy, mark = await self._find(state_key)
+            if staged is not None and (mark.life == staged.life or mark.receipts == receipts_of(staged.life)):
+                return replace  # this command is a repetition
+            if not replace and _exists(owned, copy, replace=False):
+                return True
+        if staged is not None:
+            _check_staged(staged, state, reminders)
+            await self._with_records(state_key)[1].check(owned, state_key, staged.life, staged.records)
+        async with self._reopen(state_key, owned) as lease:
+            found = lease.restored
+            existed = _exists(owned, found, replace=replace)
+            if replace if existed else state != NO_STATE:
+                # The answers stay, so that a call that is repeated still takes effect once.
+                answers = b"" if found is None else found.answers
+                if state != NO_STATE and not answers and owned.options.durable:
+                    answers = CallAnswers.unknown()  # without any, a late repetition would count as a new call
+                if found is not None:  # starts outlast this write as they do a deletion
+                    starts = tuple(one for one in found.reminders if found.is_deleted or owned._is_start(one.name))  # noqa: SLF001
+                    reminders = _joined(starts, reminders if state else (), state, has_mark=staged is not None)
+                _replace_records(lease, staged)
+                answers = answers if staged is None or staged.answers is None else staged.answers
+                await lease.backend.commit(lease, lambda: (state, answers, reminders))
+            return existed
+
+    async def _restart(
+        self, state_key: StateKey, *, parked: bool, drop: tuple[str, str] | None
+    ) -> builtin_api.Restarted:
+        owned = self._declared(state_key)
+        await self._check_restart(state_key, owned, drop)
+        async with self._reopen(state_key, owned, is_restart=True) as lease:
+            self._runner.abandon(state_key)
+            copy = lease.restored
+            before = () if copy is None else copy.reminders
+            left = before if drop is None else replace_reminder(before, *drop, None)
+            after = tuple(one.revive(now=self._context.boot_time()) for one in left) if parked else left
+            if copy is not None and after != before:
+                await lease.backend.commit(lease, lambda: (copy.state, copy.answers, after))
+        if after:  # the reminders of a closed durable key would wait for the next scan
+            self._activations.open_early(owned.service, to_key(state_key[1]), last_owner=None)
+        were_parked = sum(one.is_parked for one in left)
+        revived = were_parked if parked else 0
+        return builtin_api.Restarted(revived=revived, dropped=len(before) - len(left), parked=were_parked - revived)
+
+    async def _check_restart(self, state_key: StateKey, owned: OwnedKeys[Any], drop: tuple[str, str] | None) -> None:
+        """Raise `InvalidRequest` for a mistyped key or reminder, before any call is cancelled."""
+        copy, _ = await self._find(state_key)
+        reminders = () if copy is None else copy.reminders
+        lease = self._leases.get(state_key)
+        is_running = lease is not None and lease.holder is not None and lease.holder.is_running
+        if (copy is None or copy.is_deleted) and not (reminders or is_running):
+            raise InvalidRequest("the key has no state, and no call runs in it")
+        if drop is None:
+            return
+        found = next((one for one in reminders if (one.name, one.id) == drop), None)
+        if found is None:
+            with_id = f"with the id {drop[1]!r}" if drop[1] else "without an id"
+            raise InvalidRequest(f"the key has no reminder {drop[0]!r} {with_id}: `swimring state show` lists them")
+        if _is_needed_by_recipe(owned, found):
+            raise InvalidRequest(f"the reminder {found.name!r} belongs to a recipe, whose work would stop without it")
+
+    async def _wait_claimed(self, state_key: StateKey) -> Lease | None:
+        """Return the valid lease of a key that this node owns; None if it has none.
+
+        Raises:
+            NotOwner: the ring names another node.
+        """
+        while self._context.is_owner(state_key):
+            lease = self._leases.get(state_key)
+            if lease is None or (lease.holder is not None and await self._leases.wait_confirmed(lease)):
+                return lease
+            with trio.move_on_after(FIRST_PAUSE):  # a claim has no event for its success
+                await lease.wait_closed()
+        raise self._not_owner(state_key)
+
+    @asynccontextmanager
+    async def _open(self, state_key: StateKey, owned: OwnedKeys[Any]) -> AsyncIterator[Lease]:
+        """Open a key that has no lease. During any wait before the claim, a call could open the key and keep it."""
+        lease = Lease(state_key, owned.options, self._backend_of(owned))
+        if not (self._leases.may_open(state_key) and await self._leases.acquire(lease)):
+            raise self._not_owner(state_key)
+        lease.holder = _Command()
+        try:
+            yield lease
+        finally:
+            self._leases.finish(lease)
+
+    @asynccontextmanager
+    async def _reopen(
+        self, state_key: StateKey, owned: OwnedKeys[Any], *, is_restart: bool = False
+    ) -> AsyncIterator[Lease]:
+        """Open a key for a write. Running calls get their budget, as when it moves; later ones wait for the block."""
+        async with self._leases.reserve(state_key):
+            while (other := await self._wait_claimed(state_key)) is not None:
+                if not isinstance(other.holder, _Command):
+                    other.is_restarted |= is_restart
+                    self._leases.release(other)
+                await other.wait_closed()
+            async with self._open(state_key, owned) as lease:
+                yield lease
+
+    def _declared(self, state_key: StateKey) -> OwnedKeys[Any]:
+        if (owned := self._declaration_of(state_key)) is None:
+            raise InvalidRequest(f"service {state_key[0]!r} has no own_keys for this key", key=state_key[1])
+        return owned
+
+    def _declaration_of(self, state_key: StateKey) -> OwnedKeys[Any] | None:
+        states = self._states.get(state_key[0])
+        return None if states is None else states.find(state_key[1])
+
+    def _not_owner(self, state_key: StateKey) -> NotOwner:
+        return NotOwner(f"{self._context.me} does not own this key", key=state_key[1], owner=self._context.me)
+
+    def _boot_time_of_1970(self) -> float:
+        return self._context.boot_time() - self._context.wall_ms() / 1000
+
+
+def _is_needed_by_recipe(owned: OwnedKeys[Any], reminder: StoredReminder) -> bool:
+    """Return whether a recipe runs a reminder. It cannot run the start of a workflow that was removed."""
+    handler = owned.reminder_handler(reminder.name)
+    if not getattr(handler, "__module__", "").startswith("swimring.recipes."):
+        return False
+    try:
+        if (check := owned.reminder_checks.get(reminder.name)) is not None:
+            check(owned.load_reminder_data(reminder.name, reminder.data))
+    except Exception:  # noqa: BLE001 - types of the application read the arguments, and would fail each attempt too
+        return False
+    return True
+
+
+def _saved_mark(lease: Lease) -> Mark:
+    return (None if lease.records is None else lease.records.saved.mark) or Mark()
+
+
+def _joined(kept: Reminders, added: Reminders, state: bytes, *, has_mark: bool) -> Reminders:
+    """Return the reminders ``kept``, and those of ``added`` that are not among them.
+
+    Raises:
+        InvalidRequest: a key cannot have them all beside ``state``. The mark of its records takes the place of one.
+    """
+    known = {(one.name, one.id) for one in kept}
+    joined = kept + tuple(one for one in added if (one.name, one.id) not in known)
+    size = len(state) + size_of_reminders(joined)
+    if len(joined) + has_mark > MAX_REMINDERS or size > MAX_STATE_BYTES:
+        found = f"with its starts of runs, the key would have {len(joined)} reminders and {size} bytes"
+        raise InvalidRequest(f"{found}; at most {MAX_REMINDERS - has_mark} and {MAX_STATE_BYTES} are stored")
+    return joined
+
+
+def _check_staged(staged: builtin_api.Staged, state: bytes, reminders: Reminders) -> None:
+    if state == NO_STATE or len(reminders) >= MAX_REMINDERS or len(staged.answers or b"") > 2 * MAX_ANSWERS_BYTES:
+        raise InvalidRequest(f"a key with records has a state, at most {MAX_REMINDERS - 1} reminders, and few answers")
+
+
+def _replace_records(lease: Lease, staged: builtin_api.Staged | None) -> None:
+    """Let the next checkpoint end the records of a key, and switch to the ``staged`` ones."""
+    records = lease.records if staged is None else lease.backend.open_records(lease)
+    if records is None:
+        return
+    mark = Mark()
+    if staged is not None:
+        try:
+            records.check_editable()
+        except ConfigError as error:
+            raise InvalidRequest(str(error)) from error
+        life, receipts = b"" if staged.last_ids is None else staged.life, receipts_of(staged.life)
+        mark = Mark(life=life, last_ids=staged.last_ids or {}, receipts=b"" if staged.answers is None else receipts)
+    records.replace(mark)
+
+
+def _exists(owned: OwnedKeys[Any], copy: StateCopy | None, *, replace: bool) -> bool:
+    return copy is not None and not copy.is_deleted and (replace or not _is_placeholder(owned, copy.state))
+
+
+def _is_placeholder(owned: OwnedKeys[Any], state: bytes) -> bool:
+    try:
+        return owned.is_placeholder is not None and owned.is_placeholder(owned.load(state)[0])
+    except LocalProtocolError:  # its type refuses it
+        return False
+
+
+def _check_fits(owned: OwnedKeys[Any], state: bytes, reminders: Reminders) -> None:
+    """Refuse a state with which the key could not be opened.
+
+    Raises:
+        InvalidRequest: it does not fit the type, or is too large.
+    """
+    try:
+        check_size(state + bytes(size_of_reminders(reminders)))
+        owned.load(state)
+    except LocalProtocolError as error:
+        raise InvalidRequest(str(error)) from error

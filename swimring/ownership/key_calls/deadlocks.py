@@ -1,0 +1,221 @@
+"""Finds keys that wait for each other, and refuses one call of the cycle: *edge chasing* (Chandy, Misra, Haas, 1983).
+
+A handler has the turn of its key while it calls another key. Two calls in opposite directions then wait forever, and
+no node sees the whole cycle. But each waiting call carries the turns that cannot end before it. So once a second, a
+turn that keeps such calls waiting sends a *probe* to those turns, which pass it on to the turns that wait for them:
+
+    key a, turn 9                          key b, turn 4
+    a call that holds turn 4 waits         a call that holds turn 9 waits
+    probe from 9  ---------------------->  that call holds the probe's first turn, so it is refused: the *victim*
+    dropped, because 9 is above 4  <-----  probe from 4
+
+Only turns with a lower number pass a probe on, so a cycle has one victim. A lost probe is sent again a second later.
+
+Invariant: a victim has waited for `HUNG_AFTER` seconds, and has not run. So it is safe to refuse one needlessly, as
+happens if another call of the cycle leaves while a probe travels.
+
+A turn that hangs without a cycle does harm, too: reminders that wait for it could take all of `reminders_at_once`. So
+the answer to its probe names the turns of reminders that keep others from running, and their calls are refused.
+"""
+
+from __future__ import annotations
+
+import logging
+import zlib
+from collections import defaultdict
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
+
+import trio
+
+from swimring._internal.commands import max_items
+from swimring._internal.error_codes import ErrorCode, with_code
+from swimring.errors import CallError, InvalidRequest
+from swimring.ownership.open_key.turns import NO_TURN
+from swimring.service import Request  # noqa: TC001 - the annotations of a handler are read
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from swimring.ownership.leases.context import Context
+    from swimring.ownership.open_key.activation import Activation
+
+T = TypeVar("T")
+
+PROBE_INTERVAL: Final = 1.0
+HUNG_AFTER: Final = 10.0
+"""Seconds that a call waits before it may be refused. A shorter time limit of the program ends a cycle by itself."""
+_TAG_SHIFT: Final = 46
+"""The bits of a turn's number below the hash of its node's name."""
+_MOST_TARGETS: Final = 128
+_MOST_NAMED: Final = 32
+"""Keys that a probe names. It finds longer cycles, too."""
+
+Path: TypeAlias = list[tuple[str, str]]
+"""Services with printed keys, of which each waits for the one before it. A key is empty if it must not be shown."""
+
+_log = logging.getLogger("swimring.ownership")
+
+
+class Probe(NamedTuple):
+    """The message that the turns ``targets`` wait for the turn ``first``, by way of ``path``."""
+
+    first: int
+    path: Path
+    targets: list[int]
+    is_hung: bool
+    """Whether it comes directly from ``first``, which has kept calls waiting for `HUNG_AFTER` seconds."""
+
+
+def first_turn(node: str, rng: random.Random) -> int:
+    """Return the number of the first turn of a process. Its high bits say where to send a probe."""
+    start = rng.getrandbits(62) % (1 << (_TAG_SHIFT - 1))  # the other half is for counting
+    return _tag(node) << _TAG_SHIFT | start
+
+
+def _tag(node: str) -> int:
+    return zlib.crc32(node.encode()) & 0xFFFF
+
+
+class _Wait:
+    """A call that waits for a key while it holds the turns of others."""
+
+    def __init__(self, held: tuple[int, ...]) -> None:
+        self.held: Final = held
+        self.scope: Final = trio.CancelScope()
+        self.reason = ""
+        self._since = trio.current_time()
+
+    def refuse(self, reason: str) -> bool:
+        """End the wait, unless it is too short or has been ended; return whether this has ended it."""
+        if self.reason or trio.current_time() < self._since + HUNG_AFTER:
+            return False
+        self.reason = reason
+        self.scope.cancel()
+        return True
+
+
+class DeadlockDetector:
+    """The calls on one node that wait for a key while they hold the turn of another. Without any, no task runs."""
+
+    def __init__(self, context: Context, crowding_turns: Callable[[], Iterable[int]]) -> None:
+        """``crowding_turns`` returns the turns of the reminders for whose end other due reminders wait."""
+        self._context = context
+        self._crowding_turns = crowding_turns
+        self._waits: dict[Activation, dict[_Wait, None]] = {}
+        self._awaited: dict[int, tuple[Activation, float]] = {}
+        """The turns for which calls waited when this round began, each with its key and the time of its first round."""
+        self._passed: set[tuple[int, int]] = set()
+        """The probes of this round: their first turn, and the turn that has passed them on."""
+        self._is_running = False
+        self.names_keys = False
+        """Whether probes may show keys to any node, which an access file forbids."""
+
+    async def wait(self, key: Activation, held: tuple[int, ...], wait_for_key: Callable[[], Awaitable[T]]) -> T:
+        """Await ``wait_for_key``, which cannot end before the current turn of ``key``, whichever that is.
+
+        Raises:
+            InvalidRequest: the call is a victim. `Overloaded` would invite a repetition while ``held`` are still held.
+        """
+        wait = _Wait(held)
+        self._waits.setdefault(key, {})[wait] = None
+        if not self._is_running:
+            self._is_running = True
+            self._context.nursery.start_soon(self._run, name="swimring deadlocks")
+        try:
+            with wait.scope:
+                return await wait_for_key()
+        finally:
+            del self._waits[key][wait]
+            if not self._waits[key]:
+                del self._waits[key]
+        text = f"{wait.reason}. A handler's call was refused: let this error end that handler, which frees its key"
+        raise with_code(ErrorCode.DEADLOCK, InvalidRequest(text, owner=self._context.me))
+
+    async def _run(self) -> None:
+        while self._waits:
+            now = trio.current_time()
+            before = self._awaited
+            current = {key.current_turn: key for key in self._waits if key.current_turn > NO_TURN}
+            self._awaited = {turn: before.get(turn, (key, now)) for turn, key in current.items()}
+            self._passed.clear()
+            self._pass_on((turn, [], turn) for turn in current if turn in before)
+            await trio.sleep(PROBE_INTERVAL)
+        self._awaited = {}
+        self._is_running = False
+
+    async def probe_turns(self, _request: Request, probes: list[Probe]) -> list[int]:
+        """Pass probes on. Return the turns of reminders that wait for a hung turn, and keep others from running."""
+        self._pass_on((first, path, turn) for first, path, targets, _ in probes for turn in targets if turn < first)
+        blocked = {turn for _, _, targets, is_hung in probes if is_hung for turn in targets}
+        return sorted(blocked.intersection(self._crowding_turns())) if blocked else []
+
+    def _waits_for(self, turn: int) -> list[_Wait]:
+        """Return the calls that ``turn`` keeps waiting; none if it has ended."""
+        if turn not in self._awaited:
+            return []
+        key, _ = self._awaited[turn]
+        return list(self._waits.get(key, ())) if key.current_turn == turn else []
+
+    def _pass_on(self, arrived: Iterable[tuple[int, Path, int]]) -> None:
+        """Handle probes, each given by its first turn, its path, and the turn that it has reached."""
+        outgoing: dict[int, list[Probe]] = defaultdict(list)
+        for first, before, turn in arrived:
+            if (first, turn) in self._passed or not (waits := self._waits_for(turn)):
+                continue
+            self._passed.add((first, turn))
+            key, since = self._awaited[turn]
+            path = [*before[: _MOST_NAMED - 1], (key.owned.service, f"{key.key!r:.80}" if self.names_keys else "")]
+            for wait in waits:
+                if first in wait.held:
+                    _end_cycle(wait, key, path)
+            is_hung = turn == first and trio.current_time() >= since + HUNG_AFTER
+            for tag, targets in _targets_by_tag(wait for wait in waits if first not in wait.held).items():
+                outgoing[tag] += [Probe(first, path, some, is_hung) for some in _split(targets, _MOST_TARGETS)]
+        for name in self._context.rings.snapshot.members if outgoing else ():
+            if probes := outgoing.get(_tag(name)):  # a second node with the same hash has none of these turns
+                self._context.nursery.start_soon(self._send, name, probes, name="swimring deadlock probes")
+
+    async def _send(self, name: str, probes: list[Probe]) -> None:
+        with suppress(CallError, PermissionError):  # the next round repeats them
+            for some in _split(probes, max_items("probe_turns")):
+                crowding = None
+                with trio.move_on_after(HUNG_AFTER):
+                    crowding = await self._context.peers.request(name, "probe_turns", {"probes": list(map(list, some))})
+                if not isinstance(crowding, list):
+                    return
+                for probe in some:
+                    if probe.is_hung and crowding:
+                        self._refuse_reminders(probe.first, {turn for turn in probe.targets if turn in crowding})
+
+    def _refuse_reminders(self, hung: int, crowding: set[int]) -> None:
+        """Refuse the calls that wait for the turn ``hung``, and hold one of ``crowding``."""
+        if waits := [wait for wait in self._waits_for(hung) if crowding.intersection(wait.held)]:
+            key, _ = self._awaited[hung]
+            reason = f"a reminder waits for a key of {key.owned.service} that hangs, and keeps others from running"
+            if count := sum(wait.refuse(reason) for wait in waits):
+                text = "%s %r hangs, so %d calls of reminders are refused: other reminders wait for reminders_at_once"
+                _log.warning(text, key.owned.service, key.key, count, extra={"event": "turn.deadlock"})
+
+
+def _end_cycle(wait: _Wait, key: Activation, path: Path) -> None:
+    # The error may reach any caller, so only the log has the keys.
+    services = ", ".join(sorted({service for service, _ in path}))
+    if wait.refuse(f"deadlock: keys of {services} wait for each other"):
+        names = [f"{service} {shown}" if shown else f"a key of {service}" for service, shown in [path[0], *path[::-1]]]
+        if len(path) == _MOST_NAMED:
+            names.insert(2, "...")
+        text = "deadlock: %s. A call of key %r is refused"
+        _log.warning(text, " waits for ".join(names), key.key, extra={"event": "turn.deadlock"})
+
+
+def _targets_by_tag(waits: Iterable[_Wait]) -> dict[int, list[int]]:
+    targets: dict[int, list[int]] = defaultdict(list)
+    for turn in dict.fromkeys(turn for wait in waits for turn in wait.held):
+        targets[turn >> _TAG_SHIFT].append(turn)
+    return targets
+
+
+def _split(items: list[T], most: int) -> list[list[T]]:
+    return [items[at : at + most] for at in range(0, len(items), most)]

@@ -1,0 +1,55 @@
+"""Hints to the next owners of keys that moved away while they were in use: open these keys before the first call.
+
+That saves the first caller of each key the time of a claim, and claims of many keys share messages. A lost hint does no
+harm: the key opens when it is called.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+from swimring._internal.commands import max_items
+from swimring.errors import CallError
+from swimring.ownership.peers.peer_batcher import PeerBatcher
+
+if TYPE_CHECKING:
+    from swimring.identity import Key
+    from swimring.ownership.leases.context import Context
+    from swimring.state import StateKey
+
+MAX_QUEUED: Final = 65_536
+_HINT_OVERHEAD: Final = 32
+
+Hint: TypeAlias = "tuple[str, Key]"
+"""A service and a key, as text or bytes, as it was called."""
+
+
+class WarmUpHints:
+    """Sends the hints of one node.
+
+    At most 65,536 hints are queued for each node; further ones are dropped.
+    """
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._batcher: PeerBatcher[Hint] = PeerBatcher(
+            self._send, cost=_cost, max_items=max_items("inherit"), nursery=context.nursery
+        )
+
+    def send(self, state_key: StateKey, key: Key) -> None:
+        """Notify the new owner of a key that was in use here and is closed."""
+        owner = self._context.rings.owner(*state_key)
+        if owner is not None and owner.name != self._context.me and self._batcher.queued(owner.name) < MAX_QUEUED:
+            self._batcher.put(owner.name, (state_key[0], key))
+
+    async def _send(self, name: str, hints: list[Hint]) -> None:
+        fields: dict[str, Any] = {"keys": [list(one) for one in hints]}
+        # The receiver's own record is included: it may not have published that it owns these keys.
+        fields["records"] = self._context.peers.records({self._context.me, name})
+        with contextlib.suppress(CallError):  # these keys open when they are called
+            await self._context.peers.request(name, "inherit", fields)
+
+
+def _cost(hint: Hint) -> int:
+    return len(hint[1]) * 4 + _HINT_OVERHEAD

@@ -1,0 +1,98 @@
+"""What all parts of ownership share: tables, clocks, and the nodes on which the current ring places a copy."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from swimring._internal.value_class import value_class
+from swimring.ownership.peers.lagging_members import LaggingMembers
+from swimring.swim import REMINDER_DATA_LEVEL
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable
+
+    import trio
+
+    from swimring.ownership.peers.peer_client import PeerClient
+    from swimring.placement import Rebalancer, RingHistory
+    from swimring.state import ParkingGate, ReplicaStore, StateCopy, StateKey
+    from swimring.swim import Member
+
+    from .lease import Lease
+
+DEFAULT_REPLICAS: Final = 2
+"""Replicas to ask or to name for a key without a copy on this node."""
+_SPARE: Final = 2
+"""Nodes behind the replicas of the ring that may hold a checkpoint instead. With two of them, a claim after a crash of
+the owner still asks every node that may have a copy."""
+
+
+@value_class
+class Context:
+    """The tables and clocks of one node. It refers to no part that uses it."""
+
+    me: str
+    rings: Rebalancer
+    history: RingHistory
+    store: ReplicaStore
+    leases: dict[StateKey, Lease]
+    """Only `LeaseTable` changes it."""
+    peers: PeerClient
+    now: Callable[[], float]
+    """`trio.current_time`, without its search for the clock."""
+    boot_time: Callable[[], float]
+    wall_ms: Callable[[], int]
+    nursery: trio.Nursery
+    earlier_releases: dict[str, LaggingMembers]
+    """By service, the members that cannot carry all reminders. Only `follow_releases` adds to it."""
+    parking_gate: ParkingGate
+    finds_mistakes: bool = False
+    """Whether it pays for checks that find mistakes in a program: in simulations, and under ``swimring dev``."""
+
+    def is_owner(self, state_key: StateKey) -> bool:
+        """Return whether the ring names this node as the owner."""
+        owner = self.rings.owner(*state_key)
+        return owner is not None and owner.name == self.me
+
+    def keepers(self, copy: StateCopy) -> tuple[str, ...]:
+        """Return the owner and the replicas of the key by the current ring."""
+        if copy.position is None:
+            return self._first(copy.state_key, copy.replicas + 1)
+        return self.rings.keepers(copy.state_key[0], copy.position, copy.replicas + 1)
+
+    def replica_candidates(self, state_key: StateKey, replicas: int) -> tuple[str, ...]:
+        """Return the nodes that may hold a checkpoint of this one: the replicas, then those behind them."""
+        names = self._first(state_key, replicas + _SPARE + 1)
+        return tuple(name for name in names if name != self.me)[: replicas + _SPARE]
+
+    def _first(self, state_key: StateKey, count: int) -> tuple[str, ...]:
+        ring = self.rings.ring(state_key[0])
+        return ring.keepers_at(self.store.position(state_key, ring.position), count)
+
+
+def follow_releases(context: Context, services: Iterable[str]) -> None:
+    """Look at the releases of the members again, for `find_earlier_release`."""
+    for service in services:
+        if service not in context.earlier_releases:
+            context.earlier_releases[service] = LaggingMembers(
+                context.peers, context.wall_ms, service, _carries_reminder_data
+            )
+        context.earlier_releases[service].follow()
+
+
+def find_earlier_release(context: Context, service: str, *, level: int) -> str | None:
+    """Return a sentence about a member of ``service`` below the state ``level``, which would drop what needs it."""
+    lagging = context.earlier_releases.get(service)
+    if lagging is None or lagging.members:  # the eviction of a dead member changes no ring
+        follow_releases(context, [service])
+    # This node announces no level if its metadata is full, and the others then treat it as an earlier release.
+    members = {**context.earlier_releases[service].members, context.me: context.rings.member(context.me)}
+    for name, member in members.items():
+        if member is not None and member.metadata.serving_state.level < level:
+            hint = "" if member.status.active else f", and is dead: if it will not return, `swimring evict {name}`"
+            return f"{name} runs an earlier release{hint}"
+    return None
+
+
+def _carries_reminder_data(member: Member) -> bool:
+    return member.metadata.serving_state.level >= REMINDER_DATA_LEVEL

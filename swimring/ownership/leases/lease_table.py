@@ -1,0 +1,413 @@
+"""The leases of one node: when it may serve a key, and when it has to stop. The idea is a lease with a fencing token.
+
+The ring names the owner of each key, but gossip reaches the nodes at different times. For a moment, two nodes can each
+find themselves the owner. So the ring only allows a node to *claim* a key. The claim closes the key at its earlier
+owners, and yields a *fence*: a number above all earlier ones, by which replicas or the database refuse the earlier
+owners. A `StateBackend` makes the claim. A `LeaseHolder` runs under the lease: an `Activation`, which serves calls, or
+the block of a `Node.own`.
+
+Invariant: a node has at most one lease for each key, and stores or answers only under a lease that it `holds`.
+
+    WAITING -> CLAIMING -> OPEN -> MOVING -> CLOSED      MOVING: the ring names another node. The holder may finish
+                            ^ |                ^         within its *budget*, while the claim of that node waits.
+                            | v                |
+                        UNCONFIRMED -----------'         UNCONFIRMED: this process has paused.
+
+Unlike the lease of Gray and Cheriton, this one has no term and is not renewed: other nodes wait for its holder until
+gossip declares that node dead. A node that only paused does not notice its own death:
+
+    this node, fence 7                          another node
+    pauses for 20 s                             declares it dead, and claims the key without asking it
+                                                opens the key under fence 8, writes 6
+    resumes, with its lease still OPEN
+    would answer 5                              but `holds` sees the gap in the clock first
+
+So each use of a lease first looks at the clock. After a gap, all open leases are unconfirmed: nothing is answered or
+stored under them until their backends have found out whether another node has opened the key. docs/spec/ownership.md
+has the protocol, and `lease_states.py` the table of states.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring._internal.error_codes import is_lasting_refusal
+from swimring._internal.key_lines import shell_words
+from swimring.errors import Draining, NodeClosed, StateUnavailable
+from swimring.ownership.fencing import PauseDetector
+from swimring.ownership.peers.peer_client import MAX_PAUSE
+
+from .lease import Lease
+from .lease_states import FENCED, HOLDING, LeaseEvent, State
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Callable, Iterator
+
+    from swimring.identity import Fence, Key
+    from swimring.placement import RingSnapshot
+    from swimring.service import StateOptions
+    from swimring.state import StateKey
+
+    from .context import Context
+    from .lease import StateBackend
+
+_log = logging.getLogger("swimring.ownership")
+_BATCH: Final = 256
+"""Leases that are visited before other tasks may run. A node may have 100,000."""
+
+
+class LeaseTable:
+    """The leases of one node."""
+
+    def __init__(self, context: Context, *, patience: float) -> None:
+        """``patience``: seconds that this process may pause before other nodes may have replaced it."""
+        self._context = context
+        self._pause_detector = PauseDetector(patience=patience, now=context.boot_time())
+        self._is_recovering = False
+        self._is_stopped = False
+        self._unconfirmed = trio.lowlevel.ParkingLot()  # tasks that wait for a lease to be confirmed or closed
+        self._leases = context.leases
+        self._reserved: dict[StateKey, trio.Event] = {}
+        self.is_closed = False
+        """Whether `close` was called."""
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def __iter__(self) -> Iterator[Lease]:
+        return iter(list(self._leases.values()))  # a copy, because most loops end leases or wait
+
+    def get(self, state_key: StateKey) -> Lease | None:
+        """Return the lease of that key, if there is one."""
+        return self._leases.get(state_key)
+
+    def may_open(self, state_key: StateKey) -> bool:
+        """Return whether this node could open that key at this moment."""
+        return not self.is_closed and self._context.is_owner(state_key) and state_key not in self._leases
+
+    def close(self) -> None:
+        """Stop opening keys, and end at once the leases of keys that the ring gives to others.
+
+        This node is about to leave. No claim asks a node that has left, so the next owners would not wait for a budget.
+        """
+        self.is_closed = True
+        for lease in self:
+            if not self._context.is_owner(lease.state_key):
+                self.finish(lease)
+
+    def check_open(self, key: Key) -> None:
+        """Check that this node still accepts calls for keys.
+
+        Raises:
+            Draining: it is leaving.
+        """
+        if self.is_closed:
+            raise Draining(f"{self._context.me} is leaving", key=key, owner=self._context.me)
+
+    # ------------------------------------------------------------------------------------------------------ acquiring
+
+    async def wait_open(self, state_key: StateKey, options: StateOptions, backend: StateBackend) -> Lease:
+        """Wait until this node owns the key and no other lease for it exists here; return an open lease.
+
+        Raises:
+            NodeClosed: this node leaves.
+        """
+        while True:
+            if self.is_closed:
+                raise NodeClosed(f"{self._context.me} is leaving its cluster")
+            other = self._leases.get(state_key)
+            if other is not None:
+                await other.wait_closed()  # and look again: another waiting task may get the key first
+            elif not self._context.is_owner(state_key):
+                await self._context.rings.wait_changed(self._context.rings.sequence)
+            else:
+                try:
+                    if await self.acquire(lease := Lease(state_key, options, backend)):
+                        return lease
+                except StateUnavailable as error:
+                    if not is_lasting_refusal(error):
+                        raise
+                    await self._context.peers.wait_retry(MAX_PAUSE)  # this is no call: an error would end the program
+
+    async def wait_open_while_owner(
+        self,
+        state_key: StateKey,
+        options: StateOptions,
+        backend: StateBackend,
+        *,
+        released_by: str | None = None,
+        is_for_reads: Callable[[], bool] | None = None,
+    ) -> Lease | None:
+        """Wait as `wait_open` does, but return None as soon as the ring names another node.
+
+        ``released_by`` is the last owner, if it has reported that it closed the key. The claim then asks it for its
+        copy, and does not wait for earlier owners to close. For ``is_for_reads``, see `Lease`.
+        """
+        while self._context.is_owner(state_key) and not self.is_closed:
+            other = self._leases.get(state_key)
+            if other is not None:
+                await other.wait_closed()
+            elif (reserved := self._reserved.get(state_key)) is not None:
+                await reserved.wait()
+            else:
+                holders = () if released_by is None else (released_by,)
+                lease = Lease(state_key, options, backend, extra_holders=holders, was_released=bool(holders))
+                lease.is_for_reads = is_for_reads
+                if await self.acquire(lease):
+                    return lease
+            released_by = None  # the key may have been opened elsewhere since that report
+        return None
+
+    @asynccontextmanager
+    async def reserve(self, state_key: StateKey) -> AsyncIterator[None]:
+        """Keep calls from opening a key during the block. Commands, whose leases end by themselves, can `acquire` it.
+
+        A task that closes a key in order to change it would otherwise race with the calls that wait. Each time they
+        won, it would have to close the key again, and cancel calls that have only just begun.
+        """
+        while (reserved := self._reserved.get(state_key)) is not None:
+            await reserved.wait()
+        self._reserved[state_key] = trio.Event()
+        try:
+            yield
+        finally:
+            self._reserved.pop(state_key).set()
+
+    async def acquire(self, lease: Lease) -> bool:
+        """Claim a key that this node owns by the ring and does not have open; return False if it moved meanwhile."""
+        self._leases[lease.state_key] = lease  # before the first await, so that no second task claims the key
+        lease.apply(LeaseEvent.ASSIGNED)
+        try:
+            with trio.CancelScope() as lease.claim_scope:
+                while lease.state is State.CLAIMING:
+                    await self._claim(lease)
+        finally:
+            lease.claim_scope = lease.is_for_reads = None
+            if lease.state is not State.OPEN:  # in the table, it would block each later claim of its key
+                if lease.state is State.CLAIMING:  # the claim has failed, or its caller was cancelled
+                    lease.apply(LeaseEvent.ENDED)
+                self._close(lease)
+        return lease.state is State.OPEN
+
+    async def _claim(self, lease: Lease) -> None:
+        """Claim the key once. A claim is a long wait, so all that allowed it is checked again behind it."""
+        self._check_pause()  # an earlier pause does not count against this claim
+        pauses = self._pause_detector.count
+        claimed = await lease.backend.claim(lease)
+        # `release` may have run after the last answer woke this task. Its cancellation then came too late.
+        if lease.state is not State.CLAIMING:
+            return
+        # The ring may have changed, and `follow` not have reached this lease yet. This node may have answered the
+        # new owner that the key is closed here, so opening it would make two owners.
+        if not self._context.is_owner(lease.state_key):
+            lease.apply(LeaseEvent.REASSIGNED)
+            return
+        # During a pause, others may have declared this node dead and opened the key without asking it. The answers
+        # are from before that, and a pause unconfirms only leases that are open. So the claim is made again.
+        # It is also made again if the backend refuses to open: a later claim of another node has overtaken this one.
+        self._check_pause()
+        if self._pause_detector.count == pauses and lease.backend.open(lease, claimed):
+            lease.apply(LeaseEvent.ACQUIRED)
+
+    # --------------------------------------------------------------------------------------------------------- ending
+
+    async def follow(self, snapshot: RingSnapshot) -> None:
+        """Release the keys that ``snapshot`` gives to other nodes, and let other tasks run now and then.
+
+        There is no hurry: calls for these keys are refused already.
+        """
+        for count, lease in enumerate(self):
+            lease.backend.follow_rings(lease)
+            if not self._context.is_owner(lease.state_key):
+                self.release(lease)
+            if count % _BATCH == _BATCH - 1:
+                await trio.lowlevel.checkpoint()
+                if self._context.rings.snapshot is not snapshot:
+                    return  # the caller begins again with the newer rings
+
+    def release(self, lease: Lease) -> None:
+        """Begin to end a lease whose key belongs to another node."""
+        if lease.state is State.CLAIMING:
+            lease.apply(LeaseEvent.REASSIGNED)
+            assert lease.claim_scope is not None
+            lease.claim_scope.cancel()
+        elif lease.state is State.UNCONFIRMED:
+            lease.is_release_due = True  # a move hands the state off, which needs a fence that is known to be valid
+        elif lease.state is State.OPEN:
+            lease.apply(LeaseEvent.REASSIGNED)
+            lease.deadline = trio.current_time() + lease.options.budget
+            assert lease.holder is not None  # after `acquire`, the caller sets it or ends the lease before any await
+            is_repeated = lease.holder.end_soon()
+            if lease.is_held:  # a holder in which nothing ran has finished already
+                self._context.nursery.start_soon(self._enforce_deadline, lease, is_repeated)
+
+    async def _enforce_deadline(self, lease: Lease, is_repeated: bool) -> None:  # noqa: FBT001 - a nursery passes it
+        with trio.move_on_at(lease.deadline):
+            await lease.wait_closed()
+        if lease.is_held and lease.is_restarted:
+            text = "%s was restarted: its calls are cancelled, and changes since its last checkpoint are lost"
+            _log.warning(text, shell_words(*lease.state_key), extra={"event": "key.overdue"})
+            if lease.before_restart is not None:
+                lease.before_restart()
+            self.finish(lease)
+        elif lease.is_held:
+            level = logging.WARNING
+            outcome = (
+                "its calls are cancelled, and changes since its last checkpoint are lost; raise budget= of own_keys"
+            )
+            if is_repeated:  # as in each deployment during a long job
+                level, outcome = logging.INFO, "the next owner runs its reminder again"
+            text, facts = "%s did not end within its budget of %g s: %s", {"event": "key.overdue"}
+            _log.log(level, text, lease, lease.options.budget, outcome, extra=facts)
+            self.finish(lease)
+
+    def finish(self, lease: Lease) -> None:
+        """End a lease under which nothing runs, or whose budget is over: its fence is void from this call on."""
+        if lease.state in FENCED:  # else it has ended already: the holder, the budget and a later fence race for that
+            self.end(lease, LeaseEvent.DONE if lease.state is State.MOVING else LeaseEvent.ENDED)
+
+    def supersede(self, state_key: StateKey, fence: Fence) -> None:
+        """End the lease of that key if its fence is below ``fence``, which another owner has."""
+        lease = self._leases.get(state_key)
+        # The report may be late. A lease that is still claiming finds the fence by itself, and one that was opened
+        # since has a greater fence.
+        if lease is not None and lease.state in FENCED and lease.fence < fence:
+            self._check_pause()
+            if lease.state not in FENCED:
+                return  # the key was moving, and the pause has just ended its lease
+            # After a pause, `_log_recovery` writes one line for all keys.
+            level = logging.DEBUG if lease.state is State.UNCONFIRMED else logging.WARNING
+            _log.log(level, "%s was superseded by %s", lease, fence, extra={"event": "key.superseded"})
+            self.end(lease, LeaseEvent.SUPERSEDED)
+
+    def end(self, lease: Lease, cause: LeaseEvent) -> None:
+        """Make the fence of ``lease`` void at once, and cancel what runs under it."""
+        if lease.state is State.UNCONFIRMED:
+            self._unconfirmed.unpark_all()
+        lease.apply(cause)
+        self._close(lease)
+        if lease.holder is not None:
+            lease.holder.ended()
+
+    def _close(self, lease: Lease) -> None:
+        # While a last save is in flight, the lease stays in the table, so that the next claim waits for that save. The
+        # backend then calls `forget`.
+        if lease.backend.close(lease):
+            self.forget(lease)
+
+    def forget(self, lease: Lease) -> None:
+        """Remove a lease that has ended, so that its key can be opened again, here or elsewhere."""
+        if self._leases.get(lease.state_key) is lease:  # else it was forgotten before, and the key has a new lease
+            del self._leases[lease.state_key]
+        lease.close()
+
+    # ----------------------------------------------------------------------------------------- pauses of this process
+
+    def heartbeat(self) -> None:
+        """Record that the event loop runs."""
+        self._check_pause()  # first, because the heartbeat erases the gap
+        self._pause_detector.heartbeat(self._context.boot_time())
+
+    def excuse_gap(self, _seconds: float, _kept: object) -> None:
+        """Record a heartbeat after time that a simulation has skipped. It is no pause: no other node has run in it."""
+        self._pause_detector.heartbeat(self._context.boot_time())
+
+    def _check_pause(self) -> None:
+        """Make open leases unconfirmed if this process has just paused. Call it before relying on a lease."""
+        if not self._pause_detector.check(self._context.boot_time()):
+            return
+        for lease in self:
+            if lease.state is State.OPEN:
+                lease.apply(LeaseEvent.PAUSED)
+            elif lease.state is State.MOVING:  # its next owner was claiming already, and may have stopped waiting
+                self.end(lease, LeaseEvent.FROZEN)
+        if self._is_stopped:
+            self._end_unconfirmed()
+        elif not self._is_recovering:  # a recovery that runs sees the new count of pauses, and begins again
+            self._is_recovering = True
+            self._context.nursery.start_soon(self._recover)
+
+    def stop(self) -> None:
+        """Close unconfirmed leases, at once and after each later pause: the task that would confirm them has ended.
+
+        Blocks of `Node.own` can outlive their node.
+        """
+        self._is_stopped = True
+        self._end_unconfirmed()
+
+    def _end_unconfirmed(self) -> None:
+        for lease in self:
+            if lease.state is State.UNCONFIRMED:
+                self.end(lease, LeaseEvent.FROZEN)
+
+    async def _recover(self) -> None:
+        """Confirm or close the leases after a pause, and again after each pause meanwhile."""
+        detector = self._pause_detector
+        while (since := detector.unresolved_since) is not None:
+            pauses, began = detector.count, self._context.boot_time()
+            leases = [lease for lease in self if lease.state is State.UNCONFIRMED]
+            taken: set[StateKey] = set()
+            for backend in dict.fromkeys(lease.backend for lease in leases):
+                its_own = [lease for lease in leases if lease.backend is backend]
+                taken |= await backend.confirm(its_own, elapsed=partial(_elapsed, self._context.boot_time, since))
+            if await self._resolve(leases, taken, pauses=pauses):
+                detector.unresolved_since = None
+                self._log_recovery(leases, paused=began - since)
+        self._is_recovering = False
+        self._unconfirmed.unpark_all()
+
+    def _log_recovery(self, leases: list[Lease], *, paused: float) -> None:
+        if leases:
+            kept = sum(lease.is_held for lease in leases)
+            text = "this process paused for %.1f s: %d open keys stay here, %d may have been opened by other nodes"
+            facts = {"event": "key.frozen"}
+            _log.warning(text, paused, kept, len(leases) - kept, extra=facts)
+
+    async def _resolve(self, leases: list[Lease], taken: set[StateKey], *, pauses: int) -> bool:
+        """Close the leases whose keys were ``taken``, and reopen the others. Return False after another pause."""
+        for count, lease in enumerate(leases):
+            if count % _BATCH == 0:
+                self._unconfirmed.unpark_all()
+                await trio.lowlevel.checkpoint()
+                self._check_pause()  # the process may have paused in that checkpoint, and no other task noticed it
+            if self._pause_detector.count != pauses:  # more keys may have been taken since the backends answered
+                return False
+            if lease.state is State.UNCONFIRMED:  # else it was superseded or finished meanwhile
+                if lease.state_key in taken:
+                    self.end(lease, LeaseEvent.FROZEN)
+                else:
+                    lease.apply(LeaseEvent.CONFIRMED)
+                    if lease.is_release_due:
+                        self.release(lease)
+        return self._pause_detector.count == pauses  # the loop misses a pause at its last lease, or without leases
+
+    def holds(self, lease: Lease) -> bool:
+        """Return whether the fence of ``lease`` is valid. Check it before any result leaves the node."""
+        # The heartbeat task is not enough: after a pause, any other task may run before it. The comparison is the fast
+        # path, since each call asks several times.
+        if self._context.boot_time() > self._pause_detector.calm_until:
+            self._check_pause()
+        return lease.state in HOLDING
+
+    async def wait_confirmed(self, lease: Lease) -> bool:
+        """Wait while ``lease`` is unconfirmed; return whether its fence is valid. Otherwise no other task runs."""
+        self._check_pause()
+        while lease.state is State.UNCONFIRMED:
+            await self._unconfirmed.park()
+            self._check_pause()  # the process may have paused again between the wake-up and this step
+        return lease.is_held
+
+    async def wait_all_confirmed(self) -> None:
+        """Wait until no lease is unconfirmed."""
+        self._check_pause()
+        while self._is_recovering:  # each batch and each lease that ends wakes the tasks, too
+            await self._unconfirmed.park()
+
+
+def _elapsed(boot_time: Callable[[], float], since: float) -> float:
+    return boot_time() - since

@@ -1,0 +1,355 @@
+"""The state of one open key, and its way to the backend.
+
+A state passes three stages, and a crash leaves only the last:
+
+    working     the object that handlers change                    `WorkingState`
+    pending     the bytes of the last write, not yet committed     `WriteLog.last`
+    committed   the bytes that the backend has acknowledged        `WriteLog.committed`; `KeyState.kept` in the API
+
+`WriteLog` decides what a commit contains, whom it answers, and what a refusal undoes. This file is its driver: it
+encodes the working state for the log, gives the backend one commit at a time, and reports the outcome.
+
+Invariant: a write returns only after a commit that contains it has succeeded, and at most one commit is in flight.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from contextlib import contextmanager, suppress
+from typing import TYPE_CHECKING, Any
+
+import trio
+
+from swimring._internal.error_codes import ErrorCode, with_code
+from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost
+from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog, size_of_reminders
+
+from .change_feed import ChangeFeed
+from .key_answers import KeyAnswers
+from .waiting_writes import WaitingWrites
+from .working_state import WorkingState
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from swimring.identity import Key
+    from swimring.ownership.leases.lease import Content, Lease
+    from swimring.ownership.leases.open_records import OpenRecords
+    from swimring.service import OwnedKeys
+    from swimring.state import Reminders
+
+_log = logging.getLogger("swimring.ownership")
+
+
+class OpenChange:
+    """The change of a handler with ``once=True``, while that handler runs."""
+
+    __slots__ = ("before", "refusal")
+
+    before: bytes
+    """The state that an error of the handler restores."""
+    refusal: Overloaded | None
+    """Why the writes were undone on which the change builds."""
+
+    def refuse(self, before: bytes, refusal: Overloaded) -> None:
+        """Let the handler fail when it ends, and restore the state ``before`` the writes that were undone."""
+        self.before, self.refusal = before, refusal
+
+
+class KeptState(WorkingState):
+    """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
+
+    __slots__ = (
+        "_answers", "_change", "_ids", "_is_committing", "_now", "_waiting_for_change",
+        "_waiting_writes", "_watch", "feed", "lease", "log",
+    )  # fmt: skip
+
+    def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
+        """Begin with the copy that the claim of ``lease`` has found."""
+        super().__init__(owned, key)
+        self.lease, self._now, self._ids = lease, now, 0
+        self.log = WriteLog(lease, lease.restored, self._restore_found(), owned._is_start)  # noqa: SLF001
+        if lease.records is not None:
+            self.log.use_records(lease.records.log)
+        self._answers: KeyAnswers | None = None
+        self._is_committing = False
+        self._waiting_writes: WaitingWrites | None = None
+        self._change: OpenChange | None = None
+        """The change of the handler with ``once=True`` that has the turn."""
+        self._waiting_for_change: trio.lowlevel.ParkingLot | None = None
+        self._watch: Callable[[bytes], None] | None = None
+        self.feed: ChangeFeed[Any] | None = None
+        """The committed states for the handlers that follow the key, if any does."""
+
+    def _restore_found(self) -> bytes:
+        copy = self.lease.restored
+        if copy is None or copy.is_deleted:
+            return NO_STATE
+        self.restore(copy.state)
+        # A newer program adds the defaults of new fields. These would look like a change that needs a commit.
+        with suppress(LocalProtocolError):
+            return self.encoded()
+        return copy.state
+
+    def begin_with(self, state: Any) -> None:
+        """Give a new or deleted key its first state. Handlers that go on after a deletion see it, too.
+
+        Raises:
+            LocalProtocolError: it does not fit its type.
+        """
+        raw = self.owned.dump(state)
+        if self.holders is not None and state is not self._state:
+            self.holders.lose_object(drops_changes=True)
+        self.log.begin_with(raw)
+        self._state, self._unknown = state, ()
+        self.undo_edits()  # of a handler that went on after its deletion
+
+    def checked(self, reminders: Reminders) -> bytes:
+        """Return the working state as bytes, for a write with ``reminders`` and the starts that wait for it.
+
+        Raises:
+            LocalProtocolError: it does not fit its type, or is too large.
+        """
+        raw = self.encoded()
+        beside = size_of_reminders(reminders + self.log.starts) if reminders or self.log.starts else 0
+        if len(raw) + beside > MAX_STATE_BYTES:
+            self.may_be_invalid = True
+            found = f"a state of {len(raw)} bytes" + (f", and reminders of {beside}" if beside else "")
+            error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
+            raise with_code(ErrorCode.TOO_LARGE, error)
+        return raw
+
+    def good_state(self) -> bytes:
+        """Return the working state as bytes, after going back to that of the last write if it cannot be stored.
+
+        That is done before a later call, and not at the refusal: the handler may catch the error and repair the state.
+        """
+        try:
+            raw = self.checked(self.log.reminders)
+        except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
+            raw = self.log.last or self.log.committed
+            if raw:
+                text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
+                _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
+                self.restore(raw, drops_changes=True)
+                self.undo_edits()
+                self.log.drop_starts()
+        self.may_be_invalid = False
+        return raw
+
+    def go_back_to(self, raw: bytes) -> None:
+        """Undo a change. If there was none, the object stays for the handlers that may hold it."""
+        is_alone = self.owned.one_at_a_time and self.holders is None
+        if is_alone or self.try_encoded() != raw:
+            self.restore(raw)
+
+    @property
+    def live_object(self) -> object:
+        """The working state; None after a deletion, since a handler may use up the object that it has deleted."""
+        return self._state if self.log.is_usable else None
+
+    def is_kept(self, raw: bytes | None = None) -> bool:
+        """Return whether a crash would leave the working state, which may be given as ``raw``: see `KeyState.kept`."""
+        return self.log.is_settled and (raw or self.encoded()) == self.log.committed
+
+    def count_checkpoints(self) -> int:
+        """Return the number of the last write: see `KeyState.checkpoints`."""
+        return max(self.log.begun, self.lease.sequence)
+
+    def new_id(self) -> bytes:
+        """Return 16 bytes that no other call of this method returns, for any key on any node."""
+        fence = self.lease.fence
+        self._ids += 1
+        text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {self._ids}"  # keys can share a fence
+        return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
+
+    # ------------------------------------------------------------------------------- the parts that not every key needs
+
+    @property
+    def answers(self) -> KeyAnswers:
+        """The answers of the calls with ``once=True``."""
+        if self._answers is None:
+            self._answers = KeyAnswers(self.lease, self.log.found_answers, self._now)
+        return self._answers
+
+    def open_feed(self, moved: Callable[[], OwnershipLost]) -> ChangeFeed[Any]:
+        """Return `feed`, which begins with the last commit. ``moved`` makes the error that ends its readers."""
+        if self.feed is None:
+            self.feed = ChangeFeed(self.log.copy, load=self.owned.form.load, moved=moved)
+        return self.feed
+
+    def open_records(self) -> OpenRecords | None:
+        """Return the records for a handler that may edit them; None if the backend cannot store any."""
+        records = self.lease.backend.open_records(self.lease)
+        if records is not None:
+            self.log.use_records(records.log)
+        return records
+
+    @property
+    def record_position(self) -> int:
+        """A number that each edit of a record raises, and that `undo_edits` lowers again."""
+        return 0 if self.lease.records is None else self.lease.records.log.last.position
+
+    def undo_edits(self, position: int = 0) -> None:
+        """Take back the edits of records that are in no write, behind the `record_position` ``position``."""
+        if self.lease.records is not None:
+            self.lease.records.log.undo(position)
+
+    @contextmanager
+    def watching(self, watch: Callable[[bytes], None]) -> Iterator[None]:
+        """Pass the state of each commit and hand-off during the block to ``watch``, which may change its reminders."""
+        self._watch = watch
+        try:
+            yield
+        finally:
+            self._watch = None
+
+    # ---------------------------------------------------------------------------- writes of handlers without once=True
+
+    async def checkpoint(self) -> None:
+        """Commit the working state: see `KeyState.checkpoint`."""
+        if self._change is not None or self.holders is not None:
+            await self.wait_writable()
+        self.log.write(self.checked(self.log.reminders))
+        await self.wait_committed()
+
+    async def delete(self) -> None:
+        """Delete the state: see `KeyState.delete`."""
+        await self.wait_writable()
+        if self.holders is not None:
+            self.holders.lose_key()
+        self.log.delete()
+        await self.wait_committed()
+
+    async def commit_with(self, reminders: Reminders) -> None:
+        """Commit the working state with other reminders. If the state is invalid, the reminders stay as they are."""
+        state = self.checked(reminders)
+        self.log.set_reminders(reminders)  # before the write, which adds the starts to them
+        self.log.write(state)
+        await self.wait_committed()
+
+    async def commit_starts(self) -> None:
+        """Return when all starts are committed, with the working state or its deletion; raises as `checkpoint`."""
+        await self.wait_change_ended()
+        if self.log.starts and self.log.is_usable:
+            self.log.write(self.checked(self.log.reminders))
+        elif self.log.starts:
+            self.log.delete()
+        if self.log.is_pending:
+            await self.wait_committed()
+
+    async def commit_reminders(self) -> None:
+        """Commit the reminders with the state of the last write; raises as `checkpoint`."""
+        if self.log.write_reminders():
+            await self.wait_committed()
+
+    def begin_change(self, change: OpenChange) -> None:
+        """Let other writes wait, because a handler with ``once=True`` has the turn: they would commit half of it."""
+        self._change = change
+
+    def end_change(self) -> None:
+        """Let other writes begin."""
+        self._change = None
+        if self._waiting_for_change is not None:
+            self._waiting_for_change.unpark_all()
+            self._waiting_for_change = None
+
+    async def wait_writable(self) -> None:
+        """Wait until the current handler may begin a write; raises as `Holder.check`."""
+        await self.wait_change_ended()
+        if self.holders is not None:
+            self.holders.check()
+
+    async def wait_change_ended(self) -> None:
+        """Wait until a write may begin."""
+        while self._change is not None:  # the next handler may begin its change before the woken task runs
+            self._waiting_for_change = self._waiting_for_change or trio.lowlevel.ParkingLot()
+            await self._waiting_for_change.park()
+
+    # --------------------------------------------------------------------------------------------------------- commits
+
+    async def wait_committed(self, *, yields: bool = True) -> None:
+        """Return when the last write is committed, which has to be pending. A write that has failed is repeated.
+
+        Without ``yields`` other tasks need not run meanwhile: that is for a write after which no handler goes on.
+
+        Raises:
+            OwnershipLost: the fence is void.
+            Overloaded: there is no capacity for the state.
+        """
+        if self._is_committing:
+            self._waiting_writes = self._waiting_writes or WaitingWrites()
+            if await self._waiting_writes.wait(self.log.begun, self._has_leader):
+                return
+        self._is_committing, lease = True, self.lease
+        try:
+            copy = None if yields else lease.backend.commit_nowait(lease, self._take)
+            copy = copy or await lease.backend.commit(lease, self._take)  # None: the commit has to wait
+        except BaseException as error:
+            if isinstance(error, Overloaded):
+                self._refuse(error)
+            self._pass_lead()
+            raise
+        self._is_committing, through = False, self.log.acknowledge(copy)
+        if self.feed is not None and self.log.is_write:
+            self.feed.publish(copy)
+        if self._waiting_writes is not None:
+            self._waiting_writes.release(through)
+            self._pass_lead()
+
+    def _pass_lead(self) -> None:
+        """Let a task that waits make the next commit."""
+        self._is_committing = False
+        if self._waiting_writes:
+            self._waiting_writes.wake_leader()
+        else:
+            self._waiting_writes = None
+            self.log.abandon()
+
+    def _has_leader(self) -> bool:
+        return self._is_committing
+
+    def _take(self) -> Content:
+        """Return the last write. The backend asks when it is ready to send, so writes that began meanwhile join."""
+        state, self.lease.is_write = self.log.take()
+        return self._content(state)
+
+    def _content(self, state: bytes) -> Content:
+        if self._watch is not None:
+            self._watch(state)
+        # The backend adds one for its copy, which so gets the number of the last write in it. Programs use that number.
+        if self.log.begun > self.lease.sequence:
+            self.lease.sequence = self.log.begun - 1
+        return state, self.log.found_answers if self._answers is None else self._answers.encoded(), self.log.reminders
+
+    def _refuse(self, error: Overloaded) -> None:
+        refusal = self.log.refuse(self._state_without_change)
+        for call in refusal.calls:
+            self.answers.discard(call)
+        if refusal.is_undone:
+            if self._change is None:
+                self.go_back_to(self.log.last)
+            else:  # a handler is using the working state
+                self._change.refuse(self.log.last, error)
+        if self._waiting_writes:
+            self._waiting_writes.release(refusal.through, error)
+
+    def _state_without_change(self) -> bytes:
+        """Return the working state without the change that a handler is making; `NO_STATE` if it cannot be encoded."""
+        return self.try_encoded() if self._change is None else self._change.before
+
+    # -------------------------------------------------------------------------------------------------------- hand-off
+
+    def hand_off_reminders(self) -> None:
+        """Store the reminders for the next owner, with the state of the last write: a handler may be amid a change."""
+        if (state := self.log.state_for_reminders) is not None:
+            with suppress(Overloaded, OwnershipLost):  # the next owner then finds the reminders of the last commit
+                self.lease.backend.hand_off(self.lease, self._content(state))
+
+    def hand_off_changes(self) -> None:
+        """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
+        # If the working state cannot be stored, a pending write still has to reach the next owner.
+        may_go_back = self.may_be_invalid or self.log.starts or (self.log.is_pending and self.log.last)
+        if (state := self.log.take_final(self.good_state if may_go_back else self.encoded)) is not None:
+            self.lease.backend.hand_off(self.lease, self._content(state))

@@ -1,0 +1,323 @@
+"""Requests to the ownership handlers of one member, repeated for as long as the membership lists it.
+
+Requests and refusals carry member records, so that two nodes whose rings disagree about an owner converge without
+waiting for gossip.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import trio
+
+from swimring._internal.commands import NAMESPACE, Right, commands_with
+from swimring._internal.value_class import value_class
+from swimring.access import is_access_refusal
+from swimring.errors import (
+    CallError,
+    ConnectionLost,
+    HandlerFailed,
+    InvalidRequest,
+    LocalProtocolError,
+    Moved,
+    NodeClosed,
+    NoSuchHandler,
+    RemoteProtocolError,
+    Unreachable,
+)
+from swimring.ownership.fencing import CLOCK_SHIFT
+from swimring.rpc import OutgoingCall
+from swimring.swim import ANSWERS_LEVEL, Member, Status, may_hold_states
+
+from .refused_members import RefusedMembers, is_refusal
+
+if TYPE_CHECKING:
+    import random
+    from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+
+    from swimring.gossip import Gossiper
+    from swimring.identity import Fence, NodeId
+    from swimring.placement import Rebalancer
+    from swimring.rpc import NodeRouter
+    from swimring.service import Endpoint, KeyedStates
+    from swimring.state import StateCopy
+    from swimring.swim import Metadata
+
+R = TypeVar("R")
+
+_log = logging.getLogger("swimring.ownership")
+
+MAX_RECORDS: Final = 64
+_MAX_CACHED: Final = 4_096
+FIRST_PAUSE: Final = 0.02
+MAX_PAUSE: Final = 1.0
+"""Seconds between two attempts, at most."""
+
+
+@value_class
+class _Members:
+    """The members that offer one service, or may still hold states of it."""
+
+    offering: tuple[str, ...]
+    overdue: tuple[str, ...]
+    without_last_writes: str | None
+    """The first that does not carry the versions of last writes."""
+
+
+async def ask_any(names: Sequence[str], ask: Callable[[str], Awaitable[R]]) -> R:
+    """Ask one of these members after the other, at least one, until one answers. The question must change nothing.
+
+    A refusal does not end that either, since members differ in a roll.
+
+    Raises:
+        CallError: all have failed. It is the error of a member that was reached, if any was.
+    """
+    errors: list[CallError] = []
+    for name in names:
+        try:
+            return await ask(name)
+        except CallError as error:
+            errors.append(error)
+    raise min(errors, key=lambda error: isinstance(error, Unreachable | ConnectionLost))
+
+
+class PeerClient:
+    """Calls the ownership handlers of other members, and merges the member records that they return."""
+
+    def __init__(
+        self,
+        me: str,
+        *,
+        membership: Gossiper,
+        rings: Rebalancer,
+        boot_time: Callable[[], float],
+        rng: random.Random,
+        states: Mapping[str, KeyedStates],
+    ) -> None:
+        """Call as the member ``me``. ``states`` has the declared states of each service."""
+        self._states = states
+        self.me: Final = me
+        self.boot_time: Final = boot_time
+        """The clock for the ages of copies. They travel as durations, because each node has its own clock."""
+        self._membership = membership
+        self._rings = rings
+        self.calls: NodeRouter | None = None
+        """Set by `Ownership.start`; no part calls before that."""
+        self.refused: Final = RefusedMembers(membership, lambda: self.calls)
+        self._rng = rng
+        self._merged: dict[str, object] = {}  # by member, the last record that was merged
+        self._members_cache: tuple[int, dict[str, _Members]] = -1, {}
+
+    async def request(self, name: str, cmd: str, fields: Mapping[str, object]) -> Any:
+        """Send one request and return the reply.
+
+        Raises:
+            CallError: there was no reply.
+            PermissionError: it is a search, which the access file of the member does not allow this node.
+        """
+        assert self.calls is not None
+        try:
+            return await self.calls.request_at(name, OutgoingCall(NAMESPACE, cmd, None, fields, idempotent=True))
+        except HandlerFailed as error:
+            if is_access_refusal(error) and cmd in commands_with(Right.SEARCH):
+                raise PermissionError(error.message) from error  # a `CallError` would be taken for an outage
+            raise
+        except NodeClosed as error:
+            raise Unreachable(f"{self.me} has left, and makes no further calls", owner=name) from error
+        except LocalProtocolError as error:  # larger than the message limit of this node or of the peer
+            raise InvalidRequest(str(error), owner=name) from error
+
+    async def pass_on(self, name: str, command: Endpoint[..., R], fields: Mapping[str, object]) -> R:
+        """Let a member answer a command that this node has received; raises as `request`."""
+        return command.load_result(await self.request(name, str(command.cmd), fields))
+
+    async def request_until_gone(self, name: str, cmd: str, fields: Mapping[str, object]) -> Any:
+        """Repeat a request until there is a reply; return None if the member is gone, or refused and without copies.
+
+        A member whose handler fails is asked again, because it may hold the only copy.
+
+        Raises:
+            NoSuchHandler: the member has no handler for ``cmd``.
+            StateUnavailable: the member is refused, and may have copies.
+        """
+        pause = FIRST_PAUSE
+        named: set[str] = {self.me}
+        while self.is_member(name):
+            try:
+                return await self.request(name, cmd, {**fields, "records": self.records(named)})
+            except NoSuchHandler:
+                raise
+            except Moved as refusal:
+                named |= self.merge_records(refusal.records)
+            except CallError as error:
+                if is_refusal(error):
+                    if (failure := self.refused.failure_for(name, error)) is not None:
+                        raise failure from None
+                    return None
+                if isinstance(error, (InvalidRequest, HandlerFailed)):
+                    text = "%s cannot answer an ownership request: %s"
+                    _log.warning(text, name, error, extra={"event": "peer.unable", "peer": name})
+            await self.wait_retry(pause)
+            pause = min(2 * pause, MAX_PAUSE)
+        return None
+
+    async def wait_retry(self, pause: float) -> None:
+        """Wait for a change of the rings, or about ``pause`` seconds."""
+        with trio.move_on_after(pause * self._rng.uniform(0.5, 1.0)):
+            await self._rings.wait_changed(self._rings.sequence)
+
+    # ----------------------------------------------------------------------------------------------------- membership
+
+    def is_member(self, name: str) -> bool:
+        """Return whether the membership lists that member as active."""
+        return self._rings.member(name) is not None
+
+    @property
+    def generation(self) -> int:
+        """When this process started, in milliseconds of the wall clock."""
+        return self._membership.me.generation
+
+    def others(self) -> list[Member]:
+        """Return the records of all other members, also of those that are dead or have left."""
+        return [member for member in self._membership.members if member.name != self.me]
+
+    def seconds_gone(self, name: str) -> float:
+        """Return how long ago a member died or left."""
+        return trio.current_time() - self._membership.gone_since(name)
+
+    def offering(self, service: str) -> tuple[str, ...]:
+        """Return the members that offer ``service``, and those that may still hold states of it.
+
+        The latter have withdrawn it, or it is being removed from them. Empty if no member offers the service.
+        """
+        return self._members(service).offering
+
+    def overdue(self, service: str) -> tuple[str, ...]:
+        """Return the members that report overdue transfers: some of their copies are not where the ring wants them."""
+        return self._members(service).overdue
+
+    def have_last_writes(self, service: str) -> bool:
+        """Return whether all members that offer ``service`` carry the versions of last writes, and tombstones."""
+        return self._members(service).without_last_writes is None
+
+    def _members(self, service: str) -> _Members:
+        sequence, found = self._members_cache
+        if sequence != self._rings.sequence:
+            sequence, found = self._members_cache = self._rings.sequence, {}
+        if service not in found:
+            is_offered = service in self._rings.snapshot.rings
+            offering = {
+                one.name: one.metadata.serving_state
+                for one in self._rings.snapshot.members.values()
+                if is_offered and may_hold_states(one.metadata, service)
+            }
+            found[service] = _Members(
+                offering=tuple(offering),
+                overdue=tuple(name for name, serving_state in offering.items() if serving_state.overdue),
+                without_last_writes=next(
+                    (name for name, serving_state in offering.items() if serving_state.level < ANSWERS_LEVEL), None
+                ),
+            )
+        return found[service]
+
+    def missing(self, services: Collection[str], *, since: float) -> frozenset[NodeId]:
+        """Return the members with one of ``services`` that are not in the rings, but may come back with their copies.
+
+        They were declared dead after ``since``, and may only be cut off. Or they are back, and the rings do not have
+        them yet.
+        """
+        placed = {one.id for one in self._rings.snapshot.members.values()}
+        return frozenset(
+            one.id
+            for one in self._membership.members
+            if (
+                self._membership.gone_since(one.name) > since
+                if one.status is Status.DEAD
+                else one.status.active and one.id not in placed
+            )
+            and any(may_hold_states(one.metadata, service) for service in services)
+        )
+
+    def copy_to_wire(self, copy: StateCopy, *, idle: float = 0.0) -> list[Any]:
+        """Return the form in which other members read ``copy``. ``idle`` is how long ago its key was used.
+
+        Members without tombstones load the state of each copy. So a tombstone has an initial state for them.
+        """
+        if not copy.state and copy.is_deleted and not self.have_last_writes(copy.state_key[0]):
+            states = self._states.get(copy.state_key[0])
+            owned = None if states is None else states.find(copy.state_key[1])
+            return replace(copy, state=b"" if owned is None else owned.first_state()).to_wire(idle=idle)
+        return copy.to_wire(idle=idle, now=self.boot_time() if copy.reminders else 0.0)
+
+    async def refute_suspicions(self) -> None:
+        """Raise the incarnation of this node, so that its record refutes every earlier suspicion and death.
+
+        Raises:
+            NodeClosed: this node has left.
+        """
+        await self._membership.update_metadata(lambda metadata: metadata)
+
+    async def update_metadata(self, change: Callable[[Metadata], Metadata]) -> None:
+        """Publish the metadata of this node if ``change`` changes it; raises as `Gossiper.update_metadata`."""
+        if change(self._membership.me.metadata) != self._membership.me.metadata:
+            await self._membership.update_metadata(change)
+
+    def is_silent(self, name: str) -> bool:
+        """Return whether that member is suspect, dead or unknown."""
+        member = self._membership.member(name)
+        return member is None or member.status in {Status.SUSPECT, Status.DEAD}
+
+    async def has_ended(self, fence: Fence) -> bool:
+        """Return whether the process that made ``fence`` is known to have ended. Silence proves nothing."""
+        member = self._membership.member(fence.owner)
+        if member is None or member.status is Status.LEFT:
+            return member is not None
+        if member.generation > fence.number >> CLOCK_SHIFT:  # both follow the wall clock of that node
+            return True
+        assert self.calls is not None
+        return member.status is Status.DEAD and await self.calls.has_died(member.id)
+
+    def records(self, names: Iterable[str]) -> list[list[object]]:
+        """Return the records of those members, dead ones included, in wire form."""
+        wanted = set(names)
+        return [_to_wire(member) for member in self._membership.members if member.name in wanted][:MAX_RECORDS]
+
+    def merge_records(self, records: Iterable[object]) -> set[str]:
+        """Merge records from another node and return the names in them; malformed records are skipped."""
+        names = set()
+        new = []
+        for record in list(records)[:MAX_RECORDS]:
+            name = self._name_if_merged(record)
+            if name is None:
+                try:
+                    member = Member.from_wire(record)
+                except RemoteProtocolError:
+                    continue
+                name = member.name
+                self._remember(member, record)
+                new.append(record)
+            names.add(name)
+        if new:
+            self._rings.apply(new)
+        return names
+
+    def _remember(self, member: Member, record: object) -> None:
+        """Remember the record of an alive member, which comes with each of its requests."""
+        if len(self._merged) >= _MAX_CACHED:
+            self._merged.clear()
+        if member.status is Status.ALIVE:
+            self._merged[member.name] = record
+
+    def _name_if_merged(self, record: object) -> str | None:
+        """Return the name in ``record`` if it is the last one that was merged for that member."""
+        name = record[0] if isinstance(record, list) and record else None
+        return name if isinstance(name, str) and self._merged.get(name) == record else None
+
+
+@functools.lru_cache(maxsize=_MAX_CACHED)
+def _to_wire(member: Member) -> list[object]:
+    """Cache the wire form: it goes with every request, and takes an eighth of their time while a cluster grows."""
+    return member.to_wire()
