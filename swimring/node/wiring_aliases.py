@@ -16,10 +16,10 @@ if TYPE_CHECKING:
     from swimring.service import Service
     from swimring.swim import MemberEvent, ServingState
 
-    from .cluster_settings import SettingsForAll
-    from .health_checks import HealthChecker
-    from .offered_services import OfferedServices
-    from .running_services import RunningServices
+    from .operations.cluster_settings import SettingsForAll
+    from .services.health_checks import HealthChecker
+    from .services.offered_services import OfferedServices
+    from .services.running_services import RunningServices
     from .wiring import Wiring
 
 

@@ -22,7 +22,7 @@ from swimring import ConfigError, MissingExtra, NotJoined, TlsSettings, issue_ce
 from swimring.access import rights
 from swimring.certificates import Certificates
 from swimring.client import connect
-from swimring.node.certificate_expiry import warn_of_expiry
+from swimring.node.watches.certificate_expiry import warn_of_expiry
 from tests.support.access.access_teams import ACCESS, SECRET, inventory, logged, orders, teams, who  # noqa: F401 - a fixture
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 

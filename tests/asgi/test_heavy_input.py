@@ -22,7 +22,7 @@ from swimring import Channel, Rate, Request, Service, asgi, open_node
 from swimring.asgi import heavy_input
 from swimring.calls import outgoing_call
 from swimring.codec import containers
-from swimring.node import request_handler
+from swimring.node.requests import request_handler
 from swimring.observe.metrics import Metrics
 from swimring.rpc import inbound_calls
 from tests.support.simulation.simulated_nodes import simulated

@@ -22,7 +22,7 @@ from swimring.identity import Address
 from swimring.instrument import Instruments
 from swimring.mux.frames import MAGIC
 from swimring.net import StreamListener
-from swimring.node.protocol_switch import IDENTIFY_WITHIN, ProtocolHandler, ProtocolSwitch
+from swimring.node.requests.protocol_switch import IDENTIFY_WITHIN, ProtocolHandler, ProtocolSwitch
 from tests.support.access.certificate_authority import Authority
 from tests.support.calls.rpc_endpoints import PATIENT, Witness, open_end, open_wires
 from tests.support.suite.hypothesis_profiles import examples

@@ -13,7 +13,7 @@ from swimring.identity import Address, NodeId
 from swimring.instrument import Instrument, Instruments
 from swimring.mux import Limits, Secret
 from swimring.net import SystemHost
-from swimring.node.keyring_admin import Keys
+from swimring.node.operations.keyring_admin import Keys
 from swimring.rpc import OutgoingCall, open_pool
 from swimring.security import NEW_KEY, Keyring, Sealer, key_id
 from swimring.testing.clusters.resource_report import connections_of

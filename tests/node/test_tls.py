@@ -12,7 +12,7 @@ from swimring.errors import ConfigError, Unreachable
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instruments
 from swimring.node import open_node
-from swimring.node.protocol_switch import IDENTIFY_WITHIN
+from swimring.node.requests.protocol_switch import IDENTIFY_WITHIN
 from swimring.rpc import OutgoingCall, open_connection, open_pool
 from swimring.testing import open_simulated_network, run_simulation
 from tests.support.access.certificate_authority import Authority

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from swimring import Instrument
 from swimring.instrument import Instruments
-from swimring.node.statistics import Counters
+from swimring.node.operations.statistics import Counters
 
 
 def test_calls_are_timed_only_if_an_observer_needs_it() -> None:

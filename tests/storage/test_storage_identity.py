@@ -7,7 +7,7 @@ import trio
 
 from swimring import ConfigError, Service, open_node
 from swimring.admin.options.default_storage import with_default_storage
-from swimring.node import storage_proof
+from swimring.node.watches import storage_proof
 from swimring.recipes import KeyValue, Topics
 from tests.support.databases.fail_over import open_nodes, refusal_of
 from tests.support.databases.postgres_server import find_programs

@@ -22,7 +22,7 @@ from swimring import (
 )
 from swimring.client import connect
 from swimring.mux import error_kinds
-from swimring.node import service_limits
+from swimring.node.requests import service_limits
 from tests.support.monitoring.span_recorder import collecting
 from tests.support.suite.planted_source import plant
 

@@ -10,7 +10,7 @@ import trio.testing
 from swimring import CallError, ConnectionLost, InvalidRequest, Request, Service
 from swimring.calls import call_router
 from swimring.client import connect
-from swimring.node.promise_check import PromiseCheck
+from swimring.node.requests.promise_check import PromiseCheck
 from swimring.recipes import WorkflowRun, Workflows
 from tests.support.suite.planted_bugs import is_found
 

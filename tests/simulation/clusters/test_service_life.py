@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from swimring.errors import CallError, ConnectionLost, NodeClosed
-from swimring.node.drain import Drainer
-from swimring.node.request_handler import RequestHandler
+from swimring.node.operations.drain import Drainer
+from swimring.node.requests.request_handler import RequestHandler
 from swimring.ownership import Ownership
 from swimring.service import CallNext, Chain, Request
 from swimring.testing import InvariantBroken, current_seed, dice

@@ -8,7 +8,7 @@ from swimring.asgi import contract_routes, heavy_input
 from swimring.calls import NotedMessage, OutgoingCall, call_connection, outgoing
 from swimring.codec import compiler, decode, encode
 from swimring.mux import CallHeader
-from swimring.node import request_handler
+from swimring.node.requests import request_handler
 from swimring.service import contract_source, contract_warnings, for_web, input_notes, typed_caller
 from tests.support.calls.direct_client import outsider_at
 from tests.support.simulation.simulated_nodes import nodes_at, simulated

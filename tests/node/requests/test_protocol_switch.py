@@ -12,7 +12,7 @@ import trio
 from swimring import mux
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instruments
-from swimring.node.protocol_switch import (
+from swimring.node.requests.protocol_switch import (
     IDENTIFY_WITHIN,
     MAX_GOSSIP,
     MAX_MUX,

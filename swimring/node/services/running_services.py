@@ -18,23 +18,23 @@ import trio
 from swimring.errors import ConfigError, ConnectionLost
 from swimring.instrument import Instrument
 from swimring.mux import RESERVED_STREAM
+from swimring.node.settings import check_services
 from swimring.rpc import incoming_calls, reply_scopes
 from swimring.service import COPIES_GAUGE, read_limit_overrides, requested_description
 
 from .handled_service import enter_service
-from .settings import check_services
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from swimring.instrument import Instruments
+    from swimring.node.failure_log import FailureLog
+    from swimring.node.settings import Settings
     from swimring.ownership import Ownership
     from swimring.service import NodeView, Service
 
-    from .failure_log import FailureLog
     from .offered_services import OfferedServices
     from .open_resources import OpenResources
-    from .settings import Settings
 
 _log = logging.getLogger("swimring.node")
 

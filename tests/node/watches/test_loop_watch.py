@@ -15,7 +15,8 @@ import trio
 import trio.testing
 
 from swimring.net import SystemHost
-from swimring.node import loop_watch, open_node
+from swimring.node import open_node
+from swimring.node.watches import loop_watch
 from swimring.service import Request, Service
 
 PATIENCE = 20.0

@@ -16,11 +16,10 @@ import trio
 
 from swimring._internal.former_arguments import former_argument
 from swimring.errors import NodeClosed, failure_in
+from swimring.node.exception_groups import single_error
+from swimring.node.failure_log import application_frames
 from swimring.policies import OfferStatus, Withdrawal
 from swimring.swim import unwell_services
-
-from .exception_groups import single_error
-from .failure_log import application_frames
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping

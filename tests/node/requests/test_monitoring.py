@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring.errors import Overloaded
-from swimring.node.monitoring import MAX_KEYS, MAX_SAMPLES, MAX_WATCHERS
+from swimring.node.requests.monitoring import MAX_KEYS, MAX_SAMPLES, MAX_WATCHERS
 from swimring.service import Request, Service
 from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 

@@ -12,17 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from swimring.builtin import NAMESPACE, describe
 from swimring.codec.unknown_fields import ExtendedDict, attach_unknown
 from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, Unreachable
+from swimring.node.node import wiring_of
 from swimring.service import InternalService, Request, Service, builtin_api
-
-from .node import wiring_of
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterator
 
+    from swimring.node.node import Node
+    from swimring.node.operations.keyring_admin import Keys
     from swimring.swim import Member
-
-    from .keyring_admin import Keys
-    from .node import Node
 
 _PUBLIC_PARTS: Final = frozenset({"traffic", "callers", "trips", "resident_bytes", "schema"})
 """The optional parts of a report that name no key. With an access file, other identities get only these."""

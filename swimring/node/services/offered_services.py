@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from swimring.errors import ConfigError
+from swimring.node.settings import replaced_metadata
 from swimring.swim import HANDOFF_TAG, UNWELL_TAG, services_in, with_services
-
-from .settings import replaced_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping

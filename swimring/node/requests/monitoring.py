@@ -22,8 +22,7 @@ from swimring.service import InternalService, Request, Service
 if TYPE_CHECKING:
     from swimring.identity import Key
     from swimring.instrument import Span
-
-    from .node import Node
+    from swimring.node.node import Node
 
 TRACE_INTERVAL: Final = 0.5
 """Seconds between two items of ``trace``."""

@@ -16,9 +16,9 @@ import trio
 
 from swimring.errors import NodeClosed, failure_in
 from swimring.instrument import Instrument
+from swimring.node.exception_groups import single_error
 from swimring.rpc import TRIO
 
-from .exception_groups import single_error
 from .handled_service import enter_service
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ from swimring.errors import (
     NoSuchHandler,
     Unreachable,
 )
-from swimring.node.queries import AT_ONCE
+from swimring.node.operations.queries import AT_ONCE
 from swimring.service import Answer, Request, Service
 from swimring.swim import Broadcast
 from tests.support.simulation.simulated_nodes import Shop, living_tasks, node_at, nodes_at, simulated

@@ -31,6 +31,7 @@ from swimring import mux
 from swimring._internal.value_class import value_class
 from swimring.codec import decode_first
 from swimring.errors import CallError, InvalidRequest, LocalProtocolError, RemoteProtocolError
+from swimring.node.node import wiring_of
 from swimring.rpc import handler_span, hold_turns, refuse_unless_owner
 from swimring.service import (
     REMINDER_COMMAND,
@@ -45,7 +46,6 @@ from swimring.service import (
 )
 from swimring.tracing import Trace, enter_trace
 
-from .node import wiring_of
 from .promise_check import PromiseCheck
 from .service_limits import ServiceLimits
 
@@ -53,12 +53,11 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from swimring.instrument import Instruments
+    from swimring.node.node import Node
     from swimring.ownership import Ownership
     from swimring.placement import Rebalancer
     from swimring.rpc import Forwarding, IncomingCall, LoadControl
     from swimring.service import KeyedStates, KeyState, Middleware, Request, Service, SessionStream
-
-    from .node import Node
 
 T = TypeVar("T")
 

@@ -16,12 +16,12 @@ import trio
 
 from swimring.builtin import NAMESPACE
 from swimring.errors import CallError, ConfigError, HandlerFailed, NodeClosed, NoSuchHandler, RemoteProtocolError
+from swimring.node.settings import replaced_metadata
 from swimring.service import read_limit_overrides
 from swimring.state import ClusterSettings
 from swimring.swim import SETTINGS_TAG
 
 from .log_level import override_log_level
-from .settings import replaced_metadata
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -29,12 +29,11 @@ if TYPE_CHECKING:
     from swimring.gossip import Gossiper
     from swimring.identity import NodeId
     from swimring.net import Host
+    from swimring.node.services.offered_services import OfferedServices
     from swimring.placement import Rebalancer
     from swimring.service import builtin_api
     from swimring.state import ClusterSetting, SettingValue
     from swimring.swim import Metadata
-
-    from .offered_services import OfferedServices
 
 LOG_LEVEL: Final = "log-level"
 LOG_LEVELS: Final = ("debug", "info", "warning", "error")

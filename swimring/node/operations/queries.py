@@ -14,11 +14,10 @@ import trio
 
 from swimring.builtin import MONITORING, NAMESPACE
 from swimring.errors import ConfigError, InvalidRequest, NodeClosed
+from swimring.node.exception_groups import unwrap_single_error
 from swimring.patterns import Pattern
 from swimring.rpc import outgoing
 from swimring.service import Answer
-
-from .exception_groups import unwrap_single_error
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable, Iterator, Sequence

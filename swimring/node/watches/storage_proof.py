@@ -34,13 +34,12 @@ if TYPE_CHECKING:
 
     from swimring.gossip import Gossiper
     from swimring.identity import NodeId
+    from swimring.node.node import Node
+    from swimring.node.node_storage import NodeStorage
     from swimring.placement import Rebalancer
     from swimring.service import Service
     from swimring.storage import Storage
     from swimring.swim import Member
-
-    from .node import Node
-    from .node_storage import NodeStorage
 
 ANSWER_WITHIN: Final = 4.0
 """Seconds for which a starting node waits for an answer. Statements wait meanwhile, and fail after 5 s."""

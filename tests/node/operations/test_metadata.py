@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring.errors import ConfigError, NodeClosed, Unreachable
-from swimring.node.metadata_details import KEPT, MetadataCache
+from swimring.node.operations.metadata_details import KEPT, MetadataCache
 from swimring.swim import Details, MemberUpdated
 from tests.support.membership.members import member
 from tests.support.simulation.simulated_nodes import Recorder, Shop, node_at, nodes_at, simulated

@@ -20,9 +20,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring.net import SystemHost
+from swimring.node.failure_log import PlaceLimit, is_framework
 from swimring.service import ChannelEndpoint, Endpoint, StreamingEndpoint
-
-from .failure_log import PlaceLimit, is_framework
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
