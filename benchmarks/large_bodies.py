@@ -19,7 +19,7 @@ import trio
 from fastapi import Body, FastAPI
 
 from swimring import Request, Service, asgi
-from swimring.cli.garbage_collector import collect_less_often
+from swimring.cli.running.garbage_collector import collect_less_often
 from tests.support.web.asgi_program import running_program
 
 

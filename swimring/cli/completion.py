@@ -11,7 +11,7 @@ from cyclopts import Parameter
 from swimring.admin.options.client_options import AsJson
 from swimring.errors import ConfigError
 
-from .output import print_json, print_text
+from .common.output import print_json, print_text
 
 if TYPE_CHECKING:
     from cyclopts import App

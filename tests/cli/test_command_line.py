@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING
 import pytest
 from rich.console import Console
 
-from swimring.cli.call import parse_arguments
+from swimring.cli.cluster.call import parse_arguments
+from swimring.cli.common.output import fit_table, format_duration, print_json, print_table, print_text
 from swimring.cli.entrypoint import exit_status
-from swimring.cli.output import fit_table, format_duration, print_json, print_table, print_text
-from swimring.cli.process_output import ProcessOutput
+from swimring.cli.running.process_output import ProcessOutput
 from swimring.errors import (
     ConfigError,
     ConnectionLost,

@@ -38,9 +38,9 @@ ONE = {
         ("state show", "state delete", "state export"), "integration/test_statuses.py::test_failures_end_with_status_1"
     ),
     "state find": "integration/test_records_commands.py::test_a_search_without_an_answer_in_time_ends_with_status_1",
-    "contract check": "cli/test_contract.py::test_breaking_changes_are_listed_and_end_with_status_1",
+    "contract check": "cli/project/test_contract.py::test_breaking_changes_are_listed_and_end_with_status_1",
     "state copy": "integration/test_state_copy.py::test_a_database_that_fails_ends_with_status_1",
-    "state check": "cli/test_state_check.py::test_each_problem_is_reported_with_its_place",
+    "state check": "cli/data/test_state_check.py::test_each_problem_is_reported_with_its_place",
     "state import": (
         "integration/test_state_command.py::test_a_damaged_file_is_reported_by_line_and_its_other_keys_are_imported"
     ),

@@ -13,7 +13,7 @@ import pytest
 import trio
 
 from swimring import Address
-from swimring.cli.gossip_ping import _path_mtu
+from swimring.cli.cluster.gossip_ping import _path_mtu
 from swimring.net import SocketNetwork
 from swimring.testing.failures.seed_sweep import free_processors
 

@@ -56,7 +56,7 @@ trio.run(main)
 """
 # Planted bugs. Each is the end of a module that the process imports.
 ASKS_ONE_NODE = """
-from swimring.cli import contract
+from swimring.cli.project import contract
 contract._offers = lambda member, service: member.name == "a"
 """
 REFUSES_OLD_CALLERS = """

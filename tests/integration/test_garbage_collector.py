@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from swimring.cli.garbage_collector import THRESHOLD
+from swimring.cli.running.garbage_collector import THRESHOLD
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import running

@@ -70,7 +70,7 @@ def test_each_listed_key_is_that_key_for_each_command(address, command, monkeypa
         traced.append(key_bytes(key))
         return []
 
-    monkeypatch.setattr("swimring.cli.trace._print_calls", note_traced)
+    monkeypatch.setattr("swimring.cli.cluster.trace._print_calls", note_traced)
     monkeypatch.setattr(Mesh, "lookup", note_looked_up)
     with connect_blocking(address) as mesh:
         for key in keys:

@@ -12,7 +12,7 @@ import trio
 
 from swimring import Request, Service, open_node
 from swimring.admin.options.client_options import ClientOptions
-from swimring.cli.members import lookup
+from swimring.cli.cluster.members import lookup
 
 app = Service("app")
 in_memory = app.own_keys(int, keys=re.compile("^memory"), replicas=2)

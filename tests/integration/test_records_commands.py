@@ -8,7 +8,7 @@ import anyio
 import pytest
 
 from swimring import Record
-from swimring.cli import state_find
+from swimring.cli.data import state_find
 from swimring.client import connect, connect_blocking
 from tests.support.state.durable_chats import Chat, served
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture

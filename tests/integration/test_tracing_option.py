@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import Service
-from swimring.cli.trace_export import _time_limit, tracing_for
+from swimring.cli.running.trace_export import _time_limit, tracing_for
 from swimring.errors import ConfigError, MissingExtra
 from tests.support.monitoring.span_collector import receiving
 from tests.support.suite.hanging import HANGS
@@ -128,7 +128,7 @@ def test_a_missing_package_names_the_extra(monkeypatch, module):
 
 MANY_BATCHES = """
 from opentelemetry import trace
-from swimring.cli.trace_export import tracing_for
+from swimring.cli.running.trace_export import tracing_for
 
 tracing_for([])
 for _ in range(2000):

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from swimring.cli.workers import worker_addresses, worker_flags
+from swimring.cli.running.workers import worker_addresses, worker_flags
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import HELLO, running, started, swimring_json

@@ -10,13 +10,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
-from swimring.cli.fleet import clean_environment, open_fleet
+from swimring.cli.running.fleet import clean_environment, open_fleet
 from swimring.errors import NotJoined
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from swimring.cli.fleet import Fleet
+    from swimring.cli.running.fleet import Fleet
     from swimring.node import NodeProcess
 
 RUN: Final = "run"

@@ -18,9 +18,9 @@ from swimring.admin.bench import echo
 from swimring.admin.config import Kind, parse_value
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.admin.options.quantities import Duration, check_above_zero
-from swimring.cli.call import parse_arguments
-from swimring.cli.client import open_client
-from swimring.cli.output import format_duration, print_json, print_table, print_text
+from swimring.cli.cluster.call import parse_arguments
+from swimring.cli.common.client import open_client
+from swimring.cli.common.output import format_duration, print_json, print_table, print_text
 from swimring.errors import ConfigError, NotJoined
 from swimring.mux import FRAME_CODEC
 from swimring.node import unwrap_single_error

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.cli.importer import load_services
+from swimring.cli.common.importer import load_services
 from swimring.errors import MissingExtra
 from swimring.node import ServingInfo, open_node, open_parent_channel
 

@@ -16,7 +16,7 @@ import trio
 from rich.console import Console
 
 from swimring.admin.config import clean_variable
-from swimring.cli.fleet import clean_environment, open_fleet
+from swimring.cli.running.fleet import clean_environment, open_fleet
 from swimring.codec import decode
 from swimring.errors import NotJoined, SwimringError
 from swimring.net import SystemHost
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Mapping
     from pathlib import Path
 
-    from swimring.cli.fleet import Fleet
+    from swimring.cli.running.fleet import Fleet
 
 _NODES = 3
 _FILES_AT_ONCE = 16

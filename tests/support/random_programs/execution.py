@@ -10,8 +10,8 @@ from pathlib import Path
 import trio
 
 from swimring import CallError, HandlerFailed, NodeClosed, OwnershipLost, issue_certificate
-from swimring.cli import state as state_commands
-from swimring.cli.state_client import StateClient
+from swimring.cli.data import state as state_commands
+from swimring.cli.data.state_client import StateClient
 from swimring.testing import open_sim_cluster, run_simulation
 
 from .allowances import ALL, Allowance

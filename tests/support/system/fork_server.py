@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
 _LOADED = (
-    "members",
-    "watch",
-    "operate",
-    "keys",
-    "trace",
-    "doctor",
-    "config",
-    "schema",
+    "cluster.members",
+    "cluster.watch",
+    "cluster.operate",
+    "cluster.keys",
+    "cluster.trace",
+    "cluster.doctor",
+    "running.config",
+    "cluster.schema",
     "app",
 )
 

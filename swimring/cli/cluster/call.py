@@ -1,0 +1,434 @@
+"""``swimring call``: call any kind of handler, print what it returns, and send files as streams.
+
+Only the node knows whether a handler returns a value, yields items or uses a channel. The call is first made as if the
+handler returned a value. If the node refuses it, nothing has run, and the refusal names the right kind. Up to 1 MiB of
+standard input is kept for that second attempt.
+
+Arguments and items are JSON, which has no Decimal, UUID, datetime or bytes. So a node that offers the service is asked
+for the schema of the handler first. If its release has none, JSON is sent as it is.
+
+A call without files whose handler returns a value is an ordinary request, which is repeated if its answer is lost. An
+open call, which has streams or items, is not.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import sys
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from contextlib import suppress
+from decimal import Decimal
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import anyio
+import anyio.lowlevel
+from cyclopts import Parameter
+
+from swimring._internal.error_codes import ErrorCode, code_of, item_of
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.completers import ServiceName
+from swimring.cli.common.key_lines import read_key
+from swimring.cli.common.output import print_json, print_text
+from swimring.cli.standard_streams import is_of_stdout
+from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
+from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NotJoined
+from swimring.service import (
+    Channel,
+    ChannelCall,
+    ChannelEndpoint,
+    Request,
+    Service,
+    StreamingEndpoint,
+    TypedCall,
+    builtin_api,
+    original_error,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
+
+    from swimring.client import Mesh
+    from swimring.identity import Key
+    from swimring.service import ByteStream, StreamSource
+
+_CHUNK: Final = 64 * 1024
+_KEPT: Final = 1024 * 1024
+"""Bytes of stdin that are kept. A node grants credit for more only after it has accepted the call."""
+
+_UNDECODED: Final = re.compile(r"[\udc80-\udcff]")
+"""What Python reads for bytes of the command line that are no text in the encoding of the locale."""
+
+
+_FILE: Final = (
+    "NAME=PATH sends a file as the byte stream NAME. PATH alone sends its lines, each of JSON, as items to a handler "
+    "with a channel. A path of - is stdin. May be repeated."
+)
+
+
+def call(
+    service: ServiceName,
+    cmd: Annotated[str, Parameter(help="The handler, such as greet.")],
+    /,
+    *fields: Annotated[
+        str, Parameter(help="Arguments as NAME=VALUE. A VALUE is JSON or text, and is read as its annotation says.")
+    ],
+    key: Annotated[
+        str | None,
+        Parameter(
+            allow_leading_hyphen=True, help="The key whose owner answers. Default: any node that offers the service."
+        ),
+    ] = None,
+    file: Annotated[tuple[str, ...], Parameter(negative="", allow_leading_hyphen=True, help=_FILE)] = (),
+    idempotent: Annotated[
+        bool, Parameter(negative="", help="Repeat the call if its answer is lost, although it may have run.")
+    ] = False,
+    once: Annotated[
+        bool, Parameter(negative="", help="The same for a handler with once=True, so that the call takes effect once.")
+    ] = False,
+    follow: Annotated[
+        bool, Parameter(negative="", help="Print items until Ctrl-C, and call again when the node leaves or dies.")
+    ] = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Call a handler and print its result or its items: text unchanged, anything else as JSON."""
+    plain, files = parse_arguments(fields), InputFiles(file)
+    called = None if key is None else read_key(key)
+    if follow and file:
+        raise ConfigError("follow", True, "not with --file, which cannot be sent again")  # noqa: FBT003 - a value
+
+    async def run(mesh: Mesh) -> None:
+        stubs = _HandlerStubs(service, cmd, idempotent=idempotent, once=once)
+        try:
+            if plain or files.items is not None:
+                message = {**plain, "ns": service, "cmd": cmd, **({} if called is None else {"key": called})}
+                files.schema = await _fetch_schema(mesh, client, message)
+            arguments = parse_arguments(fields, files.schema)
+            if follow:
+                async with mesh.follow(stubs.items, called, **arguments) as items:
+                    async for item in items:
+                        _print_value(item, as_json=as_json)
+            else:
+                await _call_and_print(mesh, stubs, called, arguments, files, as_json=as_json)
+        except ConfigError:
+            raise
+        except Exception as error:  # noqa: BLE001 - any error of the handler becomes one line on stderr
+            original = original_error(error)
+            # The others are of our files: errors of the handler have other types.
+            if isinstance(original, OSError) and not is_of_stdout(original):
+                raise ConfigError("file", original.filename, original.strerror or str(original)) from None
+            raise files.with_line(original) from None
+
+    run_with_client(run, client, service=service, endless=follow)
+
+
+async def _fetch_schema(mesh: Mesh, options: ClientOptions, message: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return what `describe` of the handler of ``message`` returns, with ``$defs``; nothing if no node tells."""
+
+    async def ask(node: Mesh) -> str | None:
+        return (await node.call(builtin_api.statistics, None, about=["schema"], of={"message": message})).get("schema")
+
+    found = None
+    with suppress(CallError, LocalProtocolError, NotJoined):  # the call itself will show what is wrong
+        found = await ask(mesh)
+        if found is None and message["ns"] in mesh.services:  # the node that this client has joined does not offer it
+            owner = mesh.lookup(message.get("key", ""), message["ns"])
+            async with open_client(options, owner, cluster=mesh.cluster) as direct:
+                found = await ask(direct)
+    schema: Mapping[str, Any] = json.loads(found or "{}")
+    return schema
+
+
+def parse_arguments(fields: Sequence[str], schema: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the arguments of a call from texts of the form NAME=VALUE, read by the ``schema`` of its handler.
+
+    Raises:
+        ConfigError: a text has another form or does not fit, a name is repeated, or a name has its own option.
+    """
+    parameters, definitions = (schema or {}).get("parameters", {}), (schema or {}).get("$defs", {})
+    arguments: dict[str, Any] = {}
+    for field in fields:
+        name, equals, text = field.partition("=")
+        if not equals or not name:
+            raise ConfigError("argument", field, "write NAME=VALUE, such as name=World or excited=true")
+        if name in {"ns", "cmd", "key"}:
+            raise ConfigError("argument", field, "give the key with --key, service and handler before the arguments")
+        if name in arguments:
+            raise ConfigError("argument", field, f"{name} is repeated")
+        if _UNDECODED.search(field):
+            raise ConfigError("argument", field, "text in UTF-8, or in the encoding of the locale (LANG)")
+        part = parameters.get("properties", {}).get(name, parameters.get("additionalProperties"))
+        try:
+            arguments[name] = _read_value(text, part if isinstance(part, dict) else {}, definitions)
+        except ShapeError as error:
+            error.add_path(name)
+            raise ConfigError(f"argument {error.where}", text, f"allowed is {error.allowed}") from None
+    return arguments
+
+
+def _read_value(text: str, schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> object:
+    """Return the wire value of a text: that of its JSON, unless it is none or the handler takes it only as text."""
+    try:
+        value = json.loads(text, parse_float=Decimal)
+    except json.JSONDecodeError as error:
+        if schema and text.lstrip().startswith(("{", "[")) and not takes_only_as_text({}, schema, definitions):
+            raise ShapeError(text, f"JSON: {error.msg} at column {error.colno}") from None
+        value = text
+    except (ValueError, ArithmeticError, RecursionError):  # a number or a nesting beyond Python's limits
+        value = text
+    if not isinstance(value, str) and takes_only_as_text(value, schema, definitions):
+        value = text
+    return from_json(value, schema, definitions)
+
+
+class StandardInput:
+    """Standard input. Up to 1 MiB of it can be read again from the beginning."""
+
+    def __init__(self, descriptor: int) -> None:
+        """Read from `descriptor` when iterated."""
+        self._descriptor = descriptor
+        self._kept: list[bytes] = []
+        self._size = 0
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        """Yield the chunks until the end."""
+        for chunk in list(self._kept):
+            yield chunk
+        while chunk := await self._read():
+            yield chunk
+
+    async def _read(self) -> bytes:
+        try:
+            await anyio.wait_readable(self._descriptor)
+        except PermissionError:  # epoll refuses regular files, which are always readable
+            await anyio.lowlevel.checkpoint()
+        chunk = os.read(self._descriptor, _CHUNK)
+        self._size += len(chunk)
+        if self._size <= _KEPT:
+            self._kept.append(chunk)
+        else:
+            self._kept.clear()
+        return chunk
+
+
+class _LineError(ConfigError):
+    """A line of the items is wrong."""
+
+    def __init__(self, number: int, cause: str) -> None:
+        super().__init__("file", f"line {number}", cause)
+
+    def __str__(self) -> str:
+        return f"{self.setting}: {self.found}: {self.allowed}"
+
+
+class InputFiles:
+    """The files of the ``--file`` options."""
+
+    def __init__(self, options: Sequence[str]) -> None:
+        """Parse the options: NAME=PATH is a named stream, PATH has the items for a channel, and ``-`` is stdin.
+
+        Raises:
+            ConfigError: a file does not exist, or a stream, the items or stdin are given twice.
+        """
+        self.streams: dict[str, StreamSource] = {}
+        self.items: StreamSource = None
+        self.schema: Mapping[str, Any] = {}
+        """That of the handler, by which the items are read."""
+        self._blank_lines: list[int] = []
+        self._stdin_used = False
+        for option in options:
+            name, equals, path = option.partition("=")
+            if not (equals and name.isidentifier()):
+                name, path = "", option
+            if name in self.streams or (not name and self.items is not None):
+                raise ConfigError("file", option, "each stream, and the items, once")
+            source = self._source(path, option)
+            if name:
+                self.streams[name] = source
+            else:
+                self.items = source
+
+    async def read_items(self) -> AsyncIterator[Any]:
+        """Yield the wire value of each line.
+
+        Raises:
+            ConfigError: a line is not valid JSON, or does not fit the schema.
+        """
+        number, rest = 0, b""
+        async for chunk in _chunks(self.items):
+            *lines, rest = (rest + chunk).split(b"\n")
+            for line in [*lines, rest] if not chunk else lines:
+                number += 1
+                if line.strip():
+                    yield self._read_line(line, number)
+                else:
+                    self._blank_lines.append(number)
+
+    def _read_line(self, line: bytes, number: int) -> object:
+        try:
+            value = json.loads(line.decode("utf-8-sig"), parse_float=Decimal)
+            return from_json(value, self.schema.get("receives", {}), self.schema.get("$defs", {}))
+        except UnicodeDecodeError as error:
+            cause = f"byte {error.start + 1} is no UTF-8; convert the file"
+        except json.JSONDecodeError as error:
+            cause = f"{error.msg} at column {error.colno}; write one JSON value a line"
+        except (ValueError, ArithmeticError, RecursionError) as error:
+            cause = str(error)
+        raise _LineError(number, cause)
+
+    def with_line(self, error: Exception) -> Exception:
+        """Return ``error`` with the number of the line, if the handler has refused an item."""
+        found = item_of(error) if isinstance(error, InvalidRequest) else None
+        if found is None or self.items is None:
+            return error
+        number = found.number
+        for blank in self._blank_lines:
+            number += blank <= number
+        return InvalidRequest(f"file: line {number}: {found.cause}")
+
+    def _source(self, path: str, option: str) -> StreamSource:
+        if path != "-":
+            if not Path(path).is_file():
+                raise ConfigError("file", option, "[NAME=]PATH of a file, or - for stdin")
+            return Path(path)
+        if self._stdin_used:
+            raise ConfigError("file", option, "stdin can be read once")
+        self._stdin_used = True
+        return StandardInput(sys.stdin.fileno())
+
+
+async def _call_and_print(
+    mesh: Mesh, stubs: _HandlerStubs, key: Key | None, arguments: Mapping[str, Any], files: InputFiles, *, as_json: bool
+) -> None:
+    """Call the handler as each of the possible kinds until the node accepts one.
+
+    Raises:
+        CallError: the call failed.
+        Exception: the declared error that the handler raised.
+    """
+    kinds: list[Any] = [stubs.channel] if files.items is not None else [stubs.result, stubs.items, stubs.channel]
+    while True:
+        kind = kinds.pop(0)
+        try:
+            if kind is stubs.result and not files.streams:
+                return _print_value(await mesh.call(kind, key, **arguments), as_json=as_json)
+            async with mesh.open(kind.with_streams(**files.streams), key, **arguments) as open_call:
+                return await _CallPrinter(open_call, files, as_json=as_json).run()
+        except InvalidRequest as error:
+            if error.maybe_executed:
+                raise
+            kinds = [one for one in kinds if one is stubs.by_code.get(code_of(error))]
+            if not kinds:
+                raise
+
+
+class _HandlerStubs:
+    """The handler, declared as each kind that it may be."""
+
+    def __init__(self, service: str, cmd: str, *, idempotent: bool, once: bool) -> None:
+        def register(function: Any, *, once: bool = False) -> Any:
+            return Service(service).on({"cmd": cmd}, idempotent=idempotent, once=once)(function)
+
+        self.result = register(_return_result, once=once)
+        self.items: StreamingEndpoint[..., Any] = register(_yield_items)
+        self.channel: ChannelEndpoint[..., Any, Any, Any] = register(_use_channel)
+        self.by_code: dict[ErrorCode | None, object] = {
+            ErrorCode.HANDLER_RETURNS: self.result,
+            ErrorCode.HANDLER_YIELDS: self.items,
+            ErrorCode.HANDLER_TALKS: self.channel,
+        }
+
+
+# These functions are never called. Their signatures declare the kinds of handlers.
+async def _return_result(_request: Request, /, **_fields: Any) -> Any:
+    raise NotImplementedError
+
+
+async def _yield_items(_request: Request, /, **_fields: Any) -> AsyncIterator[Any]:
+    raise NotImplementedError
+    yield
+
+
+async def _use_channel(_channel: Channel[Any, Any], /, **_fields: Any) -> Any:
+    raise NotImplementedError
+
+
+class _CallPrinter:
+    """Sends the files of an open call and prints what it returns."""
+
+    def __init__(self, call: Any, files: InputFiles, *, as_json: bool) -> None:
+        self._call = call
+        self._files = files
+        self._as_json = as_json
+        self._failure: Exception | None = None
+
+    async def run(self) -> None:
+        async with anyio.create_task_group() as tasks:
+            for name in self._files.streams:
+                tasks.start_soon(self._run_part, tasks.cancel_scope, self._print_bytes, name, self._call.streams[name])
+            if isinstance(self._call, ChannelCall):
+                tasks.start_soon(self._run_part, tasks.cancel_scope, self._send_items)
+            await self._run_part(tasks.cancel_scope, self._print_results)
+        if self._failure is not None:
+            raise self._failure
+
+    async def _run_part(
+        self, all_parts: anyio.CancelScope, part: Callable[..., Awaitable[None]], *arguments: Any
+    ) -> None:
+        """Run one part of the call. The first error ends all parts, and `run` raises it without a group."""
+        try:
+            await part(*arguments)
+        except Exception as error:  # noqa: BLE001 - of the handler, of a file, or of the reader of stdout
+            self._failure = self._failure or error
+            all_parts.cancel()
+
+    async def _print_results(self) -> None:
+        if not isinstance(self._call, TypedCall):
+            await self._print_items(self._call)
+            return
+        if isinstance(self._call, ChannelCall):
+            await self._print_items(self._call)
+        result = await self._call.result()
+        if result is not None or not isinstance(self._call, ChannelCall):
+            _print_value(result, as_json=self._as_json)
+
+    async def _print_items(self, items: AsyncIterable[Any]) -> None:
+        async for item in items:
+            _print_value(item, as_json=self._as_json)
+
+    async def _print_bytes(self, name: str, stream: ByteStream) -> None:
+        """Write the bytes of a named stream to stdout, unchanged or as JSON documents."""
+        with suppress(CallError):  # the result has the error
+            async for chunk in stream:
+                if self._as_json:
+                    print_json({"stream": name, "bytes": chunk})
+                    continue
+                sys.stdout.buffer.write(chunk)
+                sys.stdout.buffer.flush()
+
+    async def _send_items(self) -> None:
+        with suppress(CallError):  # the result has the error
+            async for item in self._files.read_items():
+                await self._call.send(item)
+            await self._call.send_eof()
+
+
+def _print_value(value: object, *, as_json: bool) -> None:
+    if isinstance(value, str) and not as_json:
+        print_text(value)
+    else:
+        print_json(json_form(value, non_finite_as_text=True))
+
+
+async def _chunks(source: StreamSource) -> AsyncIterator[bytes]:
+    """Yield the content of a file, and an empty chunk at the end."""
+    if isinstance(source, Path):
+        yield await anyio.Path(source).read_bytes()
+    elif isinstance(source, StandardInput):
+        async for chunk in source:
+            yield chunk
+    yield b""

@@ -1,0 +1,229 @@
+"""``swimring doctor``: check names, ports, datagrams, clocks and secrets from this machine."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from contextlib import suppress
+from dataclasses import asdict, replace
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Any, Final
+
+import anyio
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.cli.common.client import open_client
+from swimring.cli.common.output import print_json, print_text
+from swimring.derived_certificates import Encryption, read_encryption
+from swimring.errors import CallError, ConfigError, NotJoined
+from swimring.identity import Address
+from swimring.mux import FRAME_CODEC, WHY_PYTHON
+from swimring.service import builtin_api
+
+from .doctor_checks import (
+    BAD,
+    GOOD,
+    LARGEST,
+    Finding,
+    access_findings,
+    clock_finding,
+    mtu_findings,
+    reach_findings,
+    storage_findings,
+    tls_finding,
+    udp_finding,
+)
+from .gossip_ping import GossipPinger, PingReply
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from swimring.client import Mesh
+    from swimring.swim import Member
+
+_PATIENCE: Final = 1.5
+"""Seconds for each check of a member. All members are checked at the same time."""
+
+
+def doctor(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
+    """Print the findings; return 1 if one of them is bad.
+
+    Raises:
+        ConfigError: an option is wrong.
+    """
+    client.check()
+    codec = f"{FRAME_CODEC} ({WHY_PYTHON})" if WHY_PYTHON else FRAME_CODEC
+    findings = [
+        *anyio.run(_check_all, client),
+        Finding(check="codec", subject="this installation", verdict=GOOD, found=codec),
+    ]
+    if as_json:
+        print_json([asdict(one) for one in findings])
+    else:
+        for one in findings:
+            print_text(f"{one.verdict:4} {one.check:7} {one.subject}: {one.found}")
+            if one.verdict == BAD:
+                print_text(f"     it means: {one.means}\n     do: {one.do}")
+    return 1 if any(one.verdict == BAD for one in findings) else 0
+
+
+async def _check_all(client: ClientOptions) -> list[Finding]:
+    findings: list[Finding] = []
+    reached = []
+    for text in client.join:
+        address = Address.parse_or_unix(text, setting="join")
+        results = await _check_address(address, text=text)
+        findings += results
+        if results[-1].verdict == GOOD:
+            reached.append(text)
+    if client.join and not reached:
+        return findings
+    try:
+        async with open_client(replace(client, join=tuple(reached))) as mesh:
+            findings.append(Finding(check="cluster", subject=mesh.cluster, verdict=GOOD, found="its nodes answer"))
+            findings += await _ClusterChecks(mesh, client).run()
+    except (ConfigError, NotJoined) as error:
+        findings.append(_refusal_finding(error, ", ".join(reached) or "this machine"))
+    return findings
+
+
+async def _check_address(address: Address, *, text: str) -> list[Finding]:
+    """Resolve a name and dial the port. The last finding says whether the address can be used."""
+    if text.startswith("unix:"):
+        return [Finding(check="tcp", subject=text, verdict=GOOD, found="a Unix socket: no network is involved")]
+    try:
+        resolved = await anyio.getaddrinfo(address.host, address.port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError) as error:  # UnicodeError: DNS cannot have such a name
+        return [
+            Finding(
+                check="dns", subject=address.host, verdict=BAD, found=getattr(error, "strerror", None) or str(error),
+                means="this machine cannot resolve the name; a node that joins by it finds no other node",
+                do="check the spelling, the search domain and the server in /etc/resolv.conf, or join by address",
+            )
+        ]  # fmt: skip
+    addresses = sorted({str(each[4][0]) for each in resolved})
+    resolved_finding = Finding(check="dns", subject=address.host, verdict=GOOD, found=", ".join(addresses))
+    return [resolved_finding, await _check_port(address)]
+
+
+async def _check_port(address: Address, *, subject: str = "") -> Finding:
+    subject = subject or str(address)
+    try:
+        with anyio.fail_after(_PATIENCE):
+            async with await anyio.connect_tcp(address.host, address.port):
+                return Finding(check="tcp", subject=subject, verdict=GOOD, found="takes connections")
+    except TimeoutError:
+        return Finding(
+            check="tcp", subject=subject, verdict=BAD, found=f"silent for {_PATIENCE:g} s",
+            means="packets to this port are dropped on the way, or the machine is down",
+            do="open the port for TCP in the firewalls and network policies between here and there",
+        )  # fmt: skip
+    except (OSError, UnicodeError) as error:
+        reason = error.__cause__ if isinstance(error.__cause__, OSError) else error
+        refused = getattr(reason, "errno", None) == errno.ECONNREFUSED
+        return Finding(
+            check="tcp", subject=subject, verdict=BAD, found="refused" if refused else str(error),
+            means="the machine responds, and no process listens on that port" if refused else "there is no route",
+            do="start the node, or correct its --listen and --advertise" if refused else "check routes and addresses",
+        )  # fmt: skip
+
+
+def _refusal_finding(error: ConfigError | NotJoined, subject: str) -> Finding:
+    match error:
+        case ConfigError(setting="secret" | "secret_file"):
+            return Finding(
+                check="secret", subject=subject, verdict=BAD, found=error.allowed,
+                means="the nodes have another secret, or none: they reject all that this machine sends",
+                do="give the secret of the cluster with --secret-file; `swimring keys list` on a node shows its keys",
+            )  # fmt: skip
+        case ConfigError(setting="cluster"):
+            return Finding(
+                check="cluster", subject=str(error.found or subject), verdict=BAD, found=error.allowed,
+                means="nodes of different clusters refuse each other",
+                do="name the same cluster on every node, with --cluster or in the file of settings",
+            )  # fmt: skip
+        case ConfigError():
+            raise error
+        case _:
+            return Finding(
+                check="node", subject=subject, verdict=BAD, found=str(error),
+                means="what listens there does not answer as a node does",
+                do="check that it is a node, and that both sides agree on the secret, --encrypt and certificates",
+            )  # fmt: skip
+
+
+class _ClusterChecks:
+    """Checks every active member, and compares their views of each other."""
+
+    def __init__(self, mesh: Mesh, client: ClientOptions) -> None:
+        self._mesh = mesh
+        self._client = client
+        self._pinger = GossipPinger(mesh.cluster, client.secret_keys())
+        self._encryption = read_encryption(
+            client.encrypt, has_secret=bool(client.secret_keys()), has_certificates=client.tls.settings() is not None
+        )
+        self._members = [member for member in mesh.members if member.status.active]
+        self._findings: dict[str, list[Finding]] = {}
+        self._views: dict[str, dict[str, str]] = {}
+        self._pings: dict[str, PingReply] = {}
+        self._budgets: dict[str, int] = {}
+        self._storages: dict[str, dict[str, Any]] = {}
+        self._sealed: set[str] = set()  # members that take calls without their secret, and no pings
+
+    async def run(self) -> list[Finding]:
+        async with anyio.create_task_group() as tasks:
+            for number, member in enumerate(self._members):
+                others = [*self._members[number + 1 :], *self._members[:number]]
+                tasks.start_soon(self._check_member, member, others)
+        findings = [one for member in self._members for one in self._findings[member.name]]
+        findings += storage_findings(self._storages, {one.name: one.metadata.services for one in self._members})
+        answering = {name for name, pings in self._pings.items() if pings.small}
+        return findings + reach_findings(
+            {name: view for name, view in self._views.items() if name in answering},
+            {name: pings.missed for name, pings in self._pings.items()},
+        )
+
+    async def _check_member(self, member: Member, others: Sequence[Member]) -> None:
+        findings = self._findings[member.name] = []
+        port = await _check_port(member.address, subject=f"{member.name} at {member.address}")
+        reported: list[Finding] = []
+        if port.verdict == GOOD:
+            with suppress(CallError, NotJoined, ConfigError, TimeoutError), anyio.fail_after(_PATIENCE):
+                await self._query(member, reported)
+        budget = self._budgets.get(member.name, LARGEST)
+        pings = self._pings[member.name] = await self._pinger.ping(member, member.address, others, largest=budget)
+        if member.name in self._sealed and not self._client.secret_keys():
+            del self._pings[member.name]
+            datagrams = [Finding(check="udp", subject=member.name, verdict=GOOD, found="not tried without the secret")]
+        else:
+            sizes = mtu_findings(member.name, pings.mtu, small=pings.small, large=pings.large, budget=budget)
+            datagrams = [udp_finding(member.name, pings.small), *sizes]
+        findings += [port, *datagrams, *reported]
+
+    async def _query(self, member: Member, findings: list[Finding]) -> None:
+        """Get the clock, the storage and the member list of one member."""
+        async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
+            before = datetime.now(tz=UTC).timestamp()
+            report = await mesh.call(builtin_api.statistics, None)
+            after = datetime.now(tz=UTC).timestamp()
+            if report["name"] == member.name:
+                self._views[member.name] = {one.name: one.status.word for one in mesh.members}
+                findings.append(clock_finding(member.name, report["wall"] / 1000 - (before + after) / 2))
+                self._budgets[member.name] = report.get("datagram_budget", LARGEST)  # releases up to 0.5 report none
+                access = report.get("access")
+                findings += access_findings(member.name, access, is_expected=self._client.tls.tls_access is not None)
+                if access is not None and access["has_secret"]:
+                    self._sealed.add(member.name)
+                # In a second call, whose duration would blur the comparison of the clocks.
+                report = await mesh.call(builtin_api.statistics, None, about=["ownership"])
+                if storage := (report.get("ownership") or {}).get("storage"):
+                    self._storages[member.name] = storage
+        if self._encryption is not Encryption.OFF:
+            findings.append(tls_finding(member.name, encrypted=await self._takes_tls(member)))
+
+    async def _takes_tls(self, member: Member) -> bool:
+        try:
+            async with open_client(replace(self._client, encrypt="require"), member, cluster=self._mesh.cluster):
+                return True
+        except NotJoined:
+            return False

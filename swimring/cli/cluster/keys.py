@@ -1,0 +1,135 @@
+"""``swimring keys``: show and change the secret keys of all nodes, each over its own connection."""
+
+from __future__ import annotations
+
+import secrets
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, TypeAlias
+
+import anyio
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.cli.common.client import open_client
+from swimring.cli.common.output import print_json, print_table, print_text
+from swimring.errors import CallError, ConfigError, NotJoined
+from swimring.security import NEW_KEY, SALT_SIZE, Keyring, Sealer, read_secret_file, require_seal
+from swimring.service import builtin_api
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from swimring.client import Mesh
+    from swimring.swim import Member
+
+
+_Send: TypeAlias = "Callable[[Mesh], Awaitable[list[str]]]"
+KeyId = Annotated[str, Parameter(help="The key's 8 digits, as in `swimring keys list`.")]
+
+
+def list_keys(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
+    """Print the keys of each node; return 1 if a node did not respond."""
+    return _request_all(lambda mesh: mesh.call(builtin_api.keys, None), client, is_change=False, as_json=as_json)
+
+
+def add(
+    new: Annotated[str, Parameter(help="File with the new key in its first line.")],
+    /,
+    *,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Install a new key on every node; return 1 if a node failed."""
+    key = read_secret_file(new, setting="new")[0]
+    require_seal()
+    own = _own_keys(client)
+
+    async def install(mesh: Mesh) -> list[str]:
+        return await mesh.call(builtin_api.add_key, None, _seal(key, own, cluster=mesh.cluster))
+
+    return _request_all(install, client, as_json=as_json)
+
+
+def use(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
+    """Make another key the primary one on every node; return 1 if a node failed."""
+    return _request_all(lambda mesh: mesh.call(builtin_api.use_key, None, key), client, as_json=as_json)
+
+
+def remove(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
+    """Remove a key from every node; return 1 if a node failed."""
+    return _request_all(lambda mesh: mesh.call(builtin_api.remove_key, None, key), client, as_json=as_json)
+
+
+def _own_keys(client: ClientOptions) -> tuple[bytes, ...]:
+    """Return the keys of the secret in the options; raises `ConfigError` without one."""
+    client.check()
+    own = client.secret_keys()
+    if own is None:
+        raise ConfigError("secret-file", None, "name the file with the secret of the cluster")
+    return own
+
+
+def _request_all(send: _Send, client: ClientOptions, *, is_change: bool = True, as_json: bool) -> int:
+    """Send a command to every node and print the keys that each has afterwards; return 1 if a node failed.
+
+    Raises:
+        ConfigError: the options have no secret.
+        NotJoined: no node could be reached.
+    """
+    _own_keys(client)
+
+    async def run() -> int:
+        async with open_client(client) as mesh:
+            members = [member for member in mesh.members if member.status.active]
+            cluster = mesh.cluster
+        replies = _Replies(cluster, client)
+        with anyio.move_on_after(client.within):
+            async with anyio.create_task_group() as tasks:
+                for member in members:
+                    tasks.start_soon(replies.request, member, send)
+        for member in members:
+            replies.failures.setdefault(member.name, f"no answer within {client.within:g} s")
+        _print_replies(members, replies, as_json=as_json)
+        if is_change and not as_json:
+            print_text("In memory only: change the secret files in the same way, for restarts and for absent nodes.")
+        return 0 if len(replies.keys) == len(members) else 1
+
+    return anyio.run(run)
+
+
+def _print_replies(members: Sequence[Member], replies: _Replies, *, as_json: bool) -> None:
+    if as_json:
+        nodes = [
+            {"name": one.name, "keys": replies.keys[one.name]}
+            if one.name in replies.keys
+            else {"name": one.name, "error": replies.failures[one.name]}
+            for one in members
+        ]
+        print_json({"cluster": replies.cluster, "nodes": nodes})
+        return
+    rows = [(one.name, ", ".join(replies.keys.get(one.name, ())) or replies.failures[one.name]) for one in members]
+    print_table(("node", "keys, the primary one first"), rows, title=f"cluster {replies.cluster}")
+
+
+class _Replies:
+    """The keys of each member, the primary one first, or the reason of its failure."""
+
+    def __init__(self, cluster: str, client: ClientOptions) -> None:
+        self.cluster = cluster
+        self.keys: dict[str, list[str]] = {}
+        self.failures: dict[str, str] = {}
+        self._client = client
+
+    async def request(self, member: Member, send: _Send) -> None:
+        try:
+            async with open_client(self._client, member, cluster=self.cluster) as mesh:
+                self.keys[member.name] = await send(mesh)
+        except (CallError, ConfigError, NotJoined, PermissionError) as error:
+            self.failures[member.name] = str(error)
+
+
+def _seal(new: bytes, own: tuple[bytes, ...], *, cluster: str) -> bytes:
+    """Encrypt the new key under the present one, because the connection may be readable by others."""
+    minute = int(datetime.now(tz=UTC).timestamp()) // 60
+    sealer = Sealer(Keyring(own), cluster=cluster, salt=secrets.token_bytes(SALT_SIZE))
+    return sealer.seal(new, minute=minute, purpose=NEW_KEY)

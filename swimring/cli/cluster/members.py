@@ -1,0 +1,160 @@
+"""``swimring members`` and ``lookup``."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import anyio
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.builtin import describe, version_in
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.completers import ServiceOption
+from swimring.cli.common.key_lines import read_key
+from swimring.cli.common.output import TableView, format_duration, open_live_tables, print_json, print_table, print_text
+from swimring.errors import CallError, ConfigError, NotJoined
+from swimring.service import builtin_api
+from swimring.swim import Status
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from swimring.client import Mesh
+    from swimring.swim import Member
+
+_COLUMNS: Final = ("name", "address", "status", "services", "weight", "takes", "zone", "version")
+_ACTIVE: Final = {status.word for status in Status if status.active}
+_KEPT: Final = 3
+"""Columns that a narrow terminal shows, too."""
+_PATIENCE: Final = 2.0
+"""Seconds in which the members have to report their versions."""
+_ASKED_AT_ONCE: Final = 16
+
+
+def members(
+    *,
+    watch: Annotated[bool, Parameter(negative="", help="Print the members after each change, until Ctrl-C.")] = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Print the members."""
+    if watch:
+        _watch_members(client, as_json=as_json)
+        return
+
+    async def show(mesh: Mesh) -> None:
+        described = await mesh.call(builtin_api.members, None)
+        versions = _Versions(client)
+        await versions.ask(mesh)
+        found = versions.add_to(described)
+        if as_json:
+            print_json(found)
+        else:
+            rows = [(*row, format_duration(one["lag"])) for row, one in zip(member_rows(found), found, strict=True)]
+            print_table((*_COLUMNS, "lag"), rows, title=f"cluster {mesh.cluster}", keep=_KEPT)
+
+    run_with_client(show, client)
+
+
+def _watch_members(client: ClientOptions, *, as_json: bool) -> None:
+    async def show(mesh: Mesh) -> None:
+        seen, versions = mesh.members, _Versions(client)
+        with open_live_tables(as_json=as_json) as update:
+            while True:
+                await versions.ask(mesh)
+                found = versions.add_to([describe(member) for member in seen])
+                update([TableView(_COLUMNS, member_rows(found), f"cluster {mesh.cluster}", _KEPT)], found)
+                seen = await mesh.wait_changed(seen)
+
+    run_with_client(show, client, endless=True)
+
+
+class _Versions:
+    """The version of swimring that each member runs. Gossip does not carry it, so each process is asked for it."""
+
+    def __init__(self, client: ClientOptions) -> None:
+        self._client = client
+        self._known: dict[tuple[str, int], str | None] = {}
+        """By name and generation: a member that starts again may run another version."""
+
+    async def ask(self, mesh: Mesh) -> None:
+        """Ask the members that are alive and have not answered yet. A silent one does not fail the command."""
+        slots = anyio.Semaphore(_ASKED_AT_ONCE)
+
+        async def ask_one(member: Member) -> None:
+            with suppress(CallError, ConfigError, NotJoined):
+                async with slots, open_client(self._client, member, cluster=mesh.cluster) as direct:
+                    report = await direct.call(builtin_api.statistics, None)
+                    self._known[member.name, member.generation] = version_in(report)
+
+        with anyio.move_on_after(min(_PATIENCE, self._client.within / 2)):
+            async with anyio.create_task_group() as tasks:
+                for member in mesh.members:
+                    if member.status is Status.ALIVE and (member.name, member.generation) not in self._known:
+                        tasks.start_soon(ask_one, member)
+
+    def add_to(self, members: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
+        """Return the results of `describe`, each with its ``version``, which is None if it is unknown."""
+        return [{**one, "version": self._known.get((one["name"], one["generation"]))} for one in members]
+
+
+def member_rows(members: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    """Return a row of `_COLUMNS` for each member. One that is dead or has left takes no keys."""
+    return [
+        (
+            one["name"], one["address"], one["status"], _services(one), str(one["weight"]),
+            one["takes"] if one["status"] in _ACTIVE else "-", one["zone"], one.get("version") or "unknown",
+        )
+        for one in members
+    ]  # fmt: skip
+
+
+def _services(member: Mapping[str, Any]) -> str:
+    withdrawn = member.get("withdrawn", ())  # a node of an earlier release does not report it
+    return ", ".join([*member["services"], *(f"{name} (withdrawn)" for name in withdrawn)])
+
+
+async def _count_replicas(
+    client: ClientOptions, mesh: Mesh, owner: Member, service: str, key: str | bytes
+) -> int | None:
+    """Return how many replicas ``key`` has; None if its owner is silent, or runs a release that does not say."""
+    of = {"service": service, "key": key}
+    with suppress(CallError, ConfigError, NotJoined), anyio.move_on_after(min(_PATIENCE, client.within / 2)):
+        async with open_client(client, owner, cluster=mesh.cluster) as direct:
+            return (await direct.call(builtin_api.statistics, None, about=["replicas"], of=of)).get("replicas")
+    return None
+
+
+def lookup(
+    key: Annotated[str, Parameter(help="The key, as `state list` prints it.")],
+    /,
+    *,
+    service: ServiceOption = None,
+    replicas: Annotated[
+        int | None, Parameter(help="Number of replicas to show; default: those that the key has.")
+    ] = None,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Print the owner and the replicas of `key`."""
+    named = read_key(key)
+
+    async def show(mesh: Mesh) -> None:
+        owner = mesh.lookup(named, service)
+        count = replicas
+        if count is None:
+            count = await _count_replicas(client, mesh, owner, service or mesh.services[0], named)
+        elif count < 0:
+            raise ConfigError("replicas", count, "ask for zero or more")
+        ring, members = mesh.ring(service), {member.name: member for member in mesh.members}
+        others = ring.keepers_at(ring.position(named), (count or 0) + 1)[1:]
+        if as_json:
+            found = {"key": key, "owner": describe(owner), "replicas": [describe(members[name]) for name in others]}
+            print_json({**found, "replicas_known": count is not None})
+        else:
+            names = "unknown, the owner does not report them" if count is None else ", ".join(others)
+            print_text(f"{owner.name} at {owner.address}{f' (replicas: {names})' if names else ''}")
+
+    run_with_client(show, client, service=service)

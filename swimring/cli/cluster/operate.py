@@ -1,0 +1,212 @@
+"""``swimring drain``, ``cordon``, ``uncordon`` and ``evict``."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import anyio
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.builtin import describe
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.completers import MemberName
+from swimring.cli.common.output import print_json, print_text
+from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
+from swimring.service import builtin_api
+from swimring.swim import LAST_INCARNATION, Status
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+
+    from swimring.client import Mesh
+    from swimring.service import Endpoint
+    from swimring.swim import Member
+
+
+def cordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Make a node give up its keys and stay in the cluster."""
+    text = f"{node} takes no keys any more. Undo it with: swimring uncordon {node}"
+    _request(node, builtin_api.cordon, text, client, as_json=as_json)
+
+
+def uncordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Make a cordoned node take keys again."""
+    _request(node, builtin_api.uncordon, f"{node} takes keys again", client, as_json=as_json)
+
+
+def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Declare a node dead through the first other node that can be reached."""
+
+    async def run(cluster: _Cluster) -> None:
+        dead = (one for one in cluster.mesh.members if one.name == node and one.status is Status.DEAD)
+        member = next(dead, None) or cluster.member(node)
+        for other in cluster.active:
+            if other.name == node:
+                continue
+            try:
+                async with cluster.connect(other) as mesh:
+                    if member.incarnation != LAST_INCARNATION:  # else it was evicted before
+                        await mesh.call(builtin_api.evict, None, node)
+                    gone = await mesh.wait_gone(node)
+            except (Unreachable, NotJoined, ConnectionLost):
+                continue
+            status = "dead" if gone is None else gone.status.word
+            if as_json:
+                print_json({"name": node, "address": str(member.address), "status": status, "told": other.name})
+            else:
+                print_text(f"{node} is {status}, declared by {other.name}; restart its process to bring it back")
+            return
+        raise NotJoined(f"no other member can be reached that could declare {node} dead")
+
+    _run_with_cluster(run, client)
+
+
+def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Make a node hand off its keys and leave; show the progress."""
+
+    async def run(cluster: _Cluster) -> None:
+        began, member = anyio.current_time(), cluster.member(node)
+        with _ProgressBar(node) as bar:
+            done = False
+            try:
+                async with cluster.connect(member) as mesh, mesh.open(builtin_api.drain) as progress:
+                    async for hand_off in progress:
+                        bar.update(hand_off)
+                done = True
+            except ConnectionLost:
+                pass  # the node left before it could report its end, or it died: the other members know
+            status = departed_status(node, await cluster.mesh.wait_gone(node), done=done)
+        seconds = round(anyio.current_time() - began, 3)
+        if as_json:
+            print_json({"name": node, "status": status, "keys": bar.total, "seconds": seconds})
+        else:
+            print_text(f"{node} has {status} after {seconds:g} s; keys with state handed over: {bar.total}")
+
+    _run_with_cluster(run, client)
+
+
+def departed_status(name: str, gone: Member | None, *, done: bool) -> str:
+    """Return the status of a drained member.
+
+    Args:
+        name: the member's name.
+        gone: the last record of the member; None if it is already forgotten.
+        done: whether the member itself reported the end of its drain.
+
+    Raises:
+        CallError: the member died during the drain.
+    """
+    if not done and gone is not None and gone.status is Status.DEAD:
+        raise CallError(
+            f"{name} died while it drained: of the remaining keys only the replicas' copies are left",
+            maybe_executed=True,
+        )
+    return Status.LEFT.word
+
+
+class _ProgressBar:
+    """Number of keys handed off, as a bar on stderr if that is a terminal."""
+
+    def __init__(self, name: str) -> None:
+        console = Console(stderr=True)
+        columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TextColumn("keys handed over"))
+        self._progress = Progress(*columns, console=console, disable=not console.is_terminal)
+        self._task = self._progress.add_task(f"draining {name}", total=None)
+        self.total = 0
+
+    def __enter__(self) -> _ProgressBar:
+        self._progress.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._progress.stop()
+
+    def update(self, hand_off: builtin_api.KeysLeft) -> None:
+        self.total = hand_off["total"]
+        self._progress.update(self._task, total=self.total or None, completed=self.total - hand_off["left"])
+
+
+class _Cluster:
+    """A cluster as one of its nodes reports it, with direct connections to the others."""
+
+    def __init__(self, mesh: Mesh, client: ClientOptions) -> None:
+        self.mesh = mesh
+        self._client = client
+
+    @property
+    def active(self) -> list[Member]:
+        return [member for member in self.mesh.members if member.status.active]
+
+    def member(self, name: str) -> Member:
+        """Return the active member with this name.
+
+        Raises:
+            ConfigError: there is none. The text lists the active members.
+        """
+        member = next((member for member in self.active if member.name == name), None)
+        if member is None:
+            names = ", ".join(member.name for member in self.active)
+            raise ConfigError("node", name, f"name one that takes part in cluster {self.mesh.cluster}: {names}")
+        return member
+
+    async def wait_spread(self, record: builtin_api.MemberRow) -> None:
+        """Wait until the reporting node shows the share of keys in ``record``, which a member has just answered.
+
+        The member answers before it gossips. Without this wait, `swimring members` could show the member as it was
+        before a command that has ended. A newer record ends the wait too, since gossip spreads only the newest one.
+        """
+
+        def is_outdated(member: Member) -> bool:
+            is_older = (member.generation, member.incarnation) < (record["generation"], record["incarnation"])
+            return member.name == record["name"] and is_older and describe(member)["takes"] != record["takes"]
+
+        while any(map(is_outdated, self.active)):
+            await self.mesh.wait_changed(self.mesh.members)
+
+    @asynccontextmanager
+    async def connect(self, member: Member) -> AsyncIterator[Mesh]:
+        """Connect to this member only.
+
+        Raises:
+            NotJoined: the member does not answer.
+        """
+        try:
+            async with open_client(self._client, member, cluster=self.mesh.cluster) as mesh:
+                yield mesh
+        except NotJoined as error:
+            raise NotJoined(
+                f"{member.name} does not answer at {member.address}; if it cannot serve either: "
+                f"swimring evict {member.name}"
+            ) from error
+
+
+def _request(
+    name: str, command: Endpoint[[], builtin_api.MemberRow], text: str, client: ClientOptions, *, as_json: bool
+) -> None:
+    """Send a command to one node, wait until its effect has spread, and print `text` or the node's record as JSON."""
+
+    async def run(cluster: _Cluster) -> None:
+        async with cluster.connect(cluster.member(name)) as mesh:
+            member = await mesh.call(command, None)
+        if member["name"] != name:
+            raise CallError(
+                f"{member['name']} has taken the address {member['address']} of {name}: the state of {name} is unknown"
+            )
+        await cluster.wait_spread(member)
+        if as_json:
+            print_json(member)
+        else:
+            print_text(text)
+
+    _run_with_cluster(run, client)
+
+
+def _run_with_cluster(run: Callable[[_Cluster], Awaitable[None]], client: ClientOptions) -> None:
+    run_with_client(
+        lambda mesh: run(_Cluster(mesh, client)),
+        client,
+        late="not done within {:g} s; what was asked goes on (--within waits longer)",
+    )

@@ -1,0 +1,152 @@
+"""``swimring config set``, ``unset`` and ``list``: the settings for all nodes of a running cluster."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from contextlib import suppress
+from datetime import UTC, datetime
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from cyclopts import Parameter
+
+from swimring.admin.config import Kind, parse_value
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.admin.options.quantities import Duration, check_above_zero
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.output import print_json, print_table, print_text
+from swimring.errors import ConnectionLost, NoSuchHandler, NotJoined, Unreachable
+from swimring.service import builtin_api
+from swimring.state import read_settings
+
+if TYPE_CHECKING:
+    from swimring.client import Mesh
+
+_LEVEL: Final = 2
+"""The level in the serving state of the first release that has settings for all."""
+
+Name = Annotated[
+    str, Parameter(help="log-level, rate/SERVICE[/PEERS], at_once/SERVICE[/COMMAND] or queue_for/SERVICE.")
+]
+
+
+def set_for_all(
+    name: Name,
+    value: Annotated[str, Parameter(help="A level, calls a second (0 blocks), a number of calls, or a duration.")],
+    /,
+    *,
+    lasts: Annotated[
+        Duration[float], Parameter(name="--for", help="End it after this time.", show_default=False)
+    ] = math.inf,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Set one value on all nodes."""
+    check_above_zero(lasts, setting="for")
+    read = _read_value(name, value)
+    until = "" if lasts == math.inf else f" for {_in_words(lasts)}"
+    text = f"{name} is {read} on all nodes{until}. Undo it with: swimring config unset {shlex.quote(name)}"
+    _change({"name": name, "value": read, "lasts": None if lasts == math.inf else lasts}, text, client, as_json=as_json)
+
+
+def unset(name: Name, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Take back one value on all nodes."""
+    _change({"name": name, "value": None}, f"each node uses its own {name}", client, as_json=as_json)
+
+
+def list_settings(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Print the values that are in force."""
+
+    async def run(mesh: Mesh) -> None:
+        merged = await builtin_api.send(partial(_ask, mesh, client), builtin_api.settings, {})
+        table = read_settings(merged["table"])
+        now = int(datetime.now(UTC).timestamp() * 1000)
+        found = {name: entry for name, entry in table.items() if entry.is_in_force(now)}
+        if as_json:
+            print_json(
+                {
+                    name: {"value": one.value, "origin": one.origin, "set": _moment(one.time), "end": _moment(one.end)}
+                    for name, one in found.items()
+                }
+            )
+        elif found:
+            rows = [
+                (
+                    *(name, str(one.value), one.origin, _in_words((now - one.time) / 1000)),
+                    "never" if one.end is None else f"in {_in_words((one.end - now) / 1000)}",
+                )
+                for name, one in found.items()
+            ]
+            print_table(("setting", "value", "origin", "age", "ends"), rows, title=mesh.cluster)
+        else:
+            print_text(f"nothing is set for all nodes of {mesh.cluster}")
+
+    run_with_client(run, client)
+
+
+def _read_value(name: str, text: str) -> str | float:
+    """Return a number if the text is one. The node checks whether it fits the name."""
+    if name.startswith("queue_for/"):
+        seconds: float = parse_value(Kind.DURATION, text, setting=name)
+        return seconds
+    for kind in (int, float):
+        with suppress(ValueError):
+            return kind(text)
+    return text
+
+
+def _change(fields: dict[str, Any], text: str, client: ClientOptions, *, as_json: bool) -> None:
+    async def run(mesh: Mesh) -> None:
+        await builtin_api.send(
+            partial(_ask, mesh, client), builtin_api.set_for_all, fields["name"], fields["value"], fields.get("lasts")
+        )
+        active = (member for member in mesh.members if member.status.active)
+        ignoring = [member.name for member in active if member.metadata.serving_state.level < _LEVEL]
+        if as_json:
+            print_json({**fields, "ignored_by": ignoring})
+            return
+        print_text(text)
+        if fields["value"] is not None and (doubt := _doubt(fields["name"], mesh)):
+            print_text(doubt)
+        if ignoring:
+            print_text(f"these nodes run an earlier release, and ignore it: {', '.join(ignoring)}")
+
+    run_with_client(run, client)
+
+
+def _doubt(name: str, mesh: Mesh) -> str | None:
+    """Return why a limit may have no effect. It is set all the same, as its service or caller may come later."""
+    kind, service, part = [*name.split("/", 2), "", ""][:3]
+    if service and service not in mesh.services:
+        return f"no node offers {service} at the moment; the services are: {', '.join(mesh.services)}"
+    if kind == "rate" and part and set(part).isdisjoint("*?[") and all(part != one.name for one in mesh.members):
+        return f"this limits the caller named {part}, not a command. Clients have names such as web-1f3a9c20"
+    return None
+
+
+async def _ask(mesh: Mesh, client: ClientOptions, message: dict[str, Any]) -> Any:
+    """Return the answer of the first member that knows settings for all.
+
+    Raises:
+        NotJoined: there is none.
+    """
+    with suppress(NoSuchHandler):
+        return await mesh.request(message, idempotent=True)
+    for member in mesh.members:
+        if member.status.active and member.metadata.serving_state.level >= _LEVEL:
+            with suppress(NotJoined, Unreachable, ConnectionLost):
+                async with open_client(client, member, cluster=mesh.cluster) as direct:
+                    return await direct.request(message, idempotent=True)
+    raise NotJoined(f"no node of {mesh.cluster} that answers has settings for all: they run an earlier release")
+
+
+def _in_words(seconds: float) -> str:
+    for unit, size in (("h", 3600), ("min", 60)):
+        if seconds >= 2 * size:
+            return f"{seconds / size:.0f} {unit}"
+    return f"{max(0.0, seconds):.3g} s"
+
+
+def _moment(ms: int | None) -> str | None:
+    return None if ms is None else datetime.fromtimestamp(min(ms / 1000, 2**37), UTC).isoformat(timespec="seconds")

@@ -1,0 +1,90 @@
+"""``swimring trace``: the calls for one key, with their durations."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import anyio
+from cyclopts import Parameter
+
+from swimring._internal.control_characters import escape_line
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.admin.options.quantities import Duration, check_above_zero
+from swimring.cli.common.client import open_client
+from swimring.cli.common.completers import ServiceOption
+from swimring.cli.common.key_lines import read_key
+from swimring.cli.common.output import print_json, print_text
+from swimring.service import Request, Service
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from swimring.client import Mesh
+    from swimring.swim import Member
+
+SUMMED: Final = 100_000
+"""Calls in the summary: the last ones."""
+
+_remote: Final = Service("monitoring")
+
+
+@_remote.on("calls", idempotent=True)
+async def _calls(request: Request, *, of: str | bytes, service: str = "") -> AsyncIterator[dict[str, Any]]:  # noqa: ARG001
+    """Declare the signature of the built-in handler that the owner runs."""
+    raise NotImplementedError
+    yield {}
+
+
+def trace(
+    key: Annotated[str, Parameter(help="The key, as `state list` prints it.")],
+    /,
+    *,
+    duration: Annotated[Duration[float], Parameter(name="--for", help="Duration, such as 30s or 2m.")] = 30.0,
+    service: ServiceOption = None,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Print each call for `key` when it ends on its owner, and then a summary."""
+    client.check()
+    seconds, named = check_above_zero(duration, setting="for"), read_key(key)
+
+    async def run() -> None:
+        async with open_client(client) as mesh:
+            owner, cluster = mesh.lookup(named, service), mesh.cluster
+        async with open_client(client, owner, cluster=cluster) as mesh:
+            if not as_json:
+                print_text(f"{key} is on {owner.name} at {owner.address}; its calls for {seconds:g} s:")
+            calls = await _print_calls(mesh, named, service or "", seconds, as_json=as_json)
+        if not as_json:
+            print_text(_summary(calls, owner, seconds))
+
+    anyio.run(run)
+
+
+async def _print_calls(
+    mesh: Mesh, key: str | bytes, service: str, seconds: float, *, as_json: bool
+) -> Sequence[dict[str, Any]]:
+    """Print the calls of the next seconds, and return the last `SUMMED` of them."""
+    ended: list[dict[str, Any]] = []
+    with anyio.move_on_after(seconds):
+        async with mesh.open(_calls, of=key, service=service) as calls:
+            async for call in calls:
+                ended.append(call)
+                del ended[:-SUMMED]
+                if as_json:
+                    print_json(call)
+                else:
+                    text = f"{call['outcome']:<12} {call['service']}:{call['cmd']} from {call['peer']}"
+                    print_text(f"{call['seconds'] * 1000:8.2f} ms  {escape_line(text)}")
+    return ended
+
+
+def _summary(calls: Sequence[dict[str, Any]], owner: Member, seconds: float) -> str:
+    if not calls:
+        return f"none on {owner.name} in {seconds:g} s"
+    durations, missed = sorted(call["seconds"] for call in calls), calls[-1]["missed"]
+    succeeded = sum(call["outcome"] == "ok" for call in calls)
+    median, p99 = (1000 * durations[int(share * (len(durations) - 1))] for share in (0.5, 0.99))
+    more = f"; {missed} more were too many to print" if missed else ""
+    return f"{len(calls)} calls, {succeeded} ok; half within {median:.2f} ms, 99 in 100 within {p99:.2f} ms{more}"

@@ -1,0 +1,272 @@
+"""``swimring ring``, ``tail`` and ``top``."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+import anyio
+from cyclopts import Parameter
+from rich.console import Console
+
+from swimring._internal.control_characters import escape_line
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.admin.options.quantities import Duration, check_above_zero
+from swimring.calls import describe_not_offered
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.completers import ServiceOption
+from swimring.cli.common.output import (
+    TableView,
+    encodes_all,
+    format_duration,
+    open_live_tables,
+    print_json,
+    print_table,
+    print_text,
+)
+from swimring.errors import CallError, ConfigError, NoSuchHandler, NotJoined
+from swimring.service import builtin_api
+from swimring.swim import withdrawn_services
+
+from .member_diff import diff_members
+from .ring_chart import COLOURS, circle_strip, colour_strip, describe_ring, node_letters, share_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from swimring.client import Mesh
+    from swimring.swim import Member
+
+SORTS: Final = {"rate": "rate", "p99": "p99", "errors": "failed"}
+_PIPED_WIDTH: Final = 78
+_TOP: Final = ("handler", "calls/s", "p50", "p99", "failed", "cancelled", "retried", "nodes")
+_LOAD: Final = ("service", "calls", "were", "because of", "about", "by")
+_GAUGES: Final = ("service", "has on all nodes")
+
+
+def ring(service: ServiceOption = None, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Draw the ring of `service`."""
+
+    async def show(mesh: Mesh) -> None:
+        hash_ring = mesh.ring(service)
+        if service is not None and service not in mesh.services:
+            raise NoSuchHandler(describe_not_offered(service, mesh.services))
+        name = service or (mesh.services[0] if mesh.services else "")
+        if as_json:
+            print_json(describe_ring(hash_ring, service=name))
+            return
+        console = Console()
+        rows = share_rows(hash_ring, mark="█" if encodes_all() else "#")
+        print_table(("", "node", "weight", "share", ""), rows, title=f"{name}, ring {hash_ring.version}")
+        letters = node_letters(hash_ring).values()
+        colours = {letter: COLOURS[number % len(COLOURS)] for number, letter in enumerate(letters)}
+        if len(hash_ring):
+            strip = circle_strip(hash_ring, width=console.width if console.is_terminal else _PIPED_WIDTH)
+            console.print(colour_strip(strip, colours), soft_wrap=True)
+
+    run_with_client(show, client, service=service)
+
+
+def tail(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+    """Print a line for each change of a member, until Ctrl-C."""
+
+    async def show(mesh: Mesh) -> None:
+        seen: tuple[Member, ...] = mesh.members
+        if not as_json:
+            names = ", ".join(member.name for member in seen if member.status.active)
+            print_text(f"{_clock()} cluster {mesh.cluster} with {names}", wrap=True)
+        while True:
+            before, seen = seen, await mesh.wait_changed(seen)
+            for change in diff_members(before, seen):
+                if as_json:
+                    at = datetime.now(tz=UTC).isoformat(timespec="milliseconds")
+                    print_json({"ts": at, "event": change.kind, "member": change.subject, "text": change.text})
+                else:
+                    print_text(f"{_clock()} {change.kind:9} {escape_line(change.text)}", wrap=True)
+
+    run_with_client(show, client, endless=True)
+
+
+def _clock() -> str:
+    return datetime.now(tz=UTC).astimezone().strftime("%H:%M:%S")
+
+
+def top(
+    *,
+    sort: Annotated[str, Parameter(help="Sort by rate, p99 or errors.")] = "rate",
+    every: Annotated[Duration[float], Parameter(help="Time between two updates.")] = 2.0,
+    once: Annotated[bool, Parameter(negative="", help="Print the table once.")] = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Show the statistics of each handler, and the gauges of each service, on all nodes, until Ctrl-C or once.
+
+    Raises:
+        ConfigError: `sort` is unknown, or `every` is not above 0.
+    """
+    sort = sort.lower()
+    if sort not in SORTS:
+        raise ConfigError("sort", sort, f"use one of: {', '.join(SORTS)}")
+    check_above_zero(every, setting="every")
+
+    async def show(mesh: Mesh) -> None:
+        reports = _HandlerReports(mesh, client)
+        with open_live_tables(as_json=as_json) as update:
+            while True:
+                await reports.refresh()
+                handlers = sorted(reports.handlers, key=lambda row: -(row[SORTS[sort]] or 0.0))
+                document = {"handlers": handlers, "silent": reports.silent, "state": reports.state}
+                document |= {"withdrawn": reports.withdrawn, "gauges": reports.gauges, "load": reports.load}
+                tables = [TableView(_TOP, _top_rows(handlers), reports.title)]
+                if reports.load:
+                    tables.append(TableView(_LOAD, _load_rows(reports.load), "under load, in the last minute"))
+                if reports.gauges:
+                    tables.append(TableView(_GAUGES, _gauge_rows(reports.gauges), ""))
+                update(tables, document)
+                if once:
+                    return
+                await anyio.sleep(every)
+
+    run_with_client(show, client, endless=not once)
+
+
+_SHOWN: Final = ("copies", "deleted", "deleted_bytes", "missing", "memory", "reminder_delay", "storage")
+"""Numbers of keys with state in the output for programs. A node of an earlier release reports some of them."""
+
+
+_LATE: Final = 5.0
+"""Seconds for which a reminder is due before the title of `top` names its node."""
+
+
+class _HandlerReports:
+    """The statistics of all handlers. Each node is queried over its own connection."""
+
+    def __init__(self, mesh: Mesh, client: ClientOptions) -> None:
+        self.handlers: list[dict[str, Any]] = []
+        """Each handler, summed up over all nodes."""
+        self.silent: list[str] = []
+        """The names of the nodes that did not respond."""
+        self.state: dict[str, dict[str, Any]] = {}
+        """By node, the numbers of its keys with state and the memory that they take."""
+        self.withdrawn: dict[str, list[str]] = {}
+        """By service, the nodes that have withdrawn it because its health check fails."""
+        self.gauges: dict[str, dict[str, dict[str, float]]] = {}
+        """By service and gauge, the number of each node."""
+        self.load: list[dict[str, Any]] = []
+        """The calls that were refused, held back or diverted, by reason."""
+        self._mesh = mesh
+        self._client = client
+
+    @property
+    def title(self) -> str:
+        parts = [f"cluster {self._mesh.cluster}"]
+        if any(state["copies"] or state["open"] for state in self.state.values()):
+            parts.append(_describe_state(self.state))
+        if storages := {name: state["storage"] for name, state in self.state.items() if state["storage"]}:
+            parts.append(_describe_storage(storages))
+        parts += [f"{service} withdrawn on {', '.join(nodes)}" for service, nodes in self.withdrawn.items()]
+        if self.silent:
+            parts.append(f"no answer from {', '.join(self.silent)}")
+        return "; ".join(parts)
+
+    async def refresh(self) -> None:
+        """Query all nodes."""
+        # Loaded here, because `ring` and `tail` do not need Trio.
+        from swimring.admin.http import gauges_of, handlers_of, load_of  # noqa: PLC0415
+
+        members = [member for member in self._mesh.members if member.status.active]
+        reports: dict[str, builtin_api.NodeReport] = {}
+        with anyio.move_on_after(self._client.within):
+            async with anyio.create_task_group() as tasks:
+                for member in members:
+                    tasks.start_soon(self._query, member, reports)
+        self.silent = [member.name for member in members if member.name not in reports]
+        self.handlers = handlers_of(reports.values())
+        self.gauges = gauges_of(reports.values())
+        self.load = load_of(reports.values())
+        self.withdrawn = {}
+        for member in members:
+            for service in withdrawn_services(member.metadata):
+                self.withdrawn.setdefault(service, []).append(member.name)
+        self.state = {
+            name: {"open": numbers["scopes"], **{each: numbers.get(each) for each in _SHOWN}}
+            for name, report in sorted(reports.items())
+            if (numbers := report.get("ownership"))
+        }
+
+    async def _query(self, member: Member, reports: dict[str, builtin_api.NodeReport]) -> None:
+        parts = ["traffic", "load", "ownership"]
+        try:
+            async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
+                reports[member.name] = await mesh.call(builtin_api.statistics, None, about=parts)
+        except (CallError, ConfigError, NotJoined):
+            return  # `refresh` lists the node as silent
+
+
+def _describe_state(state: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the number of keys with state, and the node with the least memory left for them."""
+    counts = {what: sum(each[what] for each in state.values()) for what in ("open", "copies")}
+    text = f"keys: {counts['open']:,} open, {counts['copies']:,} copies"
+    # A node of an earlier release does not report its memory.
+    shares = {
+        name: each["memory"][0]["size"] / each["memory"][0]["bound"] for name, each in state.items() if each["memory"]
+    }
+    if shares:
+        fullest = max(shares, key=lambda name: shares[name])
+        text += f", {shares[fullest]:.0%} of the state memory of {fullest}"
+    deleted = sum(each["deleted"] or 0 for each in state.values())
+    missing = sorted({name for each in state.values() for name in each["missing"] or ()})
+    if deleted and missing:
+        text += f", {deleted:,} marks of deleted keys, which wait up to an hour for {', '.join(missing)}"
+    late = max(state, key=lambda name: state[name].get("reminder_delay") or 0.0)
+    delay = state[late].get("reminder_delay") or 0.0
+    if delay >= _LATE:
+        text += f", a reminder on {late} has been due for {delay:.0f} s"
+    return text
+
+
+def _load_rows(load: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
+    return [
+        (
+            row["service"],
+            f"{row['calls']:,}",
+            row["action"],
+            row["reason"],
+            row["subject"],
+            ", ".join(sorted(row["on"])),
+        )
+        for row in load
+    ]
+
+
+def _describe_storage(storages: Mapping[str, Mapping[str, Any]]) -> str:
+    """Return the database of durable keys with the means of its saves, and the nodes that it does not answer."""
+    text = "storage: " + " and ".join(sorted({f"{one['kind']} {one['id']}" for one in storages.values()}))
+    batches, keys, seconds = (
+        sum(one["statements"]["save"][what] for one in storages.values()) for what in ("batches", "keys", "seconds")
+    )
+    if batches:
+        text += f", a save has {keys / batches:.1f} keys and takes {format_duration(seconds / batches)}"
+    if refused := sum(one["refused_saves"] for one in storages.values()):
+        text += f", {refused:,} refused"
+    if failing := [name for name, one in storages.items() if one["failure"]]:
+        text += f", does not answer {', '.join(failing)}"
+    return text
+
+
+def _gauge_rows(gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list[tuple[str, ...]]:
+    return [
+        (service, ", ".join(f"{sum(on.values()):,.15g} {name.replace('_', ' ')}" for name, on in values.items()))
+        for service, values in gauges.items()
+    ]
+
+
+def _top_rows(handlers: Sequence[dict[str, Any]]) -> list[tuple[str, ...]]:
+    return [
+        (
+            f"{row['ns']}.{row['cmd']}", f"{row['rate']:.1f}", format_duration(row["p50"]),
+            format_duration(row["p99"]), str(row["failed"]), str(row["cancelled"]), str(row["retried"]),
+            ", ".join(sorted(row["on"])),
+        )
+        for row in handlers
+    ]  # fmt: skip

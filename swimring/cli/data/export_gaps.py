@@ -1,0 +1,103 @@
+"""What a file of ``swimring state export`` does not capture: work that goes on, and what its version cannot hold."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
+
+from swimring.cli.common.key_lines import count_keys, key_to_line
+from swimring.codec import decode
+from swimring.errors import CallError
+from swimring.state import read_reminders
+
+from .state_file import VERSION, End, Entry, Header, RecordsLine
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from .state_file import Line
+
+_NAMED: Final = 20
+
+
+class ExportGaps:
+    """Counts the gaps in the lines of exports.
+
+    Attributes:
+        written: the keys of the current service that the file has.
+    """
+
+    def __init__(self, *, is_first_version: bool) -> None:
+        self._is_first_version = is_first_version
+        self._service = ""
+        self.written = self._in_progress = self._shortened = self._left_out = 0
+        self._named: list[str] = []
+        """The first of the keys that are left out."""
+
+    def take(self, line: Line, *, now: float) -> Line | None:
+        """Return what the file gets for ``line``, if anything; raises as `to_first_version`."""
+        written = to_first_version(line) if self._is_first_version else line
+        match line:
+            case Header():
+                self._service, self.written = line.service, 0
+            case Entry() if written is None:
+                self._left_out += 1
+                if self._left_out <= _NAMED:
+                    self._named.append(f"{key_to_line(line.key)} of {self._service}")
+            case Entry():
+                self.written += 1
+                self._in_progress += is_in_progress(line, now=now)
+                self._shortened += written != line
+            case End():
+                return End(keys=self.written)
+        return written
+
+    def warnings(self) -> Iterator[str]:
+        """Yield a sentence for each kind of gap."""
+        if count := self._left_out:
+            lacks = f"format version 1 leaves out the starts of runs that wait in {count_keys(count)} without a state"
+            yield f"{lacks}: {', '.join(self._named)}{', ...' * (count > _NAMED)}"
+        if count := self._shortened:
+            lacks = f"format version 1 leaves out the receipts and notes of {count_keys(count)}"
+            yield f"{lacks}. After an import, a call that is repeated may count again"
+        if count := self._in_progress:
+            found = f"{count_keys(count)} had runs or reminders in progress, and an export is no snapshot"
+            yield f"{found}. To move to another storage, use `swimring state copy`"
+
+
+def is_in_progress(entry: Entry, *, now: float) -> bool:
+    """Return whether the key is a run that has not ended, or has a reminder that is due or has begun.
+
+    Such work changes other keys by itself, so the lines of an export may come from before and after one of its calls.
+    A run that sleeps counts, too: it may have made a call a moment ago.
+    """
+    if not entry.state:  # its starts go on by themselves
+        return True
+    if any(one.will_run and (one.attempt or one.due <= now) for one in read_reminders(entry.reminders, now=0.0)):
+        return True
+    match decode(entry.state):
+        case {"workflow": str(workflow), "status": "running", "token": str()}:
+            return bool(workflow)
+    return False
+
+
+def to_first_version(line: Line) -> Line | None:
+    """Return a line as every release reads it, without what makes repeated calls count once; None if nothing is left.
+
+    Raises:
+        CallError: the key has records, without which its state would be wrong.
+    """
+    if isinstance(line, Entry | RecordsLine) and line.records:
+        raise CallError(f"key {key_to_line(line.key)} has records, which format version {VERSION} cannot hold")
+    match line:
+        case Header():
+            return replace(line, version=VERSION)
+        case RecordsLine() | Entry(state=b""):
+            return None
+        case Entry():
+            stored = read_reminders(line.reminders, now=0.0)
+            if line.answers is None and not any(one.began is not None or one.notes for one in stored):
+                return line
+            plain = [replace(one, began=None, notes=b"", has_changed=False).to_wire(now=0.0) for one in stored]
+            return replace(line, reminders=plain, receipts=0, answers=None)
+    return line

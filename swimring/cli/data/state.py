@@ -1,0 +1,521 @@
+"""``swimring state``: list, show, delete, export and import the states that a cluster keeps for keys."""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import shutil
+import sys
+import tempfile
+import zlib
+from collections import Counter
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import replace as with_fields
+from functools import partial
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
+
+import anyio
+from cyclopts import Parameter
+
+from swimring._internal.text_files import expand_home
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.cli.common.client import run_with_client
+from swimring.cli.common.completers import ServiceName
+from swimring.cli.common.key_lines import count_keys, key_of_line, key_to_json, key_to_line
+from swimring.cli.common.output import encodes_all, print_json, print_text, report, show_progress
+from swimring.cli.entrypoint import FAILED
+from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NoSuchHandler
+from swimring.identity import key_bytes
+from swimring.net import SystemHost
+from swimring.service import builtin_api
+from swimring.service import list_keys as list_pages
+
+from .export_gaps import ExportGaps
+from .state_client import StateClient
+from .state_file import (
+    MAX_LINE,
+    VERSION,
+    WITH_RECORDS,
+    DamagedLine,
+    End,
+    Entry,
+    Header,
+    RecordsLine,
+    read_line,
+    to_document,
+)
+from .state_records import ExportedKey, ImportedKey, read_key
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+    from typing import TextIO
+
+    from swimring.client import Mesh
+
+    from .state_file import Line
+
+T = TypeVar("T")
+
+Prefix = Annotated[str, Parameter(help="Leave out keys that do not begin with it.")]
+KeyArgument = Annotated[str, Parameter(help="The key, as `list` prints it.")]
+InHex = Annotated[bool, Parameter(name="--hex", negative="", help="The key is in hexadecimal.")]
+
+_AT_ONCE: Final = 64
+"""Keys that an export or import asks for at the same time."""
+_SHOWN_ERRORS: Final = 20
+_IN_MEMORY: Final = 16 * 1024 * 1024
+
+
+def list_keys(
+    service: ServiceName, /, *, prefix: Prefix = "", client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False
+) -> None:
+    """Print the keys of a service that have a state, a line for each. ``--within`` bounds the wait for each page."""
+
+    async def show(mesh: Mesh) -> None:
+        keys = _keys(StateClient(mesh, within=client.within), service, prefix)
+        if as_json:
+            print_json([key_to_json(key) async for key in keys])
+            return
+        only_ascii = not encodes_all()
+        async for key in keys:
+            print_text(key_to_line(key, only_ascii=only_ascii))
+
+    run_with_client(show, client, service=service, endless=True)
+
+
+def show(
+    service: ServiceName,
+    key: KeyArgument,
+    /,
+    *,
+    in_hex: InHex = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,  # noqa: ARG001 - every command has it; this one prints nothing else
+) -> None:
+    """Print the state and the reminders of a key as of its last checkpoint, and its last records.
+
+    Raises:
+        CallError: the key has no state, and no start of a run waits in it.
+    """
+    raw = key_of_argument(key, in_hex=in_hex)
+
+    async def print_entry(mesh: Mesh) -> None:
+        ask = StateClient(mesh, within=client.within)
+        if (found := await read_key(ask, service, raw)) is None:
+            raise CallError(f"this key of {service} has no state", key=key)
+        entry, mark = found
+        document = to_document(with_fields(entry, answers=None))
+        for name, last_id in mark.last_ids.items():
+            records = await builtin_api.send(
+                ask, builtin_api.last_records, service, raw, mark=mark.to_wire(), last_of=name
+            )
+            line = to_document(RecordsLine(key=raw, records=[list(one) for one in records], receipts=[]))
+            last = [{"id": id_, "value": value} for _, id_, value in line.get("records", ())]
+            document.setdefault("records", {})[name] = {"last_id": last_id, "last": last}
+        print_json(document)
+
+    run_with_client(print_entry, client, service=service, endless=True)
+
+
+def delete(
+    service: ServiceName,
+    key: KeyArgument,
+    /,
+    *,
+    in_hex: InHex = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """Delete the state, the reminders and the records of a key."""
+    nothing = Entry(key=key_of_argument(key, in_hex=in_hex), state=b"", reminders=[])
+
+    async def delete_entry(mesh: Mesh) -> None:
+        existed = await _write(StateClient(mesh, within=client.within), service, nothing, None, replace=True)
+        if as_json:
+            print_json({"key": key, "deleted": existed})
+        else:
+            print_text(f"deleted {key}" if existed else f"{key} has no state")
+
+    run_with_client(delete_entry, client, service=service, endless=True)
+
+
+def export(
+    service: ServiceName,
+    /,
+    *more: Annotated[ServiceName, Parameter(help="Further services, whose states follow in this order.")],
+    prefix: Prefix = "",
+    format_version: Annotated[
+        Literal[1] | None,
+        Parameter(help="Write one line for each key, which all releases read. It leaves out receipts and notes."),
+    ] = None,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,  # noqa: ARG001 - as for `show`
+) -> None:
+    """Print the states of services as JSON Lines. ``--within`` bounds the wait for each key and page."""
+    gaps = ExportGaps(is_first_version=format_version is not None)
+
+    def write(output: _Output, line: Line) -> None:
+        if (written := gaps.take(line, now=SystemHost().wall_ms() / 1000)) is not None:
+            output.write(written)
+
+    async def print_all(mesh: Mesh) -> None:
+        for name in more:  # before any output, which would look complete without the later services
+            check_offered(mesh, name)
+        ask = StateClient(mesh, within=client.within)
+        for name in dict.fromkeys((service, *more)):
+            with closing(_Output()) as output:
+                await read_service(ask, name, partial(write, output), prefix=prefix)
+            sys.stdout.flush()
+            report(f"exported {count_keys(gaps.written)} of {name}")
+
+    run_with_client(print_all, client, service=service, endless=True)
+    for warning in gaps.warnings():
+        report(f"swimring: warning: {warning}")
+
+
+async def read_service(ask: StateClient, service: str, take: Callable[[Line], None], *, prefix: str) -> None:
+    """Pass the lines of an export of one service to ``take``.
+
+    The header has the version `WITH_RECORDS` if a key may have any.
+    """
+    count = 0
+    batch: list[bytes] = []
+
+    async def read_batch() -> None:
+        nonlocal count
+        with ExitStack() as stack:
+            exported = [stack.enter_context(closing(ExportedKey(key))) for key in batch]
+            await _each(lambda one: one.read(ask, service, with_receipts=may_have_records), exported)
+            for one in exported:
+                if one.entry is not None and one.entry.records is not None and not may_have_records:
+                    raise CallError(f"the export is not complete: {service} has got its first records; repeat it")
+                for line in one.lines():
+                    take(line)
+                count += one.entry is not None  # else it was deleted since the listing
+        batch.clear()
+        show_progress(f"{count:,} keys")
+
+    keys = _keys(ask, service, prefix, with_starts=True)
+    key = await anext(keys, None)  # before any output, since it fails for a service that does not exist
+    try:
+        may_have_records = await builtin_api.send(ask, builtin_api.has_records, service)
+    except NoSuchHandler:  # other members may be updated already
+        may_have_records = True
+    take(Header(service=service, version=WITH_RECORDS if may_have_records else VERSION))
+    while key is not None:
+        batch.append(key_bytes(key))
+        if len(batch) == _AT_ONCE:
+            await read_batch()
+        key = await anext(keys, None)
+    await read_batch()
+    take(End(keys=count))
+    show_progress("")
+
+
+def import_states(
+    file: Annotated[
+        str, Parameter(allow_leading_hyphen=True, help="The output of `swimring state export`, or - for stdin.")
+    ],
+    /,
+    *,
+    service: Annotated[str | None, Parameter(help="The service to fill. Default: the one in the file.")] = None,
+    replace: Annotated[bool, Parameter(negative="", help="Replace the states of keys that exist.")] = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Give keys the states in a file, and return the exit status. Each line that cannot be imported is reported.
+
+    Raises:
+        ConfigError: the file cannot be read, or is no export of a version that this release reads.
+    """
+    with read_export(file) as (first, lines):
+        run = _Import(file, first, service=service, replace=replace, within=client.within)
+        run_with_client(lambda mesh: run.read(mesh, lines), client, service=service or first.service, endless=True)
+    counts = {name: run.counts[name] for name in ("imported", "skipped", "errors")}
+    if as_json:
+        print_json(counts)
+    else:
+        show_progress("")
+        hint = " (--replace replaces them)" if counts["skipped"] else ""
+        imported, skipped, errors = counts.values()
+        print_text(f"imported {count_keys(imported)}, skipped {skipped:,} that exist{hint}, errors: {errors:,}")
+    return FAILED if counts["errors"] else 0
+
+
+class _Import:
+    """Writes the lines of a file in batches. Several exports may follow each other."""
+
+    def __init__(self, file: str, header: Header, *, service: str | None, replace: bool, within: float) -> None:
+        self.counts = Counter[str]()
+        self._file = file
+        self._chosen = service
+        self._service = service or header.service
+        self._replace = replace
+        self._within = within
+        self._batch: dict[bytes, tuple[int, Entry, ImportedKey | None]] = {}
+        self._records: ImportedKey | None = None
+        """The records whose key has not had its own line yet."""
+        self._in_export: int | None = 0
+        """Lines since the last header; None behind the end of its export."""
+        self._lacks_header = False
+        """Whether the line in the place of a header was damaged, so that the service of the next keys is unknown."""
+
+    async def read(self, mesh: Mesh, lines: Iterator[tuple[int, Line | DamagedLine]]) -> None:
+        number = 1
+        check_offered(mesh, self._service)
+        for number, line in lines:
+            key = line.key if isinstance(line, Entry | RecordsLine) else None
+            if key is None or key in self._batch or len(self._batch) == _AT_ONCE:
+                await self._write_batch(mesh)  # so the lines of one key, and the errors, keep their order
+            if self._records is not None and self._records.key != key and not isinstance(line, DamagedLine):
+                await self._drop_records()
+            await self._take(mesh, number, line)
+        await self._write_batch(mesh)
+        await self._drop_records()
+        self._check_ended(number)
+
+    async def _take(self, mesh: Mesh, number: int, line: Line | DamagedLine) -> None:
+        match line:
+            case Header():
+                self._check_ended(number)
+                self._service, self._in_export = self._chosen or line.service, 0
+                self._lacks_header = False
+                check_offered(mesh, self._service)
+                return
+            case End():
+                if (found := self._in_export or 0) < line.keys and not self._lacks_header:
+                    self._fail(number, f"the export had {line.keys:,} keys, and the file has {found:,} of them")
+                self._in_export = None
+                return
+            case Entry() if self._lacks_header:
+                self._fail(number, "its service is unknown, because the header of its export is damaged")
+            case RecordsLine():
+                if not self._lacks_header:
+                    await self._add_records(mesh, number, line)
+                return
+            case Entry():
+                self._add_entry(mesh, number, line)
+            case DamagedLine():
+                self._fail(number, str(line))
+                self._lacks_header |= self._in_export is None
+        if self._in_export is not None:
+            self._in_export += 1
+
+    def _new_records(self, mesh: Mesh, number: int, key: bytes) -> ImportedKey:
+        return ImportedKey(StateClient(mesh, within=self._within), self._service, key, number, replace=self._replace)
+
+    async def _add_records(self, mesh: Mesh, number: int, line: RecordsLine) -> None:
+        self._records = self._records or self._new_records(mesh, number, line.key)
+        if self._records.add(line):
+            with _stopping_at(number):
+                await self._records.store()
+
+    def _add_entry(self, mesh: Mesh, number: int, entry: Entry) -> None:
+        records, self._records = self._records, None
+        if records is None and (entry.records is not None or entry.answers is not None):
+            records = self._new_records(mesh, number, entry.key)
+        self._batch[entry.key] = number, entry, records
+
+    async def _drop_records(self) -> None:
+        if (records := self._records) is not None:
+            self._records = None
+            self._fail(records.number, "the line of the key is missing behind these records")
+            with _stopping_at(records.number):
+                await records.abandon()
+
+    def _check_ended(self, number: int) -> None:
+        if self._in_export is not None:
+            self._fail(number, 'the export is cut off: its last line, {"exported": N}, is missing')
+
+    async def _write_batch(self, mesh: Mesh) -> None:
+        async def write(line: tuple[int, Entry, ImportedKey | None]) -> None:
+            number, entry, records = line
+            with _stopping_at(number):
+                if not await self._write_key(mesh, number, entry, records) and records is not None:
+                    await records.abandon()
+
+        await _each(write, list(self._batch.values()))
+        self._batch.clear()
+        show_progress(f"{self.counts.total():,} lines")
+
+    async def _write_key(self, mesh: Mesh, number: int, entry: Entry, records: ImportedKey | None) -> bool:
+        """Write and count one key; return whether it was imported."""
+        ask = StateClient(mesh, within=self._within)
+        try:
+            staged = None if records is None else await records.finish(entry)
+            if not entry.state:
+                existed = False
+                await builtin_api.send(ask, builtin_api.add_starts, self._service, entry.key, starts=entry.reminders)
+            elif records is not None and staged is None:
+                existed = True
+            else:
+                existed = await _write(ask, self._service, entry, staged, replace=self._replace)
+        except (InvalidRequest, LocalProtocolError) as error:  # the second: it is too large to be sent
+            self._fail(number, error.reason if isinstance(error, InvalidRequest) else str(error))
+            return False
+        is_skipped = existed and not self._replace
+        self.counts["skipped" if is_skipped else "imported"] += 1
+        return not is_skipped
+
+    def _fail(self, number: int, reason: str) -> None:
+        self.counts["errors"] += 1
+        if self.counts["errors"] <= _SHOWN_ERRORS:
+            report(f"swimring: {self._file}, line {number}: {reason}")
+
+
+# ------------------------------------------------------------------------------------------------------------ the calls
+
+
+@contextmanager
+def _stopping_at(number: int) -> Iterator[None]:
+    try:
+        yield
+    except CallError as error:
+        error.reason = f"the import stopped at line {number}, and can be repeated: {error.reason}"
+        raise
+
+
+def check_offered(mesh: Mesh, service: str) -> None:
+    """Raise `ConfigError` unless a member offers ``service``."""
+    if service not in mesh.services:
+        raise ConfigError("service", service, f"the cluster has: {', '.join(mesh.services) or 'none'}")
+
+
+def key_of_argument(key: str, *, in_hex: bool = False) -> bytes:
+    """Return the key that an argument names; raises `ConfigError`."""
+    try:
+        return key_bytes(bytes.fromhex(key)) if in_hex else key_of_line(key)
+    except ValueError:
+        raise ConfigError("key", key, "with --hex, pairs of hexadecimal digits") from None
+
+
+def _keys(ask: StateClient, service: str, prefix: str, *, with_starts: bool = False) -> AsyncIterator[str | bytes]:
+    """Iterate over the keys of a service, also while its storage can only be read."""
+    flags = {"may_lag": True, "with_starts": True} if with_starts else {"may_lag": True}
+    return list_pages(lambda message, **_: ask(message | flags), service, prefix=prefix)
+
+
+async def _write(
+    ask: StateClient, service: str, entry: Entry, staged: builtin_api.Staged | None, *, replace: bool
+) -> bool:
+    command = builtin_api.write_state
+    if staged is None:  # release 0.3 refuses the field, even if it is null
+        return await builtin_api.send(
+            ask, command, service, entry.key, state=entry.state, reminders=entry.reminders, replace=replace
+        )
+    return await builtin_api.send(
+        ask, command, service, entry.key, state=entry.state, reminders=entry.reminders, replace=replace, staged=staged
+    )
+
+
+async def _each(call: Callable[[Any], Awaitable[T]], items: Sequence[Any]) -> list[T]:
+    """Call for all items at once, and return the results in their order; or raise the first error, without a group."""
+    results: dict[int, T] = {}
+    errors: dict[int, CallError | PermissionError] = {}
+
+    async def one(index: int) -> None:
+        try:
+            results[index] = await call(items[index])
+        except (CallError, PermissionError) as error:  # the second is a refusal by an access file
+            errors[index] = error
+
+    async with anyio.create_task_group() as tasks:
+        for index in range(len(items)):
+            tasks.start_soon(one, index)
+    if errors:
+        raise errors[min(errors)]
+    return [results[index] for index in range(len(items))]
+
+
+# ---------------------------------------------------------------------------------------------------- files and streams
+
+
+class _Output:
+    """Prints the export of one service. Its header waits, with the lines behind it, until its version is known."""
+
+    def __init__(self) -> None:
+        self._header: Header | None = None
+        self._waiting = tempfile.SpooledTemporaryFile(_IN_MEMORY, mode="w+")  # noqa: SIM115 - see `close`
+
+    def close(self) -> None:
+        self._waiting.close()
+
+    def write(self, line: Line) -> None:
+        if isinstance(line, Header) and line.version == WITH_RECORDS:
+            self._header = line
+            return
+        if self._header is not None:
+            if isinstance(line, Entry) and line.records is None and line.answers is None:
+                self._waiting.write(_to_text(line))
+                return
+            header, self._header = self._header, None
+            sys.stdout.write(_to_text(with_fields(header, version=VERSION) if isinstance(line, End) else header))
+            self._waiting.seek(0)
+            shutil.copyfileobj(self._waiting, sys.stdout)
+        sys.stdout.write(_to_text(line))
+
+
+def _to_text(line: Line) -> str:
+    # In ASCII, which passes every locale, shell and terminal unchanged.
+    return f"{json.dumps(to_document(line))}\n"
+
+
+@contextmanager
+def read_export(file: str) -> Iterator[tuple[Header, Iterator[tuple[int, Line | DamagedLine]]]]:
+    """Open an export. The block gets its first line, and the further ones with their numbers.
+
+    Raises:
+        ConfigError: the file cannot be read, or is no export of a version that this release reads.
+    """
+    with _open_text(file) as text:
+        lines = _read_lines(text)
+        number, first = next(lines, (1, DamagedLine("the file is empty")))
+        if not isinstance(first, Header):
+            why = first if isinstance(first, DamagedLine) else "the header of an export is missing"
+            raise ConfigError("file", file, f"the output of `swimring state export`; line {number}: {why}")
+        yield first, lines
+
+
+@contextmanager
+def _open_text(file: str) -> Iterator[TextIO]:
+    """Open a file that may be compressed with gzip, and be in UTF-16, as PowerShell writes it."""
+    with ExitStack() as stack:
+        try:
+            raw: Any = (
+                sys.stdin.buffer if file == "-" else stack.enter_context(expand_home(file, setting="file").open("rb"))
+            )
+            if raw.peek(2).startswith(b"\x1f\x8b"):
+                raw = stack.enter_context(gzip.open(raw))
+            is_wide = raw.peek(2).startswith((b"\xff\xfe", b"\xfe\xff"))
+        except (OSError, EOFError, zlib.error) as error:
+            reason = (getattr(error, "strerror", None) or str(error)).lower()
+            raise ConfigError("file", file, f"a file that can be read; this one: {reason}") from error
+        # Bytes that are no UTF-8 become surrogates, so that only their line is damaged.
+        yield io.TextIOWrapper(raw, *(("utf-16", "surrogatepass") if is_wide else ("utf-8", "surrogateescape")))
+
+
+def _read_lines(text: TextIO) -> Iterator[tuple[int, Line | DamagedLine]]:
+    """Yield each line that is not empty, with its number."""
+    number = 0
+    try:
+        while line := text.readline(MAX_LINE):
+            number += 1
+            if len(line) == MAX_LINE and not line.endswith("\n"):
+                while line and not line.endswith("\n"):
+                    line = text.readline(MAX_LINE)
+                yield number, DamagedLine(f"it has more than {MAX_LINE:,} characters")
+            elif line := line.lstrip("\ufeff").strip():
+                yield number, _read_or_damaged(line)
+    except (OSError, EOFError, UnicodeError, zlib.error) as error:
+        yield number + 1, DamagedLine(f"the rest of the file cannot be read: {error}")
+
+
+def _read_or_damaged(line: str) -> Line | DamagedLine:
+    try:
+        line.encode()
+        return read_line(line)
+    except UnicodeEncodeError:
+        return DamagedLine("it is not in UTF-8, or has half of a surrogate pair")
+    except DamagedLine as error:
+        return error

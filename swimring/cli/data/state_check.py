@@ -1,0 +1,261 @@
+"""``swimring state check``: try the stored values of a cluster with the classes of a program, before it is deployed."""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any, Final
+
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
+from swimring.cli.common.client import run_with_client
+from swimring.cli.common.importer import load_services
+from swimring.cli.common.key_lines import count_keys, key_to_line
+from swimring.cli.common.output import print_json, print_text, report
+from swimring.cli.entrypoint import FAILED
+from swimring.codec import collecting_warnings, decode, tolerating
+from swimring.errors import ConfigError, HandlerFailed, InvalidResult, SwimringError
+from swimring.mux import decode_failure
+from swimring.recipes import Workflows
+from swimring.recipes.workflows.run_state import RunState
+from swimring.service import Endpoint
+from swimring.state import LINK, MAX_STATE_BYTES, STORED_ERROR, read_reminders
+
+from .state import Prefix, read_export, read_service
+from .state_client import StateClient
+from .state_file import DamagedLine, End, Entry, Header, RecordsLine
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Iterator
+    from contextlib import AbstractContextManager
+
+    from swimring.client import Mesh
+    from swimring.service import OwnedKeys, Service
+
+    from .state_file import Line
+
+_SHOWN: Final = 20
+_LISTED_IN_JSON: Final = 1_000
+
+
+def check(
+    app: Target,
+    file: Annotated[
+        str | None,
+        Parameter(help="The output of `swimring state export`, or - for stdin. Default: read the running cluster."),
+    ] = None,
+    /,
+    *,
+    prefix: Prefix = "",
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Read each stored value with the classes of a program, and write it again in memory. Return the exit status.
+
+    Raises:
+        ConfigError: the file is no export, or the cluster has none of the program's services with state.
+    """
+    services = load_services(app)
+    trial = _Trial(services, prefix.encode(errors="surrogateescape"))
+    with_state = [service.name for service in services if len(service.owned)]
+
+    async def read_cluster(mesh: Mesh) -> None:
+        if with_state and set(with_state).isdisjoint(mesh.services):
+            allowed = f"a program with a service of the cluster, which has: {', '.join(mesh.services) or 'none'}"
+            raise ConfigError("app", app, allowed)
+        for name in (service.name for service in services):
+            if name in mesh.services:  # also one without own_keys, which may have had them
+                await read_service(StateClient(mesh, within=client.within), name, trial.take, prefix=prefix)
+            elif name in with_state:
+                report(f"swimring: {name} is not checked, because no member offers it")
+
+    if file is None:
+        run_with_client(read_cluster, client, service=next(iter(with_state), None), endless=True)
+    else:
+        with read_export(file) as (header, lines):
+            trial.take(header)
+            for number, line in lines:
+                trial.take(line, f"{file}, line {number}: ")
+        trial.check_ended(f"{file}: ")
+    if as_json:
+        listed = {"between_attempts": trial.repeated} if trial.repeated else {}
+        listed |= {"warnings": [*trial.warnings]} if trial.warnings else {}
+        print_json(
+            {"checked": trial.checked, "problems": trial.problems, "more": trial.count - len(trial.problems)} | listed
+        )
+    else:
+        for problem in (*trial.problems[:_SHOWN], *trial.warnings):
+            report(f"swimring: {problem}")
+        for place in trial.repeated[:_SHOWN]:
+            report(f"swimring: between attempts: {place}")
+        if trial.repeated_count:
+            advice = "if this deploy changes the fields of an argument of their calls, let them end first"
+            report(f"swimring: reminders and steps between attempts: {trial.repeated_count:,}; {advice}")
+        print_text(f"checked {count_keys(trial.checked)}, problems: {trial.count:,}")
+    return FAILED if trial.count else 0
+
+
+class _Trial:
+    """Tries the lines of exports with the services of a program.
+
+    Attributes:
+        checked: the number of keys that it has tried.
+        count: the number of problems.
+        problems: the first of them, each with its place.
+        warnings: what is no problem of a value, but matters for the roll; each once.
+        repeated_count: the number of reminders and steps that have begun, and so may repeat their calls. No problem.
+        repeated: the places of the first of them.
+    """
+
+    def __init__(self, services: Iterable[Service], prefix: bytes) -> None:
+        self.checked = self.count = self.repeated_count = 0
+        self.repeated: list[str] = []
+        self.problems: list[str] = []
+        self.warnings: dict[str, None] = {}
+        self._services = {service.name: service for service in services}
+        self._prefix = prefix
+        self._service: Service | None = None
+        self._lines: int | None = None
+        """Keys and damaged lines since the last header; None outside an export."""
+        self._records: dict[str, dict[Any, Any]] = {}
+        """The names of the records before the line of the next key; with the values by id, if a check needs them."""
+
+    def take(self, line: Line | DamagedLine, place: str = "") -> None:
+        """Try one line. ``place`` precedes the texts of its problems."""
+        match line:
+            case Header():
+                self.check_ended(place)
+                self._service, self._lines = self._services.get(line.service), 0
+                if self._service is None:
+                    self._add(f"{place}the program has no service {line.service}")
+                return
+            case RecordsLine():
+                if self._service is not None and line.key.startswith(self._prefix):
+                    self._try_records(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+                return
+            case End():
+                if (found := self._lines or 0) < line.keys:
+                    self._add(f"{place}the export had {line.keys:,} keys, and the file has {found:,} of them")
+                self._service = self._lines = None
+            case DamagedLine():
+                self._add(f"{place}{line}")
+            case Entry() if self._lines is None:
+                self._add(f"{place}the header of its export is missing")
+            case Entry() if self._service is not None and line.key.startswith(self._prefix):
+                self.checked += 1
+                self._try_key(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+        self._records = {}
+        if self._lines is not None:
+            self._lines += 1
+
+    def check_ended(self, place: str) -> None:
+        """Check that the last export was whole."""
+        if self._lines is not None:
+            self._add(f'{place}an export is cut off: its last line, {{"exported": N}}, is missing')
+
+    def _try_key(self, service: Service, entry: Entry, place: str) -> None:
+        owned = service.owned.find(entry.key)
+        if owned is None:
+            self._add(f"{place}: the program has no own_keys for this key")
+            return
+        if entry.state:  # else the key is deleted, and has only starts
+            self._try_state(service, owned, entry, place)
+        self._try_reminders(service, owned, entry, place)
+
+    def _try_state(self, service: Service, owned: OwnedKeys[Any], entry: Entry, place: str) -> None:
+        with self._trying(place):
+            state, unknown = owned.load(entry.state)
+            if (size := len(owned.dump(state, unknown))) > MAX_STATE_BYTES:
+                self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
+            for pending in state.pending.values() if isinstance(state, RunState) else ():
+                if pending.tries:
+                    self._add_repeated(f"{place}, {pending.title}")
+            if owned.indexes is not None:
+                problems, warnings = owned.indexes.check_upgrades(lambda: owned.form.load(entry.state))
+                for problem in problems:
+                    self._add(f"{place}: {problem}")
+                self.warnings |= dict.fromkeys(f"{service.name}: {warning}" for warning in warnings)
+            for function in owned.checks:
+                function(state)
+            with _as_in_a_call():
+                for with_records in owned.record_checks:
+                    with_records(entry.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
+        for name in sorted(self._records.keys() - owned.record_kinds.keys()):
+            self._add(f"{place}: the program does not declare its records {name}")
+
+    def _try_reminders(self, service: Service, owned: OwnedKeys[Any], entry: Entry, place: str) -> None:
+        for reminder in read_reminders(entry.reminders, now=0.0):
+            its_place = f"{place}, reminder {reminder.name} {reminder.id}".rstrip()
+            if reminder.attempt and not isinstance(service, Workflows):  # the reminder of a run makes no calls itself
+                self._add_repeated(its_place)
+            with self._trying(its_place):
+                if owned.reminder_handler(reminder.name) is None:
+                    raise SwimringError("the program has no handler for it")
+                data = owned.load_reminder_data(reminder.name, reminder.data)
+                owned.dump_reminder_data(reminder.name, data, has_id=False)
+                if reminder.name in owned.reminder_checks:
+                    with _as_in_a_call():
+                        owned.reminder_checks[reminder.name](data)
+
+    def _try_records(self, service: Service, line: RecordsLine, place: str) -> None:
+        owned = service.owned.find(line.key)
+        for name, id_, value in line.records:
+            loaded = self._records.setdefault(name, {})
+            if owned is not None and name in owned.record_kinds:
+                with self._trying(f"{place}, record {id_!r} of {name}"):
+                    form = owned.record_kinds[name].form
+                    record, unknown = form.restore(value)
+                    form.dump(record, unknown)
+                    if owned.record_checks:
+                        loaded[id_] = record
+        for _, answer, _ in line.receipts:
+            with self._trying(f"{place}, receipt"):
+                _try_answer(service, answer)
+
+    @contextmanager
+    def _trying(self, place: str) -> Iterator[None]:
+        """Note the error and the warnings of a block. A value may break a newer constraint, since it still opens."""
+        with collecting_warnings() as warnings, tolerating(lambda _marks: True):
+            try:
+                yield
+            except Exception as error:  # noqa: BLE001 - constructors and checks are code of the program
+                self._add(f"{place}: {error if isinstance(error, SwimringError) else repr(error)}")
+        for warning in dict.fromkeys(warnings):  # a state may have thousands of objects of one class
+            self._add(f"{place}: {warning}")
+
+    def _add_repeated(self, place: str) -> None:
+        self.repeated_count += 1
+        if self.repeated_count <= _LISTED_IN_JSON:
+            self.repeated.append(place)
+
+    def _add(self, problem: str) -> None:
+        self.count += 1
+        if self.count <= _LISTED_IN_JSON:
+            self.problems.append(problem)
+
+
+def _as_in_a_call() -> AbstractContextManager[None]:
+    """Enforce constraints again, for stored values that become the arguments of a call."""
+    return tolerating(lambda _marks: False)
+
+
+def _try_answer(service: Service, answer: bytes) -> None:
+    """Read the stored answer of a call as its repetition would. It names no handler, so any with ``once`` may fit."""
+    if answer.startswith(LINK):  # it stands for an answer with a receipt of its own
+        return
+    if answer.startswith(STORED_ERROR):
+        failed = decode_failure(answer.removeprefix(STORED_ERROR))
+        if isinstance(failed, HandlerFailed) and failed.declared and service.errors.rebuild(failed) is failed:
+            raise SwimringError(f"the program cannot create the stored error {failed.declared[0]}")
+        return
+    refusals = []
+    for endpoint in service.endpoints:
+        if endpoint.once and isinstance(endpoint, Endpoint):
+            try:
+                endpoint.load_result(decode(answer))
+            except InvalidResult as error:
+                refusals.append(error.reason)
+            else:
+                return
+    reasons = "; ".join(refusals) or "there is none"
+    raise SwimringError(f"the stored result fits no handler with once=True: {reasons:.1000}")

@@ -1,0 +1,210 @@
+"""The records and receipts of one key in ``swimring state export`` and ``import``: its lines before the key's own."""
+
+from __future__ import annotations
+
+import tempfile
+from collections import Counter
+from dataclasses import replace
+from typing import IO, TYPE_CHECKING, Any, Final
+
+from swimring.cli.common.key_lines import key_to_line
+from swimring.codec import decode, encode
+from swimring.errors import CallError, InvalidRequest, LocalProtocolError, NoSuchHandler
+from swimring.service import builtin_api
+from swimring.state import Mark, read_mark, read_reminders, split_mark
+
+from .state_file import Entry, RecordsLine, RecordsSummary
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_ATTEMPTS: Final = 5
+_IN_MEMORY: Final = 1024 * 1024
+_AT_ONCE: Final = 256 * 1024
+"""Bytes of records in one command. With the largest record behind them, they fit into a message."""
+_ITEM_BYTES: Final = 256
+"""What an item counts for besides its value, so that a command has at most a thousand."""
+
+
+async def read_key(ask: builtin_api.Ask, service: str, key: bytes) -> tuple[Entry, Mark] | None:
+    """Return the line of a key without its records, and the mark of those; None if the key has no state.
+
+    Raises:
+        CallError: as ``ask``; or the key has records, and a node that cannot read them.
+    """
+    try:
+        found = await builtin_api.send(ask, builtin_api.read_key, service, key)
+        # Only deleted keys need the field, which release 0.4 refuses.
+        found = found or await builtin_api.send(ask, builtin_api.read_key, service, key, with_starts=True)
+    except NoSuchHandler as error:
+        if (stored := await builtin_api.send(ask, builtin_api.read_state, service, key)) is None:
+            return None
+        reminders, mark = split_mark(read_reminders(stored.reminders, now=0.0))
+        if mark is not None and mark.life:
+            raise CallError(f"key {key_to_line(key)} has records, and {error.reason}") from error
+        return Entry(key=key, state=stored.state, reminders=[one.to_wire(now=0.0) for one in reminders]), Mark()
+    if found is None:
+        return None
+    mark = read_mark(found.mark)
+    answers = found.answers if mark.receipts else None
+    return Entry(key=key, state=found.state, reminders=found.reminders, answers=answers), mark
+
+
+class ExportedKey:
+    """The lines of one key. Those of its records wait in a temporary file until they are known to fit its state."""
+
+    def __init__(self, key: bytes) -> None:
+        self._key = key
+        self.entry: Entry | None = None
+        """The line of the key; None if it has no state."""
+        self._file: IO[bytes] | None = None
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        if self._file is not None:
+            self._file.close()
+            self._file = None
+
+    async def read(self, ask: builtin_api.Ask, service: str, *, with_receipts: bool) -> None:
+        """Read the key as of one checkpoint.
+
+        Raises:
+            CallError: as ``ask``; or the key has changed by more than appends during each attempt.
+        """
+        for _ in range(_ATTEMPTS):
+            self.close()
+            if (found := await read_key(ask, service, self._key)) is None:
+                return
+            entry, mark = found
+            if not with_receipts:
+                entry, mark = replace(entry, answers=None), replace(mark, receipts=b"")
+            records = await self._read_all(ask, service, mark, receipts=False) if mark.life else 0
+            if records is None:
+                continue
+            receipts = await self._read_all(ask, service, mark, receipts=True) if mark.receipts else 0
+            if receipts is not None:
+                summary = RecordsSummary(count=records, last_ids=mark.last_ids) if mark.life else None
+                self.entry = replace(entry, records=summary, receipts=receipts)
+                return
+        text = f"the export is not complete: records of key {key_to_line(self._key)} were replaced or deleted while"
+        raise CallError(f"{text} they were read, {_ATTEMPTS} times. Repeat it when that key is quiet")
+
+    async def _read_all(self, ask: builtin_api.Ask, service: str, mark: Mark, *, receipts: bool) -> int | None:
+        """Keep all records, or all receipts, and return their number; None if they do not fit ``mark`` any more."""
+        read = builtin_api.receipt_page if receipts else builtin_api.record_page
+        count = 0
+        after: bytes | None = b""
+        while after is not None:
+            page = await builtin_api.send(ask, read, service, self._key, mark=mark.to_wire(), after=after)
+            if page is None:
+                return None
+            after = page.after
+            if items := [list(item) for item in page.items]:
+                self._file = self._file or tempfile.SpooledTemporaryFile(_IN_MEMORY)  # noqa: SIM115 - see `close`
+                raw = encode([[], items] if receipts else [items, []])
+                self._file.write(len(raw).to_bytes(4) + raw)
+                count += len(items)
+        return count
+
+    def lines(self) -> Iterator[RecordsLine | Entry]:
+        """Yield the lines of the key, its own as the last."""
+        if self._file is not None:
+            self._file.seek(0)
+            while size := self._file.read(4):
+                records, receipts = decode(self._file.read(int.from_bytes(size)))
+                yield RecordsLine(key=self._key, records=records, receipts=receipts)
+        if self.entry is not None:
+            yield self.entry
+
+
+class ImportedKey:
+    """The records of one key on their way into the storage, where they count only when the line of the key follows.
+
+    Attributes:
+        key: the key.
+        number: the number of its first line.
+    """
+
+    def __init__(self, ask: builtin_api.Ask, service: str, key: bytes, number: int, *, replace: bool) -> None:
+        self.key, self.number = key, number
+        self._ask = ask
+        self._service = service
+        self._replace = replace
+        self._waiting: list[tuple[str, list[Any], int]] = []
+        self._counts = Counter[str]()
+        self._last_ids: dict[str, int] = {}
+        self._life: bytes | None = b""
+        """Empty until a record is stored; None if the key exists, and is skipped."""
+        self._refusal: InvalidRequest | None = None
+
+    def add(self, line: RecordsLine) -> bool:
+        """Take a line; return whether so much waits that `store` has to follow."""
+        for name, id_, _ in line.records:
+            self._last_ids[name] = max(self._last_ids.get(name, 0), id_ if isinstance(id_, int) else 0)
+        for kind, items in (("records", line.records), ("receipts", line.receipts)):
+            self._counts[kind] += len(items)
+            for item in items:
+                size = _ITEM_BYTES + sum(len(part) for part in item if isinstance(part, bytes))
+                self._waiting.append(
+                    (kind, item, size + sum(len(one.encode()) for one in item if isinstance(one, str)))
+                )
+        return sum(size for _, _, size in self._waiting) >= _AT_ONCE
+
+    async def store(self) -> None:
+        """Stage what waits. A refusal is raised at the line of the key.
+
+        Raises:
+            CallError: the cluster does not answer.
+        """
+        waiting, self._waiting = self._waiting[::-1], []
+        while self._life is not None and self._refusal is None and (waiting or not self._life):
+            portion: dict[str, list[Any]] = {"records": [], "receipts": []}
+            bytes_left = _AT_ONCE
+            while waiting and bytes_left > 0:
+                kind, item, size = waiting.pop()
+                portion[kind].append(item)
+                bytes_left -= size
+            try:
+                self._life = await builtin_api.send(
+                    self._ask,
+                    builtin_api.stage_records,
+                    self._service,
+                    self.key,
+                    life=self._life,
+                    records=portion["records"],
+                    receipts=portion["receipts"],
+                    replace=self._replace,
+                )
+            except InvalidRequest as error:
+                self._refusal = error
+            except LocalProtocolError as error:  # it is too large to be sent
+                self._refusal = InvalidRequest(str(error))
+
+    async def finish(self, entry: Entry) -> builtin_api.Staged | None:
+        """Check the records against the line of their key; return what switches the key to them.
+
+        The result is None if the key exists and is skipped.
+
+        Raises:
+            InvalidRequest: records are missing, or were refused.
+            CallError: the cluster does not answer.
+        """
+        summary = entry.records or RecordsSummary(count=0, last_ids={})
+        for kind, count in (("records", summary.count), ("receipts", entry.receipts)):
+            if self._counts[kind] != count:
+                raise InvalidRequest(f"the key had {count:,} {kind}, and the file has {self._counts[kind]:,} for it")
+        for name, number in self._last_ids.items():
+            if number > summary.last_ids.get(name, -1):
+                raise InvalidRequest(f"its last_ids must have {name}, with at least {number}")
+        await self.store()
+        if self._refusal is not None:
+            raise self._refusal
+        if self._life is None:
+            return None
+        last_ids = None if entry.records is None else dict(summary.last_ids)
+        return builtin_api.Staged(self._life, summary.count, last_ids, entry.answers)
+
+    async def abandon(self) -> None:
+        """Let the sweep remove what was staged. That must not follow a switch whose result is unknown."""
+        if self._life:
+            await builtin_api.send(self._ask, builtin_api.abandon_records, self._service, self.key, life=self._life)

@@ -1,0 +1,252 @@
+"""``swimring calls`` and ``swimring state restart``: find the work that is stuck, and end it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import anyio
+from cyclopts import Parameter
+
+from swimring._internal.commands import MOST_REPORTED, is_before
+from swimring._internal.key_lines import key_to_json, key_to_line, to_key, unquote
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.completers import ServiceName
+from swimring.cli.common.output import encodes_all, format_duration, print_json, print_table, print_text, report
+from swimring.cli.entrypoint import FAILED
+from swimring.errors import CallError, ConfigError, InvalidRequest, NoSuchHandler, SwimringError
+from swimring.service import builtin_api
+from swimring.swim import withdrawn_services
+
+from .state import InHex, KeyArgument, check_offered, key_of_argument
+from .state_client import StateClient
+
+if TYPE_CHECKING:
+    from swimring.client import Mesh
+    from swimring.identity import Key
+    from swimring.swim import Member
+
+_ASKED_AT_ONCE: Final = 16
+_LISTS_PARKED_SINCE: Final = "0.6"
+
+
+def calls(
+    service: Annotated[ServiceName | None, Parameter(help="Show only this service.")] = None,
+    key: Annotated[str | None, Parameter(help="Show only this key, as `state list` prints it.")] = None,
+    /,
+    *,
+    parked: Annotated[bool, Parameter(negative="", help="Show the parked reminders of open keys instead.")] = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Print the calls that run or wait on all nodes, the oldest first. Return 1 if a node is missing from the list."""
+    chosen = None if key is None else to_key(key_of_argument(key))
+    survey = _Survey(client, "parked_reminders" if parked else "running", service, chosen)
+    run_with_client(survey.ask_all, client, service=service, endless=True)
+    if survey.reports:
+        (_print_parked if parked else _print_calls)(survey, as_json=as_json)
+    for name, one in sorted(survey.reports.items()):
+        if len(one["parked_reminders"] if parked else one["running"]) >= MOST_REPORTED:
+            report(f"{name} lists only its first {MOST_REPORTED}{'; name a service and a key' * (key is None)}")
+    for reason, names in survey.missing.items():
+        report(f"swimring: no list from {', '.join(sorted(names))}: {reason}")
+    return FAILED if survey.missing else 0
+
+
+class _Survey:
+    """One part of the reports of all nodes that run a service."""
+
+    def __init__(self, client: ClientOptions, part: str, service: str | None, key: Key | None) -> None:
+        self._client = client
+        self._part = part
+        self.service: Final = service
+        self._key = key
+        self.reports: dict[str, builtin_api.NodeReport] = {}
+        self.missing: dict[str, list[str]] = {}
+        """By the reason, the nodes that have not reported the part."""
+
+    @property
+    def scope(self) -> str:
+        """The filter in words, to follow a noun."""
+        of_key = "" if self._key is None else f" of key {_line(self._key)}"
+        return of_key + ("" if self.service is None else f" in {self.service}")
+
+    async def ask_all(self, mesh: Mesh) -> None:
+        members = [member for member in mesh.members if member.status.active and self._runs_service(member)]
+        if self.service is not None and not members:
+            check_offered(mesh, self.service)
+        slots = anyio.Semaphore(_ASKED_AT_ONCE)
+
+        async def ask(member: Member) -> None:
+            async with slots:
+                if reason := await self._ask(member, mesh.cluster):
+                    self.missing.setdefault(reason, []).append(member.name)
+
+        async with anyio.create_task_group() as tasks:
+            for member in members:
+                tasks.start_soon(ask, member)
+
+    def _runs_service(self, member: Member) -> bool:
+        # Calls can still hang on a node that has withdrawn the service.
+        return self.service in {None, *member.metadata.services, *withdrawn_services(member.metadata)}
+
+    async def _ask(self, member: Member, cluster: str) -> str | None:
+        """Store the report of a member, or return why there is none."""
+        # Not "service": under an access file, the client would send that question to a node that offers the service.
+        of = {"ns": self.service, "key": self._key}
+        try:
+            with anyio.fail_after(self._client.within):
+                async with open_client(self._client, member, cluster=cluster) as direct:
+                    found = await direct.call(builtin_api.statistics, None, about=[self._part], of=of)
+        except TimeoutError:
+            return f"no answer within {self._client.within:g} s; a handler may block the process"
+        except (SwimringError, PermissionError) as error:
+            return str(error)
+        if found["name"] != member.name:  # a client turns to another node when its first is out of reach
+            return "another node has answered instead"
+        if self._part in found:
+            self.reports[member.name] = found
+            return None
+        if self._part == "parked_reminders" and is_before(found["version"], _LISTS_PARKED_SINCE):
+            return f"--parked needs release {_LISTS_PARKED_SINCE} there; `swimring state export` has all reminders"
+        return "the access file shows it only to operators, and to the identity of the node"
+
+
+def _print_calls(survey: _Survey, *, as_json: bool) -> None:
+    found = [
+        (node, call)
+        for node, one in survey.reports.items()
+        for call in one["running"]
+        if survey.service in {None, call["ns"]}  # releases before 0.6 ignore this filter
+    ]
+    found.sort(key=lambda row: -row[1]["since"])
+    if as_json:
+        print_json([_call_document(node, call) for node, call in found])
+    elif found:
+        rows = [
+            (
+                node,
+                f"{call['ns']}:{call['cmd']}",
+                _line(call["key"]),
+                format_duration(call["since"]),
+                _place(call) or "-",
+            )
+            for node, call in found
+        ]
+        print_table(("node", "handler", "key", "age", "line"), rows, title=f"calls{survey.scope}", keep=5)
+    else:
+        print_text(f"no calls{survey.scope}")
+
+
+def _call_document(node: str, call: builtin_api.CallRow) -> dict[str, object]:
+    return {
+        "node": node,
+        "service": call["ns"],
+        "handler": call["cmd"],
+        "key": None if call["key"] is None else key_to_json(call["key"]),
+        "age": call["since"],
+        "line": _place(call),
+        "stack": call["where"],
+        "peer": call["peer"],
+    }
+
+
+def _place(call: builtin_api.CallRow) -> str | None:
+    """Return the innermost line of the program; None for a call that has not reached its handler."""
+    return call["where"][-1] if call["where"] else None
+
+
+def _print_parked(survey: _Survey, *, as_json: bool) -> None:
+    found = [(node, parked) for node, one in survey.reports.items() for parked in one["parked_reminders"]]
+    found.sort(key=lambda row: (row[1]["service"], row[1]["key"]))
+    if as_json:
+        print_json([{"node": node, **one, "key": key_to_json(to_key(one["key"]))} for node, one in found])
+    elif found:
+        rows = [
+            (node, one["service"], _line(one["key"]), _line(one["name"]), _line(one["id"]), _next_attempt(one))
+            for node, one in found
+        ]
+        columns = ("node", "service", "key", "reminder", "id", "next attempt")
+        print_table(columns, rows, title=f"parked reminders{survey.scope}", keep=len(columns))
+    else:
+        print_text(f"no parked reminders{survey.scope}")
+
+
+def _next_attempt(parked: builtin_api.ParkedRow) -> str:
+    if parked["next_in"] is None:
+        return "after state restart --parked"
+    return f"in {format_duration(parked['next_in'])}" if parked["next_in"] else "due"
+
+
+def _line(key: Key | None) -> str:
+    return "-" if key is None else key_to_line(key, only_ascii=not encodes_all())
+
+
+# -------------------------------------------------------------------------------------------------------------- restart
+
+
+def restart(
+    service: ServiceName,
+    key: KeyArgument,
+    /,
+    *,
+    parked: Annotated[bool, Parameter(negative="", help="Run the parked reminders of the key.")] = False,
+    drop: Annotated[str | None, Parameter(help="Remove the reminder with this name. Its work is never done.")] = None,
+    reminder_id: Annotated[str | None, Parameter(name="--id", help="The id of that reminder, if it has one.")] = None,
+    in_hex: InHex = False,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> None:
+    """End the calls that run in a key. ``--within`` has to cover the ``budget`` that they get.
+
+    Raises:
+        SwimringError: the service, the key or the reminder is unknown, or the owner runs an earlier release.
+    """
+    raw = key_of_argument(key, in_hex=in_hex)
+    if drop is None and reminder_id is not None:
+        raise ConfigError("id", reminder_id, "it belongs to --drop NAME")
+    dropped = None if drop is None else (_text_of(drop), _text_of(reminder_id or ""))
+
+    async def send(mesh: Mesh) -> builtin_api.Restarted:
+        ask = StateClient(mesh, within=client.within)
+        return await builtin_api.send(ask, builtin_api.restart_key, service, raw, parked=parked, drop=dropped)
+
+    async def reach_owner(mesh: Mesh) -> builtin_api.Restarted:
+        with suppress(NoSuchHandler):  # in a roll, the owner may have the command although this node lacks it
+            return await send(mesh)
+        async with open_client(client, mesh.lookup(raw, service), cluster=mesh.cluster) as direct:
+            return await send(direct)
+
+    async def run(mesh: Mesh) -> None:
+        check_offered(mesh, service)
+        try:
+            done = await reach_owner(mesh)
+        except (InvalidRequest, NoSuchHandler) as error:
+            raise SwimringError(f"{_line(raw)} of {service} was not restarted: {error.reason}") from error
+        except CallError as error:
+            if error.owner is None and error.maybe_executed:
+                error.reason += ": repeat the command with a --within above the budget of these keys"
+            raise
+        if as_json:
+            print_json({"key": key_to_json(to_key(raw)), **done._asdict()})
+        else:
+            print_text(_summary(raw, done, parked=parked, drop=drop))
+
+    run_with_client(run, client, service=service, endless=True)
+
+
+def _text_of(line: str) -> str:
+    """Return the name or id of a reminder, which are printed as keys are."""
+    return unquote(line).decode(errors="replace")
+
+
+def _summary(key: bytes, done: builtin_api.Restarted, *, parked: bool, drop: str | None) -> str:
+    parts = [f"restarted {_line(key)}"]
+    if drop is not None:
+        parts.append(f"dropped the reminder {drop}" if done.dropped else f"the reminder {drop} has ended meanwhile")
+    if parked:
+        parts.append(f"parked reminders that run again: {done.revived}")
+    elif done.parked:
+        parts.append(f"reminders that stay parked: {done.parked} (--parked runs them)")
+    return "; ".join(parts)

@@ -1,0 +1,206 @@
+"""``swimring contract``: write the module that other teams import, and find what breaks its callers.
+
+Status 1 means a breaking change and nothing else, so CI can distinguish it from a check that could not be made.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from contextlib import redirect_stdout
+from io import TextIOWrapper
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeAlias
+
+import anyio
+from cyclopts import Parameter
+
+from swimring._internal.control_characters import escape_line
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
+from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.importer import load_services
+from swimring.cli.common.output import print_json, print_text
+from swimring.cli.entrypoint import FAILED
+from swimring.codec import Doubt
+from swimring.errors import ConfigError, NotJoined, SwimringError
+from swimring.service import (
+    Break,
+    ContractReview,
+    builtin_api,
+    contract_source,
+    contract_warnings,
+    question_about,
+    requested_description,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from swimring.client import Mesh
+    from swimring.service import BaseEndpoint, Service
+    from swimring.swim import Member
+
+_Offered: TypeAlias = "dict[BaseEndpoint[...], dict[str, Any] | None]"
+"""For each handler of the contracts, the description of the handler that gets its calls."""
+
+_AT_ONCE: Final = 16
+"""Nodes that are asked at the same time."""
+_UNRECORDED: Final = "a change of the types in {0} cannot be found: write the contract again, with --import {0}"
+
+
+def write(
+    app: Target,
+    /,
+    *,
+    shared: Annotated[
+        tuple[str, ...], Parameter(name="--import", negative="", help="A module whose types are imported, not copied.")
+    ] = (),
+    as_json: AsJson = False,
+) -> None:
+    """Print the contract of a service.
+
+    Raises:
+        ConfigError: ``app`` is not one service, or a type can be neither copied nor imported.
+    """
+    service, *others = _load(app, setting="app")
+    if others:
+        raise ConfigError("app", app, "name one service: each has a module of its own")
+    if unknown := [name for name in shared if name not in sys.modules]:
+        raise ConfigError("--import", unknown[0], f"a module that {app} imports")
+    source = contract_source(service, shared)
+    _warn(contract_warnings(service, shared))
+    if as_json:
+        print_json({"service": service.name, "source": source})
+        return
+    if isinstance(sys.stdout, TextIOWrapper):
+        sys.stdout.reconfigure(encoding="utf-8")  # that of Python source, whatever the locale says
+    print_text(source)
+
+
+def check(
+    contract: Annotated[str, Parameter(help="The contract, or a list of them: MODULE:NAME or FILE.py:NAME.")],
+    app: Annotated[str | None, Parameter(help="The program, or a newer contract. Default: the running nodes.")] = None,
+    /,
+    *,
+    client: ClientOptions = DEFAULT_CLIENT,
+    as_json: AsJson = False,
+) -> int:
+    """Print what breaks the callers of a contract, and return the exit status.
+
+    Raises:
+        ConfigError: the contract or the program cannot be imported, or the program lacks the service.
+        NotJoined: no node offers the service, or one does not answer.
+    """
+    # The program comes first. It may import a newer contract with the module name of the released one.
+    programs = () if app is None else _load(app, setting="app")
+    contracts = _load(contract, setting="contract")
+    answers = _ask_cluster(contracts, client) if app is None else {"": _ask_program(contracts, programs, app)}
+    declared = [endpoint for service in contracts for endpoint in service.endpoints]
+    reviews = [ContractReview(service) for service in contracts]
+    findings: dict[tuple[str, Break], set[str]] = {}
+    for node, offered in sorted(answers.items()):
+        for review in reviews:
+            for endpoint, one in review.findings(offered):
+                subject = endpoint.service if one.is_of_service else str(endpoint)
+                findings.setdefault((subject, one), set()).update([node] if node else [])
+    problems = {
+        (subject, one): nodes for (subject, one), nodes in findings.items() if not isinstance(one.reason, Doubt)
+    }
+    _warn(_line(*finding, nodes) for finding, nodes in findings.items() if finding not in problems)
+    if app is not None:  # running nodes have their own version of an imported type
+        _warn(_UNRECORDED.format(module) for review in reviews for module in sorted(review.unrecorded))
+    if as_json:
+        listed = [
+            {"subject": subject, "place": one.place, "reason": one.reason, "nodes": sorted(nodes)}
+            for (subject, one), nodes in problems.items()
+        ]
+        print_json({"handlers": len(declared), "nodes": sorted(filter(None, answers)), "problems": listed})
+    else:
+        for (subject, one), nodes in problems.items():
+            print_text(escape_line(_line(subject, one, nodes)))
+        where = f" on {_counted(len(answers), 'node')}" if app is None else ""
+        print_text(f"checked {_counted(len(declared), 'handler')}{where}, problems: {len(problems)}")
+    return FAILED if problems else 0
+
+
+def _line(subject: str, found: Break, nodes: set[str]) -> str:
+    return f"{subject}: {found.text}" + (f" (on {', '.join(sorted(nodes))})" if nodes else "")
+
+
+def _warn(warnings: Iterable[str]) -> None:
+    sys.stderr.writelines(f"warning: {escape_line(one)}\n" for one in dict.fromkeys(warnings))
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
+def _load(target: str, *, setting: str) -> tuple[Service, ...]:
+    """Import services. What the import prints goes to stderr, also from C and from child processes."""
+    sys.stdout.flush()
+    stdout = os.dup(1)
+    os.dup2(2, 1)
+    try:
+        with redirect_stdout(sys.stderr):
+            return load_services(target, setting=setting)
+    except ConfigError:
+        raise
+    except (Exception, SystemExit) as error:
+        allowed = f"a module that can be imported, but this one raises {type(error).__name__}: {error}"
+        raise ConfigError(setting, target, allowed) from error
+    finally:
+        sys.stdout.flush()
+        os.dup2(stdout, 1)
+        os.close(stdout)
+
+
+def _ask_program(contracts: Sequence[Service], programs: Sequence[Service], app: str) -> _Offered:
+    names = [service.name for service in programs]
+    if missing := [service.name for service in contracts if service.name not in names]:
+        raise ConfigError("app", app, f"a program with the service {missing[0]}, but it has {', '.join(names)}")
+    endpoints = (endpoint for service in contracts for endpoint in service.endpoints)
+    return {one: requested_description(programs, question_about(one)) for one in endpoints}
+
+
+def _ask_cluster(contracts: Sequence[Service], client: ClientOptions) -> dict[str, _Offered]:
+    """Return the answers by node. Each node that offers a service is asked, since they differ during a roll."""
+    answers: dict[str, _Offered] = {}
+    failures: list[str] = []
+
+    async def ask(member: Member, cluster: str, limiter: anyio.CapacityLimiter) -> None:
+        endpoints = [one for service in contracts if _offers(member, service) for one in service.endpoints]
+        try:
+            async with limiter, open_client(client, member, cluster=cluster) as direct:
+                with anyio.fail_after(client.within):
+                    answers[member.name] = {one: await _ask_node(direct, member, one) for one in endpoints}
+        except (SwimringError, PermissionError, TimeoutError) as error:
+            failures.append(f"{member.name} did not answer: {str(error) or f'not within {client.within:g} s'}")
+
+    async def ask_all(mesh: Mesh) -> None:
+        for service in contracts:
+            if not any(_offers(member, service) for member in mesh.members):
+                raise NotJoined(f"no node of the cluster {mesh.cluster} offers the service {service.name}")
+        limiter = anyio.CapacityLimiter(_AT_ONCE)
+        async with anyio.create_task_group() as tasks:
+            for member in mesh.members:
+                if any(_offers(member, service) for service in contracts):
+                    tasks.start_soon(ask, member, mesh.cluster, limiter)
+
+    run_with_client(ask_all, client, service=contracts[0].name, endless=True)
+    if failures:
+        raise NotJoined(f"the check is incomplete: {'; '.join(sorted(failures))}")
+    return answers
+
+
+def _offers(member: Member, service: Service) -> bool:
+    return member.status.active and service.name in member.metadata.services
+
+
+async def _ask_node(direct: Mesh, member: Member, endpoint: BaseEndpoint[...]) -> dict[str, Any] | None:
+    answer = await direct.call(builtin_api.statistics, None, about=["schema"], of=question_about(endpoint))
+    if answer.get("name") != member.name:  # a client turns to another node when its first is out of reach
+        raise NotJoined(f"{answer.get('name')} answered in its place")
+    if "schema" not in answer:
+        raise NotJoined("its release does not describe its handlers")
+    found: dict[str, Any] | None = json.loads(answer["schema"] or "null")
+    return found

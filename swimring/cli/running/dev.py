@@ -1,0 +1,313 @@
+"""``swimring dev``: run several nodes in one terminal, with keys that kill, drain, pause and add nodes."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import subprocess
+import sys
+from contextlib import aclosing, contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Final
+
+import trio
+from cyclopts import Parameter
+
+from swimring.admin.options.client_options import AsJson, Target
+from swimring.admin.options.node_options import HttpAddress, StorageFile, StorageLocation, WebProgram
+from swimring.cli.running.fleet import clean_environment, open_fleet
+from swimring.errors import ConfigError, MissingExtra
+from swimring.net import DEVELOPMENT_VARIABLE
+from swimring.node import NodeProcess
+
+from .debugger import open_debugger_socket, serve_debugger
+from .process_output import ProcessOutput
+from .shutdown import INTERRUPTED, open_shutdown_signals
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+
+    from swimring.cli.running.fleet import Fleet
+
+    from .shutdown import ShutdownSignals
+
+MOST: Final = 20
+"""Nodes that find each other on one machine without settings: the number of default ports."""
+_KEYS: Final = (
+    "keys: 1-9 choose a node; k kill -9, d drain, p pause (SIGSTOP), h resume, a add a node or start one again, q quit"
+)
+
+
+def dev(
+    target: Target,
+    /,
+    *,
+    nodes: Annotated[int, Parameter(name=("--nodes", "-n"), help="Number of nodes.")] = 3,
+    cluster: Annotated[str | None, Parameter(help="Name of the cluster. Default: the name of the service.")] = None,
+    storage: StorageLocation = None,
+    storage_file: StorageFile = None,
+    http: HttpAddress = None,
+    web: WebProgram = None,
+    reload: Annotated[
+        bool,
+        Parameter(negative="", help="Restart the nodes one after the other when a Python file of the project changes."),
+    ] = False,
+    log_level: Annotated[str, Parameter(help="Lowest level to log: debug, info, warning or error.")] = "info",
+    as_json: AsJson = False,
+) -> int:
+    """Run the nodes until a signal or the key q; return the exit status.
+
+    Raises:
+        ConfigError: `nodes` is out of range, or `target` cannot be loaded.
+        MissingExtra: `reload` is true, and ``watchfiles`` is not installed.
+    """
+    if not 1 <= nodes <= MOST:
+        raise ConfigError("nodes", nodes, f"from 1 to {MOST}")
+    if reload and importlib.util.find_spec("watchfiles") is None:
+        raise MissingExtra("cli", "watchfiles")
+    output = ProcessOutput(label_width=len(f"n{nodes}") + 1, as_json=as_json)
+    folder = project_folder(target) if reload else None
+    # In the environment, because all users of this machine can read a command line.
+    given = {"SWIMRING_STORAGE": storage or "", "SWIMRING_STORAGE_FILE": storage_file or ""}
+    given |= {"SWIMRING_HTTP": http or "", "SWIMRING_WEB": web or ""}
+    environment = {**clean_environment(output.environment()), **given, DEVELOPMENT_VARIABLE: "1"}
+    return trio.run(_develop, target, nodes, _options(cluster, log_level), environment, folder, output)
+
+
+def project_folder(target: str) -> Path:
+    """Return the folder of FILE.py, or the current folder for a module."""
+    module_path = target.rpartition(":")[0]
+    return Path(module_path).resolve().parent if module_path.endswith(".py") else Path.cwd()
+
+
+def _options(cluster: str | None, log_level: str) -> list[str]:
+    own = [] if cluster is None else ["--cluster", cluster]
+    # The settings file is for a single node in production. Several nodes would want the same port.
+    return ["--config", os.devnull, "--log-format", "human", "--log-level", log_level, *own]
+
+
+async def _develop(
+    target: str,
+    nodes: int,
+    options: Sequence[str],
+    environment: dict[str, str],
+    watched: Path | None,
+    output: ProcessOutput,
+) -> int:
+    start = [sys.executable, "-m", "swimring", "run", target, "--supervised", *options]
+    with open_shutdown_signals() as shutdown, open_debugger_socket(environment) as debuggers:
+        async with open_fleet(
+            lambda label: [*start, "--name", label],
+            on_line=output.print_line,
+            environment=environment,
+        ) as fleet:
+            session = _Session(fleet, output, shutdown, target)
+            async with trio.open_nursery() as nursery:
+                session.nursery = nursery
+                await session.run(nodes, watched, debuggers)
+                nursery.cancel_scope.cancel()
+            return session.status
+    return INTERRUPTED
+
+
+class _Session:
+    """The nodes, and the actions of the keys."""
+
+    nursery: trio.Nursery
+
+    def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, target: str) -> None:
+        self.status = 0
+        self._fleet = fleet
+        self._output = output
+        self._shutdown = shutdown
+        self._target = target
+        self._selected = 1
+        self._actions: dict[str, Callable[[], Awaitable[None]]] = {
+            "k": self._kill, "d": self._drain, "p": self._freeze, "h": self._heal, "a": self._add, "q": self._quit,
+        }  # fmt: skip
+
+    async def run(self, nodes: int, watched: Path | None, debuggers: trio.SocketListener) -> None:
+        """Start the nodes, wait for the shutdown, and drain them."""
+        loads = False
+        with self._shutdown.starting:  # a signal interrupts a module that takes long to load
+            loads = await self._loads()
+        self._shutdown.mark_started()
+        if not loads:
+            self.status = 0 if self._shutdown.requested.is_set() else 2
+            return
+        for number in range(1, nodes + 1):
+            await self._start(f"n{number}")
+        if watched is not None:
+            self.nursery.start_soon(self._reload_on_changes, watched, name="swimring dev reload")
+        async with debuggers, trio.open_nursery() as terminal:  # a node in a debugger continues when these end
+            terminal.start_soon(self._share_terminal, debuggers, name="swimring dev terminal")
+            await self._shutdown.requested.wait()
+            terminal.cancel_scope.cancel()
+        if self._fleet.running:
+            self._output.print_event("all drain and leave; Ctrl-C once more does not wait")
+        await self._fleet.drain()
+
+    # ------------------------------------------------------------------------------------------------ the nodes
+
+    async def _start(self, label: str) -> None:
+        self.nursery.start_soon(self._report, await self._fleet.start(label), name=f"swimring dev {label}")
+
+    async def _report(self, process: NodeProcess) -> None:
+        """Print when a node serves and when it has ended. Shut down after the last one, except in a terminal."""
+        serving = await process.wait_serving()
+        if serving is not None:
+            self._output.print_serving(process.label, process, url_text="dashboard at")
+        status = await process.wait_ended()
+        self._output.print_ended(process, f"{process.label} has ended, {_describe_status(status)}")
+        if self._fleet.running or self._fleet.processes[process.label] is not process:
+            return
+        if serving is None:  # no node could start
+            self.status = status or 1
+            self._shutdown.request()
+        elif not self._output.in_terminal:
+            self._shutdown.request()
+
+    async def _loads(self) -> bool:
+        """Check in a subprocess that the user's module can be loaded, and print Python's error if not."""
+        check = [sys.executable, "-m", "swimring", "schema", self._target, "--json"]
+        environment = {**os.environ, "SWIMRING_CONFIG": os.devnull}
+        done = await trio.run_process(
+            check, stdin=subprocess.DEVNULL, capture_stdout=True, capture_stderr=True, check=False, env=environment
+        )
+        for line in done.stderr.decode(errors="replace").splitlines():
+            self._output.print_line("load", line)
+        return done.returncode == 0
+
+    # --------------------------------------------------------------------------------------------------- reload
+
+    async def _reload_on_changes(self, folder: Path) -> None:
+        self._output.print_event(f"a change of a Python file in {folder} restarts the nodes, one at a time")
+        with _stop_event() as stop:
+            async with aclosing(_changes(folder, stop)) as changes:
+                async for names in changes:
+                    self._output.print_event(f"changed: {', '.join(names)}")
+                    await self._restart_all()
+
+    async def _restart_all(self) -> None:
+        if not await self._loads():
+            self._output.print_event("it does not load: the nodes go on with the code they have")
+            return
+        for process in self._fleet.running:
+            if process.frozen or not process.running:
+                continue
+            restarted = await self._fleet.restart(process.label)
+            self.nursery.start_soon(self._report, restarted, name=f"swimring dev {process.label}")
+            if restarted.serving is None:
+                self._output.print_event(f"{process.label} did not start: the others go on with the code they have")
+                return
+        self._output.print_event("reloaded")
+
+    # ----------------------------------------------------------------------------------------------------- keys
+
+    async def _share_terminal(self, debuggers: trio.SocketListener) -> None:
+        """Handle keys, except while a node is in a debugger."""
+        while True:
+            async with trio.open_nursery() as keys:
+                keys.start_soon(self._handle_keys, name="swimring dev keys")
+                debugger = await debuggers.accept()
+                keys.cancel_scope.cancel()
+            await serve_debugger(debugger)
+
+    async def _handle_keys(self) -> None:
+        with _open_keyboard() as keys:
+            if keys is None or not self._output.in_terminal:
+                return
+            self._output.print_event(_KEYS)
+            async for key in keys:
+                if key.isdigit() and f"n{key}" in self._fleet.processes:
+                    self._selected = int(key)
+                    self._output.print_event(f"n{key} is chosen")
+                elif key in self._actions:
+                    await self._actions[key]()
+                else:
+                    self._output.print_event(_KEYS)
+
+    def _apply(self, action: Callable[[NodeProcess], None], text: str) -> None:
+        """Do this to the selected node, or else to the first that runs. Then print it."""
+        running = [process for process in self._fleet.running if not process.frozen]
+        selected = next((process for process in running if process.label == f"n{self._selected}"), None)
+        process = selected or next(iter(running), None)
+        if process is None:
+            self._output.print_event("no node runs: a starts one")
+            return
+        action(process)
+        self._output.print_event(f"{process.label} {text}")
+
+    async def _kill(self) -> None:
+        self._apply(NodeProcess.kill, "is killed: kill -9")
+
+    async def _drain(self) -> None:
+        self._apply(NodeProcess.drain, "hands over its keys and leaves")
+
+    async def _freeze(self) -> None:
+        self._apply(NodeProcess.freeze, "is paused with SIGSTOP, and looks dead to the others until you press h")
+
+    async def _heal(self) -> None:
+        frozen = [process for process in self._fleet.running if process.frozen]
+        for process in frozen:
+            process.resume()
+        names = ", ".join(process.label for process in frozen)
+        self._output.print_event(f"{names} goes on" if frozen else "nothing is paused")
+
+    async def _add(self) -> None:
+        ended = (label for label, process in self._fleet.processes.items() if not process.running)
+        label = next(ended, f"n{len(self._fleet.processes) + 1}")
+        self._output.print_event(f"{label} is started")
+        await self._start(label)
+
+    async def _quit(self) -> None:
+        self._shutdown.request()
+
+
+def _describe_status(status: int) -> str:
+    return f"killed by signal {-status}" if status < 0 else f"status {status}"
+
+
+async def _changes(folder: Path, stop: trio.Event) -> AsyncGenerator[list[str], None]:
+    """Yield the changed Python files below `folder` until `stop`. Changes between two iterations are yielded later."""
+    from watchfiles import PythonFilter, awatch  # noqa: PLC0415 - only with --reload
+
+    async for changes in awatch(folder, watch_filter=PythonFilter(), stop_event=stop, rust_timeout=500):
+        yield sorted({str(Path(path).relative_to(folder)) for _, path in changes})
+
+
+@contextmanager
+def _stop_event() -> Iterator[trio.Event]:
+    stop = trio.Event()
+    try:
+        yield stop
+    finally:
+        stop.set()
+
+
+@contextmanager
+def _open_keyboard() -> Iterator[AsyncIterator[str] | None]:
+    """Yield keys as they are pressed while the block runs; None without a terminal. Ctrl-C remains a signal."""
+    if not (sys.stdin.isatty() and sys.stdout.isatty()):
+        yield None
+        return
+    import termios  # noqa: PLC0415 - not on every system
+    import tty  # noqa: PLC0415 - the same
+
+    descriptor = sys.stdin.fileno()
+    before = termios.tcgetattr(descriptor)
+    try:
+        tty.setcbreak(descriptor)
+        yield _read_keys(descriptor)
+    finally:
+        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
+
+
+async def _read_keys(descriptor: int) -> AsyncIterator[str]:
+    while True:
+        await trio.lowlevel.wait_readable(descriptor)
+        pressed = os.read(descriptor, 64)
+        if not pressed:
+            return
+        for key in pressed.decode(errors="ignore"):
+            yield key

@@ -1,0 +1,91 @@
+"""Output of several node processes in one terminal: each line has the name and colour of its node.
+
+With ``--json`` a line is ``{"event": "said", "node": …, "line": …}``, and other events have their own fields.
+Without it, a line of the log in JSON stays JSON in a pipe, with the name in the field ``worker``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from rich.console import Console
+from rich.text import Text
+
+from swimring._internal.control_characters import escape_control
+from swimring.cli.common.output import print_json, print_text
+
+if TYPE_CHECKING:
+    from swimring.node import NodeProcess
+
+_COLOURS: Final = ("cyan", "magenta", "green", "yellow", "blue", "red")
+_COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
+"""The only escape sequence that processes may send to the terminal."""
+_PIPED_WIDTH: Final = 120
+"""Columns of the processes' output if stdout is not a terminal."""
+
+
+class ProcessOutput:
+    """Prints the output of processes and events about them to stdout."""
+
+    def __init__(self, *, label_width: int, as_json: bool = False) -> None:
+        """Reserve `label_width` columns for the names of the processes."""
+        self._console = Console()
+        self._as_json = as_json
+        self._label_width = label_width
+        self._colours: dict[str, str] = {}
+
+    @property
+    def in_terminal(self) -> bool:
+        """Whether people read the output in a terminal."""
+        return self._console.is_terminal and not self._as_json
+
+    def environment(self) -> dict[str, str]:
+        """Return the environment for the processes, with the remaining width and the colours of this terminal."""
+        width = (self._console.width if self.in_terminal else _PIPED_WIDTH) - self._label_width - 3
+        colours = {"FORCE_COLOR": "1"} if self.in_terminal and self._console.color_system else {}
+        return {**os.environ, "COLUMNS": str(max(width, 40)), "PYTHONUNBUFFERED": "1", **colours}
+
+    def print_line(self, label: str, line: str) -> None:
+        """Print a line that the process `label` wrote."""
+        if self._as_json:
+            print_json({"event": "said", "node": label, "line": Text.from_ansi(line.rstrip()).plain})
+            return
+        if not self.in_terminal and (record := _read_record(line)) is not None:
+            print_text(json.dumps({**record, "worker": label}))  # a collector of logs cannot read it behind a prefix
+            return
+        colour = self._colours.setdefault(label, _COLOURS[len(self._colours) % len(_COLOURS)])
+        prefix = Text(f"{label:{self._label_width}} | ", style=colour)
+        parts = _COLOUR.split(line.rstrip())  # with the colours at odd indexes
+        escaped = "".join(part if index % 2 else escape_control(part) for index, part in enumerate(parts))
+        self._console.print(prefix + Text.from_ansi(escaped), soft_wrap=True)
+
+    def print_event(self, text: str, *, event: str = "note", **facts: Any) -> None:
+        """Print an event: `text` for people, or `event` with its `facts` as JSON."""
+        if self._as_json:
+            print_json({"event": event, **facts, "text": text})
+        else:
+            self._console.print(Text(f"{'':{self._label_width}} * {text}", style="bold"), soft_wrap=True)
+
+    def print_serving(self, label: str, process: NodeProcess, *, url_text: str) -> None:
+        """Print the addresses of a node that serves. `url_text` introduces the URL of its admin port."""
+        info = process.serving
+        assert info is not None
+        url = f", {url_text} {info.url}" if info.url else ""
+        text = f"{label} serves at {info.address}, process {process.pid}{url}"
+        facts = {"name": info.name, "address": info.address, "url": info.url, "pid": process.pid}
+        self.print_event(text, event="serves", node=process.label, **facts)
+
+    def print_ended(self, process: NodeProcess, text: str) -> None:
+        """Print that a process has ended."""
+        self.print_event(text, event="ended", node=process.label, status=process.status)
+
+
+def _read_record(line: str) -> dict[str, Any] | None:
+    """Return the fields of a line that is a JSON object."""
+    try:
+        return dict(json.loads(line)) if line.startswith("{") else None
+    except (ValueError, RecursionError):
+        return None

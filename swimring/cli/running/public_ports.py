@@ -1,0 +1,196 @@
+"""The ports of ``swimring run`` for programs that do not speak swimring: ``--http`` and ``--dns``.
+
+All nodes of a machine can have the same address, and the kernel spreads the clients over them. It resets the
+connections that wait at a socket when that is closed. So the workers of one parent share one socket for HTTP.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import socket
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from ipaddress import ip_network
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.cli.common.importer import load_program
+from swimring.errors import ConfigError
+from swimring.identity import Address, is_loopback
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Iterator, Sequence
+    from ipaddress import IPv4Network, IPv6Network
+
+    from swimring.admin.options.node_options import AdminOptions, NodeOptions
+    from swimring.node import Node
+    from swimring.service import Service
+
+HTTP_TAG: Final = "swimring.http"
+"""The tag of a member with the port of its ``--http``."""
+_HTTP_PORT: Final = 8000
+_DNS_PORT: Final = 8600
+_TRIES_FOR_A_COMMON_PORT: Final = 32
+
+_log = logging.getLogger("swimring.node")
+
+
+def check_public_handlers(node: NodeOptions, admin: AdminOptions) -> None:
+    """Raise `ConfigError` if the web port would open all handlers of a node that has an access file."""
+    if node.tls.tls_access is not None and admin.http is not None and admin.web is None:
+        why = "every web client gets the rights of this node, so name the public handlers in a program"
+        raise ConfigError("web", None, f"with an access file, --http needs --web: {why}")
+
+
+class PublicPorts:
+    """The sockets and the web program of one process. They are made before its node opens, so that mistakes show first.
+
+    Attributes:
+        tags: what the node has to announce.
+    """
+
+    def __init__(self, options: AdminOptions, services: Sequence[Service]) -> None:
+        """Check the options and import the web program; raises as `bind_public_ports`."""
+        self._services = services
+        self.tags: dict[str, str] = {}
+        self._web: tuple[Any, socket.socket] | None = None
+        self._dns: tuple[socket.socket, socket.socket] | None = None
+        self._web_at: tuple[Any, Address] | None = None
+        self._dns_at: Address | None = None
+        self._options = options
+        self._allowed = _networks(options.dns_allow, "dns-allow")
+        self._proxies = _networks(options.http_trusted_proxy, "http-trusted-proxy")
+        if not options.http_idle > 0:
+            raise ConfigError("http-idle", options.http_idle, "a time above 0, such as 75s")
+        for name in options.http_host:
+            if not re.fullmatch(r"\*|(\*\.)?[\w-]+(\.[\w-]+)*", name, re.ASCII):
+                raise ConfigError("http-host", name, "a name without scheme and port, such as shop.example.com, or *")
+        if options.http is not None:
+            address = _parse(options.http, _HTTP_PORT, "http")
+            self._web_at = _program(options.web, services, address), address
+        elif options.web is not None:
+            raise ConfigError("http", None, "--web needs the address to serve at, such as --http 127.0.0.1:8000")
+        if options.dns is not None:
+            import swimring.admin.dns_zone  # noqa: F401, PLC0415 - needs the extra
+
+            self._dns_at = _parse(options.dns, _DNS_PORT, "dns")
+            if not (is_loopback(self._dns_at.host) or self._allowed):
+                raise ConfigError(
+                    "dns", options.dns, "off loopback, name the clients to answer: --dns-allow 10.0.0.0/8"
+                )
+
+    def bind(self, sockets: ExitStack, http_socket: int | None) -> None:
+        """Bind the sockets, which take no clients yet. ``http_socket`` is the descriptor from `bind_for_workers`."""
+        if self._web_at is not None:
+            program, address = self._web_at
+            bound = (
+                _bind(address, socket.SOCK_STREAM, "http") if http_socket is None else socket.socket(fileno=http_socket)
+            )
+            sockets.enter_context(bound).set_inheritable(False)
+            self._web, self.tags = (program, bound), {HTTP_TAG: str(bound.getsockname()[1])}
+        if self._dns_at is not None:
+            udp, tcp = _bind_for_dns(self._dns_at)
+            self._dns = sockets.enter_context(udp), sockets.enter_context(tcp)
+
+    @asynccontextmanager
+    async def serve(self, node: Node, *, drain_within: float) -> AsyncIterator[None]:
+        """Serve while the block runs. Open web requests end before it is left, and so before the node leaves."""
+        async with AsyncExitStack() as stack:
+            if self._dns is not None:
+                from swimring.admin.dns_server import open_dns_server  # noqa: PLC0415 - needs the extra
+                from swimring.admin.dns_zone import DnsZone  # noqa: PLC0415 - the same
+                from swimring.recipes import Registry  # noqa: PLC0415 - most nodes need no recipe
+
+                registries = ["registry", *(one.name for one in self._services if isinstance(one, Registry))]
+                zone, where = DnsZone(node, registries, http_tag=HTTP_TAG), _address_of(self._dns[0])
+                await stack.enter_async_context(open_dns_server(zone, *self._dns, self._allowed))
+                _log.info("%s answers DNS for %s at %s", node.name, zone.origin, where, extra={"event": "dns.serves"})
+            if self._web is not None:
+                from swimring.asgi.web_server import WebOptions, open_web_server  # noqa: PLC0415 - needs the extra
+
+                hosts, idle = self._options.http_host, self._options.http_idle
+                options = WebOptions(hosts=hosts, proxies=self._proxies, idle=idle, drain_within=drain_within)
+                await stack.enter_async_context(open_web_server(*self._web, node, options))
+                where = _address_of(self._web[1])
+                _log.info("%s answers HTTP at http://%s/", node.name, where, extra={"event": "http.serves"})
+            yield
+
+
+@contextmanager
+def bind_public_ports(
+    options: AdminOptions, services: Sequence[Service], http_socket: int | None
+) -> Iterator[PublicPorts]:
+    """Bind the ports that ``options`` ask for, and import the web program.
+
+    Raises:
+        ConfigError: an option is wrong, or an address cannot be bound.
+        MissingExtra: the extra ``web`` or ``dns`` is not installed.
+    """
+    ports = PublicPorts(options, services)
+    with ExitStack() as sockets:
+        ports.bind(sockets, http_socket)
+        yield ports
+
+
+def bind_for_workers(http: str) -> socket.socket:
+    """Return the socket for ``--http`` that workers inherit. The first one that serves makes it listen.
+
+    Raises:
+        ConfigError: the address is wrong, or cannot be bound.
+    """
+    return _bind(_parse(http, _HTTP_PORT, "http"), socket.SOCK_STREAM, "http")
+
+
+def _program(web: str | None, services: Sequence[Service], address: Address) -> Any:
+    from swimring.asgi.web_server import default_program  # noqa: PLC0415 - needs the extra
+
+    if web is not None:
+        return load_program(web)
+    if not is_loopback(address.host):
+        allowed = "any client could call every handler: off loopback, name a program with asgi.routes(...) by --web"
+        raise ConfigError("http", str(address), allowed)
+    return default_program(services)
+
+
+def _networks(texts: Sequence[str], setting: str) -> list[IPv4Network | IPv6Network]:
+    try:
+        return [ip_network(text, strict=False) for text in texts]
+    except ValueError as error:
+        raise ConfigError(setting, texts, "addresses, or networks such as 10.0.0.0/8") from error
+
+
+def _parse(text: str, default_port: int, setting: str) -> Address:
+    """Parse an address. A port alone is one of loopback."""
+    port = text.removeprefix(":")
+    return Address.parse(f"127.0.0.1:{port}" if port.isdigit() else text, default_port=default_port, setting=setting)
+
+
+def _bind_for_dns(address: Address) -> tuple[socket.socket, socket.socket]:
+    """Bind UDP and TCP to one port. For port 0 the system chooses one for TCP, which may be taken for UDP."""
+    for left in reversed(range(1 if address.port else _TRIES_FOR_A_COMMON_PORT)):
+        tcp = _bind(address, socket.SOCK_STREAM, "dns")
+        try:
+            return _bind(address, socket.SOCK_DGRAM, "dns", chosen=tcp.getsockname()[1]), tcp
+        except ConfigError:
+            tcp.close()
+            if not left:
+                raise
+    raise AssertionError("the last try returns or raises")
+
+
+def _bind(address: Address, kind: socket.SocketKind, setting: str, *, chosen: int = 0) -> socket.socket:
+    """Bind a socket. If the port of `address` is 0, it takes the port `chosen`, or one that the system chooses."""
+    bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, kind)
+    try:
+        if kind == socket.SOCK_STREAM:
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if address.port and hasattr(socket, "SO_REUSEPORT"):  # with it, port 0 could be that of another process
+            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        bound.bind((address.host, address.port or chosen))
+    except OSError as error:
+        bound.close()
+        raise ConfigError(setting, str(address), error.strerror or str(error)) from error
+    return bound
+
+
+def _address_of(bound: socket.socket) -> Address:
+    return Address(*bound.getsockname()[:2])

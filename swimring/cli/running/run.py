@@ -1,0 +1,186 @@
+"""``swimring run``: run a node until a signal."""
+
+from __future__ import annotations
+
+import os
+import signal
+import traceback
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Annotated, Any
+
+import trio
+from cyclopts import Parameter
+from rich.console import Console
+from rich.logging import RichHandler
+from rich.text import Text
+
+from swimring._internal.durations import to_seconds
+from swimring.admin.http import Stage, create_routes, open_admin
+from swimring.admin.options.client_options import AsJson, Target
+from swimring.admin.options.config_sources import sources
+from swimring.admin.options.default_storage import with_default_storage
+from swimring.admin.options.node_options import DEFAULT_ADMIN, DEFAULT_NODE, AdminOptions, NodeOptions
+from swimring.cli.common.importer import load_services
+from swimring.cli.common.output import print_json
+from swimring.cli.entrypoint import FAILED
+from swimring.cli.standard_streams import drop_unwritable_output
+from swimring.errors import ConfigError
+from swimring.net import SocketNetwork, raise_descriptor_limit
+from swimring.node import BindFailures, ServingInfo, open_node, open_parent_channel
+from swimring.observe import HumanFormatter, set_up_logging
+
+from .garbage_collector import collect_less_often
+from .public_ports import PublicPorts, bind_public_ports, check_public_handlers
+from .reload import open_reload_on_sighup
+from .shutdown import INTERRUPTED, ShutdownSignals, open_shutdown_signals
+from .trace_export import tracing_for
+from .trial_start import try_start
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from swimring.net import Network
+    from swimring.node import Node, NodeSettings
+    from swimring.service import Service
+
+
+def run(
+    target: Target,
+    /,
+    *,
+    node: NodeOptions = DEFAULT_NODE,
+    admin: AdminOptions = DEFAULT_ADMIN,
+    supervised: Annotated[bool, Parameter(show=False, negative="")] = False,
+    trial: Annotated[bool, Parameter(show=False, negative="")] = False,
+    http_socket: Annotated[int | None, Parameter(show=False)] = None,
+    as_json: AsJson = False,
+) -> int:
+    """Run one node or several workers, and return the exit status.
+
+    `supervised` is set by `NodeProcess`, which is at the other end of this process's standard input. With `trial`
+    it only tries whether the node would start. `http_socket` is the descriptor of ``--http`` in a worker.
+
+    Raises:
+        ConfigError: a setting is wrong, or an address cannot be bound.
+        NameConflict: another process runs under this name with a newer generation.
+    """
+    with drop_unwritable_output(), _surviving_sigusr2(alone=node.workers == 1 and not supervised):
+        if node.workers != 1:
+            from . import workers  # noqa: PLC0415 - a single node does not need it
+
+            return workers.run_workers(target, workers=node.workers, as_json=as_json)
+        return _run_node(target, node, admin, http_socket, supervised=supervised, trial=trial, as_json=as_json)
+
+
+@contextmanager
+def _surviving_sigusr2(*, alone: bool) -> Iterator[None]:
+    """Keep the signal that replaces workers from killing a single node, whose state would be lost."""
+
+    def explain(_number: int, _frame: object) -> None:
+        if alone:  # a worker gets it if it is sent to all processes of a service, and then the parent has it, too
+            os.write(2, b"SIGUSR2 replaces workers in turn, which needs --workers 2 or more: this node goes on\n")
+
+    before = signal.signal(signal.SIGUSR2, explain)
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGUSR2, before)
+
+
+def _run_node(
+    target: Target,
+    node: NodeOptions,
+    admin: AdminOptions,
+    http_socket: int | None,
+    *,
+    supervised: bool,
+    trial: bool,
+    as_json: bool,
+) -> int:
+    check_public_handlers(node, admin)
+    services = load_services(target)
+    settings = with_default_storage(node.settings(), services)
+    console = Console(stderr=True)
+    human = RichHandler(console=console, show_path=False)
+    human.setFormatter(HumanFormatter("%(message)s", terminal=console.is_terminal))  # RichHandler adds time and level
+    facts = {fact: value for fact, value in (("cluster", node.cluster), ("node", node.name)) if value is not None}
+    set_up_logging(admin.log_level, form=admin.log_format, facts=facts, human=human)
+    sources.warn_of_relative_storage()
+    raise_descriptor_limit()  # the default limit of 1,024 is less than the clients that a node can serve
+    network = BindFailures(SocketNetwork())
+    try:
+        if trial:
+            return trio.run(try_start, services, settings, admin)
+        with bind_public_ports(admin, services, http_socket) as public:
+            settings["tags"] = public.tags
+            return trio.run(_serve_until_signal, services, admin, public, settings, network, supervised, as_json, facts)
+    except (OSError, ExceptionGroup) as error:
+        if isinstance(error, OSError) and (setting := network.setting_of(error)):
+            found: Any = {**settings}
+            raise ConfigError(setting, found[setting.replace("-", "_")], error.strerror or str(error)) from error
+        traceback.print_exc()  # here, because `main` takes some of these errors for those of stdout
+        return FAILED
+
+
+async def _serve_until_signal(
+    services: tuple[Service, ...],
+    admin: AdminOptions,
+    public: PublicPorts,
+    settings: NodeSettings,
+    network: Network,
+    supervised: bool,  # noqa: FBT001 - trio.run passes no keywords
+    as_json: bool,  # noqa: FBT001 - the same
+    facts: dict[str, str],
+) -> int:
+    # Signals are handled before the node opens, so that Ctrl-C also works while it joins or waits for other nodes. The
+    # admin port opens before the node, too, and reports that the node is starting.
+    files = settings.get("secret_file") is not None or settings.get("tls") is not None
+    routes = create_routes(write=admin.admin_write, token_file=admin.admin_token_file, hosts=admin.admin_host)
+    tracing = [tracing_for(services)] if admin.tracing else []
+    with open_shutdown_signals() as shutdown, shutdown.starting, open_reload_on_sighup(sources, files=files) as reload:
+        async with (
+            open_parent_channel(supervised=supervised, leave=shutdown.request) as parent,
+            open_admin(admin.admin, routes, admin.admin_host) as url,
+            open_node(*services, network=network, instruments=[*routes.instruments, *tracing], **settings) as node,
+            public.serve(node, drain_within=to_seconds(settings["drain_within"])),
+            trio.open_nursery() as nursery,
+        ):
+            shutdown.mark_started()
+            facts.update(cluster=node.cluster, node=node.name)  # the defaults are known only now
+            routes.attach(node)
+            nursery.start_soon(routes.record_events, node, name="swimring time-line")
+            nursery.start_soon(reload.run, node, name="swimring reload")
+            nursery.start_soon(collect_less_often, name="swimring garbage collector")
+            if not supervised:  # the parent process prints it for all its nodes
+                _print_serving(node, url, as_json=as_json)
+            await parent.send_serving(ServingInfo(name=node.name, address=str(node.me.address), url=url))
+            nursery.start_soon(parent.answer_when_ready, node.settling.wait_full, name="swimring readiness")
+            nursery.start_soon(_leave_when_drained, node, shutdown, name="swimring drain")
+            await shutdown.requested.wait()
+            routes.health.enter(Stage.LEAVING)
+            _print(f"{node.name} leaves; a second Ctrl-C or SIGTERM stops it at once")
+            if as_json:
+                print_json({"event": "leaves", "name": node.name})
+            nursery.cancel_scope.cancel()
+    return INTERRUPTED if shutdown.forced else 0
+
+
+async def _leave_when_drained(node: Node, shutdown: ShutdownSignals) -> None:
+    await node.wait_drain_asked()
+    shutdown.request()
+
+
+def _print_serving(node: Node, url: str | None, *, as_json: bool) -> None:
+    others = [member.name for member in node.members if member.name != node.name and member.status.active]
+    if as_json:
+        facts: dict[str, Any] = {"name": node.name, "cluster": node.cluster, "address": str(node.me.address)}
+        print_json({"event": "serves", **facts, "url": url, "pid": os.getpid(), "with": others})
+    company = f"with {', '.join(others)}" if others else "no other node is here yet"
+    _print(f"{node.name} in cluster {node.cluster} at {node.me.address}, process {os.getpid()}, {company}")
+    if url is not None:
+        _print(f"{node.name} can be watched at {url}")
+
+
+def _print(text: str) -> None:
+    """Print a line to stderr, where the log goes. It is not wrapped, so that programs can read it, too."""
+    Console(stderr=True).print(Text(text), soft_wrap=True)

@@ -1,0 +1,313 @@
+"""``swimring run --workers N``: run N nodes, restart those that crash, roll them, drain them together."""
+
+from __future__ import annotations
+
+import signal
+import socket
+import sys
+from contextlib import ExitStack, nullcontext, suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring.admin.config import AUTO, OFF
+from swimring.admin.http import PORT
+from swimring.admin.options.config_sources import sources
+from swimring.cli.running.fleet import RestartBackoff, open_fleet
+from swimring.errors import ConfigError
+from swimring.identity import DEFAULT_PORT, Address
+from swimring.node import add_to_port, check_workers, consecutive_addresses, number_settings, worker_seeds
+
+from .process_output import ProcessOutput
+from .public_ports import bind_for_workers
+from .reload import NOTHING_TO_RELOAD
+from .shutdown import INTERRUPTED, open_shutdown_signals
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Sequence
+
+    from swimring.cli.running.fleet import Fleet
+    from swimring.node import NodeProcess
+
+    from .shutdown import ShutdownSignals
+
+_USAGE: Final = 2
+_TRIAL: Final = "0"
+"""The label of the process that tries whether the program starts."""
+_SLOW: Final = 10.0
+"""Seconds after which the output names the worker that a replacement waits for."""
+_PORTS: Final = {"listen": DEFAULT_PORT, "admin": PORT}
+"""Default port of each address."""
+_FILES: Final = ("secret-file", "tls-cert")
+"""Files that a node reloads on SIGHUP, besides its settings file."""
+
+
+def run_workers(target: str, *, workers: int, as_json: bool) -> int:
+    """Run the nodes until a signal, or until all have left; return the exit status.
+
+    Raises:
+        ConfigError: `workers` is out of range, or an address is invalid.
+    """
+    check_workers(workers)
+    settings = {name: setting.value for name, setting in sources.settings.items()}
+    addresses = worker_addresses(settings.get("listen"), workers)
+    config = [] if sources.path is None else ["--config", str(sources.path)]
+    reloads = sources.path is not None or any(settings.get(name) for name in _FILES)
+    with nullcontext() if settings.get("http") is None else bind_for_workers(settings["http"]) as http:
+        shared = [] if http is None else ["--http-socket", str(http.fileno())]
+        flagged = sources.flagged | {"http"}  # the socket stays, whatever the settings file says later
+        commands = {
+            f"{number}": [sys.executable, "-m", "swimring", "run", target, "--supervised", *config, *shared, *flags]
+            for number in range(1, workers + 1)
+            for flags in [worker_flags(settings, flagged, number, addresses)]
+        }
+        return trio.run(_supervise, commands, http, reloads, as_json)
+
+
+def worker_addresses(listen: str | None, workers: int) -> list[Address]:
+    """Return the address that each worker listens on, with consecutive ports, or free ones if the port is 0.
+
+    The list is empty without `listen`: the workers then take default ports, where nodes find each other.
+
+    Raises:
+        ConfigError: the address is invalid, or cannot be bound.
+    """
+    if listen is None:
+        return []
+    first = Address.parse(listen, default_port=DEFAULT_PORT, setting="listen")
+    if first.port:
+        return consecutive_addresses(first, workers)
+    with ExitStack() as stack:
+        return [Address(first.host, _free_port(first.host, stack)) for _ in range(workers)]
+
+
+def _free_port(host: str, stack: ExitStack) -> int:
+    """Return a port that is free for TCP and UDP. `stack` keeps it bound, so that it is not returned twice."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    while True:
+        tcp, udp = (
+            stack.enter_context(socket.socket(family, kind)) for kind in (socket.SOCK_STREAM, socket.SOCK_DGRAM)
+        )
+        try:
+            tcp.bind((host, 0))
+        except OSError as error:
+            raise ConfigError("listen", host, error.strerror or str(error)) from error
+        port = int(tcp.getsockname()[1])
+        with suppress(OSError):
+            udp.bind((host, port))
+            return port
+
+
+def worker_flags(
+    settings: dict[str, Any], flagged: set[str], number: int, addresses: Sequence[Address] = ()
+) -> list[str]:
+    """Return the flags of a worker. Name, ports and paths are made different for each.
+
+    Args:
+        settings: the values of all settings.
+        flagged: names of the settings that the command line sets.
+        number: the worker's number, from 1.
+        addresses: where the workers listen, if not on default ports. Each joins the others there.
+
+    Raises:
+        ConfigError: an address is invalid.
+    """
+    own = {"workers": 1, **_own_settings(settings, number)}
+    if addresses:
+        own["listen"] = str(addresses[number - 1])
+        own["join"] = tuple(dict.fromkeys(map(str, worker_seeds(addresses, number, settings.get("join") or ()))))
+    values = {**{name: settings[name] for name in flagged}, **own}
+    return [text for name, value in sorted(values.items()) for text in _to_flags(name, value)]
+
+
+def _own_settings(settings: dict[str, Any], number: int) -> dict[str, Any]:
+    numbered = number_settings({name.replace("-", "_"): value for name, value in settings.items()}, number)
+    own = {name.replace("_", "-"): value for name, value in numbered.items()}
+    for name, default in _PORTS.items():
+        if settings.get(name) not in {None, AUTO, OFF}:
+            own[name] = add_to_port(name, settings[name], number - 1, default=default)
+    return own
+
+
+def _to_flags(name: str, value: Any) -> list[str]:
+    match value:
+        case True:
+            return [f"--{name}"]
+        case None | False:
+            return []
+        case tuple() | list():
+            return [text for one in value for text in (f"--{name}", str(one))]
+        case _:
+            return [f"--{name}", str(value)]
+
+
+async def _supervise(
+    commands: dict[str, list[str]],
+    http: socket.socket | None,
+    reloads: bool,  # noqa: FBT001 - trio.run passes no keywords
+    as_json: bool,  # noqa: FBT001 - the same
+) -> int:
+    output = ProcessOutput(label_width=2, as_json=as_json)
+    with_trial = {**commands, _TRIAL: [*commands["1"], "--trial"]}
+    with open_shutdown_signals() as shutdown:
+        async with open_fleet(
+            with_trial.__getitem__,
+            on_line=output.print_line,
+            environment=output.environment(),
+            descriptors=() if http is None else (http.fileno(),),
+        ) as fleet:
+            workers = _Workers(fleet, output, shutdown, commands)
+            async with trio.open_nursery() as nursery:
+                for worker in workers.supervised:
+                    await nursery.start(workers.keep_running, worker, name=f"swimring worker {worker.label}")
+                nursery.start_soon(workers.handle_sighup, reloads, name="swimring reload")
+                nursery.start_soon(workers.handle_sigusr2, name="swimring replacement")
+                await shutdown.requested.wait()
+                nursery.cancel_scope.cancel()
+            if http is not None:
+                http.close()  # so that clients are refused, and do not wait, when the last worker takes none
+            await fleet.drain()
+            return workers.status
+    return INTERRUPTED
+
+
+class _Worker:
+    """One place among the workers, which one process after the other fills."""
+
+    process: NodeProcess
+    """The latest one."""
+
+    def __init__(self, label: str) -> None:
+        self.label: Final = label
+        self.outgoing: NodeProcess | None = None
+        """The process that was asked to leave for its successor."""
+        self.pause = trio.CancelScope()
+        """Around the wait before the next start, after a crash."""
+        self.changed = trio.Event()
+        """Set by the next start, or when the place is given up."""
+
+    async def replace(self) -> NodeProcess:
+        """Let the process leave, and return its successor, which has just been started."""
+        self.outgoing = self.process
+        self.process.drain()
+        self.pause.cancel()
+        await self.changed.wait()
+        return self.process
+
+
+class _Workers:
+    """Restarts workers that crash, with back-off. Workers that left on purpose are not restarted."""
+
+    def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, labels: Iterable[str]) -> None:
+        self.status = 0
+        self.supervised = [_Worker(label) for label in labels]
+        """The workers that were not given up."""
+        self._fleet = fleet
+        self._output = output
+        self._shutdown = shutdown
+
+    async def keep_running(self, worker: _Worker, *, task_status: trio.TaskStatus[None]) -> None:
+        backoff, has_served = RestartBackoff(), False
+        worker.process = await self._fleet.start(worker.label)
+        task_status.started()
+        while True:
+            process = worker.process
+            backoff.started(now=trio.current_time())
+            if (serving := await process.wait_serving()) is not None:
+                has_served = True
+                self._output.print_serving(serving.name, process, url_text="watched at")
+            status = await process.wait_ended()
+            if process is worker.outgoing:
+                self._output.print_ended(process, f"worker {worker.label} has left, status {status}")
+            elif status == 0 or (status == _USAGE and not has_served):
+                # Later, a wrong setting or program is that of a new version, and must not end the workers of the old.
+                self._give_up(worker)
+                return
+            else:
+                pause = backoff.ended(now=trio.current_time())
+                text = f"worker {worker.label} has ended, status {status}: it is started again in {pause:g} s"
+                self._output.print_ended(process, text)
+                with trio.CancelScope() as worker.pause:
+                    await trio.sleep(pause)
+            worker.process = await self._fleet.start(worker.label)
+            worker.changed.set()
+            worker.changed = trio.Event()
+
+    def _give_up(self, worker: _Worker) -> None:
+        """Handle the end of a worker that was drained, or whose settings are wrong."""
+        process = worker.process
+        self._output.print_ended(process, f"worker {process.label} has ended, status {process.status}")
+        self.supervised = [other for other in self.supervised if other is not worker]
+        worker.changed.set()
+        self.status = self.status or process.status or 0
+        if self.status or not self.supervised:
+            self._shutdown.request()
+
+    async def handle_sighup(self, reloads: bool) -> None:  # noqa: FBT001 - started by a nursery
+        """Pass SIGHUP on to the nodes if they have files to reload. Without any, they would end."""
+        with trio.open_signal_receiver(signal.SIGHUP) as signals:
+            async for _ in signals:
+                if not reloads:
+                    self._output.print_event(NOTHING_TO_RELOAD)
+                    continue
+                for worker in self.supervised:
+                    worker.process.reload()
+
+    # ----------------------------------------------------------------------------------------- replacing one at a time
+
+    async def handle_sigusr2(self) -> None:
+        """Replace the workers after each signal. A further one begins anew, so a start that hangs blocks no repair."""
+        with trio.open_signal_receiver(signal.SIGUSR2) as signals:
+            await anext(signals)
+            while True:
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._replace_all)
+                    await anext(signals)
+                    nursery.cancel_scope.cancel()
+
+    async def _replace_all(self) -> None:
+        self._output.print_event("SIGUSR2: trying whether the program starts", event="replacing")
+        if not await self._starts():
+            self._stop("the program does not start, see the lines of 0 above")
+            return
+        # Workers that are down come first: the others can leave only when those take keys again.
+        for worker in sorted(self.supervised, key=lambda worker: worker.process.state == "serving"):
+            if worker.process.state == "serving":
+                await self._wait_for_others(worker)
+            if worker not in self.supervised:
+                continue
+            if len(self.supervised) == 1 and worker.process.state == "serving":
+                self._stop(f"no other worker is left to take the keys of worker {worker.label}")
+                return
+            if not await (await worker.replace()).wait_ready():
+                self._stop(f"the new worker {worker.label} has ended, see its lines")
+                return
+        self._output.print_event("all workers are replaced", event="replaced")
+
+    async def _starts(self) -> bool:
+        trial = await self._fleet.start(_TRIAL)
+        try:
+            return await trial.wait_ended() == 0
+        finally:
+            trial.kill()
+
+    async def _wait_for_others(self, leaving: _Worker) -> None:
+        """Wait until the other workers take all their keys, so that no state is on its way when one more leaves."""
+        for other in self.supervised:
+            if other is leaving:
+                continue
+            with trio.move_on_after(_SLOW):
+                await self._wait_ready(other)
+                continue
+            self._output.print_event(f"worker {leaving.label} stays until worker {other.label} takes all its keys")
+            await self._wait_ready(other)
+
+    async def _wait_ready(self, worker: _Worker) -> None:
+        while worker in self.supervised:
+            process, changed = worker.process, worker.changed
+            if process is not worker.outgoing and await process.wait_ready():
+                return
+            await changed.wait()
+
+    def _stop(self, reason: str) -> None:
+        self._output.print_event(f"{reason}: the workers that run go on with the code they have", event="not_replaced")
