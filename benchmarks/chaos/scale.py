@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from swimring.ownership.peers.peer_batcher import MAX_BYTES
+from swimring.ownership.peers.batcher import MAX_BYTES
 
 from .fleet import LEAVES_WITHIN, free_addresses
 from .scenarios import Found, Plan, Scene, complaints, failures, losses, open_scene

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Final
 
 from swimring.errors import StateUnavailable
 from swimring.ownership.durable import Announcement
+from swimring.ownership.peers.client import ask_any
 from swimring.ownership.peers.messages import fields_of
-from swimring.ownership.peers.peer_client import ask_any
 from swimring.service import Request, builtin_api
 
 if TYPE_CHECKING:

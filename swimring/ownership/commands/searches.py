@@ -10,8 +10,8 @@ import trio
 
 from swimring.errors import CallError, ConfigError, InvalidRequest, NoSuchHandler, StateUnavailable
 from swimring.ownership.durable import announces, checksum_of_index
+from swimring.ownership.peers.client import ask_any
 from swimring.ownership.peers.messages import fields_of
-from swimring.ownership.peers.peer_client import ask_any
 from swimring.policies import STORAGE_PATIENCE
 from swimring.service import Request, builtin_api
 from swimring.state import Span

@@ -27,8 +27,8 @@ from swimring.errors import (
 )
 from swimring.ownership.durable import receipts_of
 from swimring.ownership.leases.lease import Lease, check_size
+from swimring.ownership.peers.client import FIRST_PAUSE, MAX_PAUSE
 from swimring.ownership.peers.messages import fields_of
-from swimring.ownership.peers.peer_client import FIRST_PAUSE, MAX_PAUSE
 from swimring.service import Request, builtin_api
 from swimring.state import (
     MAX_ANSWERS_BYTES,
@@ -53,7 +53,7 @@ if TYPE_CHECKING:
     from swimring.ownership.key_calls.reminder_runner import ReminderRunner
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import StateBackend
-    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.ownership.leases.table import LeaseTable
     from swimring.service import Endpoint, KeyedStates, OwnedKeys
     from swimring.state import Reminders, StateCopy, StateKey, StoredReminder
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import Claimed, Content, Lease
-    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.ownership.leases.table import LeaseTable
     from swimring.ownership.replicated import ReplicatedBackend
     from swimring.service import KeyedStates
     from swimring.state import StateCopy, StateKey

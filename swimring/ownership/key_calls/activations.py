@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import trio
 
 from swimring.errors import NotOwner, Overloaded
-from swimring.ownership.leases.lease_states import State
+from swimring.ownership.leases.states import State
 from swimring.ownership.open_key.activation import Activation, KeyTable
-from swimring.ownership.open_key.key_opening import Opening
+from swimring.ownership.open_key.opening import Opening
 from swimring.ownership.open_key.state_holders import Holder, HoldingReply, pass_to_streams
 from swimring.ownership.open_key.turns import NO_TURN, TurnWatch
 from swimring.rpc import hold_turns, refuse_unless_owner
@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from swimring.identity import CallId, Key
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import StateBackend
-    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.ownership.leases.table import LeaseTable
     from swimring.ownership.open_key.activation import Access, EndBy
     from swimring.rpc import IncomingCall
     from swimring.service import ErrorTypes, KeyedStates, KeyState, OwnedKeys, SessionStream

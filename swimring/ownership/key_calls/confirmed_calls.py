@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from swimring.ownership.leases.lease_states import FENCED
+from swimring.ownership.leases.states import FENCED
 from swimring.ownership.open_key.state_holders import pass_to_streams
 from swimring.ownership.open_key.working_state import detached
 from swimring.service import Reply

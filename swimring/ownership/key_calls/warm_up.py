@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from swimring._internal.commands import max_items
 from swimring.errors import CallError
-from swimring.ownership.peers.peer_batcher import PeerBatcher
+from swimring.ownership.peers.batcher import PeerBatcher
 
 if TYPE_CHECKING:
     from swimring.identity import Key

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
     import trio
 
-    from swimring.ownership.peers.peer_client import PeerClient
+    from swimring.ownership.peers.client import PeerClient
     from swimring.placement import Rebalancer, RingHistory
     from swimring.state import ParkingGate, ReplicaStore, StateCopy, StateKey
     from swimring.swim import Member

@@ -17,7 +17,7 @@ from swimring._internal.value_class import value_class
 from swimring.errors import CallError, LocalProtocolError, OwnershipLost
 from swimring.state import MAX_STATE_BYTES, NEVER_WRITTEN, NO_FENCE
 
-from .lease_states import FENCED, HOLDING, LeaseEvent, State, next_state
+from .states import FENCED, HOLDING, LeaseEvent, State, next_state
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

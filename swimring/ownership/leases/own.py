@@ -13,7 +13,7 @@ from swimring.service import checked_await
 from swimring.state import NO_STATE, to_state_key
 
 from .lease import check_size
-from .lease_states import State
+from .states import State
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from swimring.service import StateForm, StateOptions
 
     from .lease import Content, Lease, StateBackend
-    from .lease_table import LeaseTable
+    from .table import LeaseTable
 
 S = TypeVar("S")
 

@@ -39,15 +39,15 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 import trio
 
 from swimring.errors import ConfigError, DeadlineExceeded, InvalidRequest, Overloaded, OwnershipLost, failure_in
-from swimring.ownership.leases.lease_states import LeaseEvent, State
+from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turns_of
 from swimring.service import REMINDER_COMMAND, Reply
 from swimring.state import Pending, replace_reminder
 
 from .change_feed import Changes
 from .kept_state import KeptState
-from .key_opening import Opening
-from .key_reminders import KeyReminders
+from .opening import Opening
+from .reminders import KeyReminders
 from .state_holders import Holder, checked_result
 from .turns import NO_TURN, Turns
 
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
     from swimring.identity import Key
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import Lease, StateBackend
-    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.ownership.leases.table import LeaseTable
     from swimring.rpc import IncomingCall
     from swimring.service import KeyState, NewReminder, NodeView, OwnedKeys, RecordKeeper, SessionStream
     from swimring.state import Snapshot, StateKey, WriteLog

@@ -25,8 +25,8 @@ from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost
 from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog, size_of_reminders
 
+from .answers import KeyAnswers
 from .change_feed import ChangeFeed
-from .key_answers import KeyAnswers
 from .waiting_writes import WaitingWrites
 from .working_state import WorkingState
 

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from swimring.swim import Member
 
-    from .peer_client import PeerClient
+    from .client import PeerClient
 
 
 class LaggingMembers:

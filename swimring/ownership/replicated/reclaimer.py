@@ -15,14 +15,14 @@ import trio
 from swimring.errors import SwimringError
 from swimring.ownership.leases.context import DEFAULT_REPLICAS
 from swimring.ownership.leases.lease import Lease
-from swimring.ownership.leases.lease_states import LeaseEvent, State
+from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.service import StateOptions
 
 if TYPE_CHECKING:
     from swimring.identity import Fence
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import StateBackend
-    from swimring.ownership.leases.lease_table import LeaseTable
+    from swimring.ownership.leases.table import LeaseTable
     from swimring.state import Precedence, StateKey
 
 _log = logging.getLogger("swimring.ownership")

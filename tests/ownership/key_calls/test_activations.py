@@ -11,7 +11,7 @@ import trio.testing
 
 from swimring.errors import Overloaded
 from swimring.ownership.key_calls import activations
-from swimring.ownership.leases.lease_table import LeaseTable
+from swimring.ownership.leases.table import LeaseTable
 from swimring.service import KeyState, Service
 from tests.support.state.ownership_nodes import open_nodes
 

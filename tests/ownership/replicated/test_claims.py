@@ -14,7 +14,7 @@ from swimring.codec import decode, encode
 from swimring.errors import InvalidRequest
 from swimring.identity import Fence
 from swimring.ownership import StateCopy
-from swimring.ownership.peers.peer_batcher import MAX_BYTES
+from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.replicated.acquisition import ASK_ALONE, REFUSED
 from swimring.rpc import OutgoingCall
 from swimring.service import Endpoint, Request, Service, StateForm, StateOptions

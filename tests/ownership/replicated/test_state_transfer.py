@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from swimring.codec import encode
 from swimring.identity import Fence
 from swimring.ownership import HandOff, Progress, StateCopy
-from swimring.ownership.peers.peer_batcher import MAX_BYTES
+from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.replicated.state_transfer import (
     AT_ONCE,
     HEAD_START,

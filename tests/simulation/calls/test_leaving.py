@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from swimring.errors import ConnectionLost, NodeClosed
-from swimring.ownership.peers.peer_batcher import MAX_BYTES
+from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.replicated import state_transfer
 from swimring.service import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation

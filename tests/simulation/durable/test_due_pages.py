@@ -6,7 +6,7 @@ import trio
 from swimring import CallError, NoSuchHandler, Reminder, Request, Service
 from swimring.ownership.durable import due_pages
 from swimring.ownership.durable.due_pages import DuePages
-from swimring.ownership.peers.peer_client import PeerClient
+from swimring.ownership.peers.client import PeerClient
 from swimring.testing import open_sim_cluster, run_simulation
 
 

@@ -57,7 +57,7 @@ OF_A_KEY = {
 # These two belong to no key, and harm each node that has the version. Their results are never encoded.
 HARMLESS, WITHDRAWN = Cell("nothing", None), Cell("node", "service.withdrawn")
 DIES, NEVER_JOINS = Cell("node", "member.dead"), Cell("node", None)
-# A simulation has no `loop.blocked`, so tests/node/watches/test_loop_watch.py shows that sign of a resource that stalls.
+# A simulation has no `loop.blocked`, so tests/node/watches/test_loop_watch.py shows that sign of a stalled resource.
 OF_A_NODE = {
     "health check": (programs.InHealthCheck, WITHDRAWN, HARMLESS, WITHDRAWN, DIES, DIES),
     "resource": (programs.InResource, NEVER_JOINS, HARMLESS, Cell("node", "resource.slow"), NEVER_JOINS, NEVER_JOINS),

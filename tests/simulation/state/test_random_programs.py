@@ -6,7 +6,7 @@ import pytest
 
 from swimring.ownership.key_calls.once_calls import Change, ReminderChange
 from swimring.ownership.open_key.kept_state import KeptState
-from swimring.ownership.open_key.key_reminders import KeyReminders
+from swimring.ownership.open_key.reminders import KeyReminders
 from swimring.ownership.open_key.state_holders import Holder
 from swimring.state import RecordLog, WriteLog
 from tests.support.random_programs import programs

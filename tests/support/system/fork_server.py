@@ -29,7 +29,7 @@ _LOADED = (
     "cluster.members",
     "cluster.watch",
     "cluster.operate",
-    "cluster.keys",
+    "cluster.secret_keys",
     "cluster.trace",
     "cluster.doctor",
     "running.config",

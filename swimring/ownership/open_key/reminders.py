@@ -30,7 +30,7 @@ from swimring._internal.key_lines import shell_words
 from swimring.errors import ConfigError, LocalProtocolError, Overloaded, OwnershipLost, failure_in
 from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.leases.context import find_earlier_release
-from swimring.ownership.leases.lease_states import State
+from swimring.ownership.leases.states import State
 from swimring.rpc import ReminderCalls
 from swimring.service import Reminder
 from swimring.state import (
@@ -44,7 +44,7 @@ from swimring.state import (
 )
 from swimring.swim import ANSWERS_LEVEL, REMINDER_DATA_LEVEL
 
-from .key_starts import KeyStarts
+from .starts import KeyStarts
 from .state_holders import run_attempt
 
 if TYPE_CHECKING:

@@ -40,10 +40,10 @@ from swimring._internal.error_codes import is_lasting_refusal
 from swimring._internal.key_lines import shell_words
 from swimring.errors import Draining, NodeClosed, StateUnavailable
 from swimring.ownership.fencing import PauseDetector
-from swimring.ownership.peers.peer_client import MAX_PAUSE
+from swimring.ownership.peers.client import MAX_PAUSE
 
 from .lease import Lease
-from .lease_states import FENCED, HOLDING, LeaseEvent, State
+from .states import FENCED, HOLDING, LeaseEvent, State
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Iterator

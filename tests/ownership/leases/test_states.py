@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from swimring.errors import LocalProtocolError
-from swimring.ownership.leases.lease_states import FENCED, HOLDING, NEXT, LeaseEvent, State, next_state
+from swimring.ownership.leases.states import FENCED, HOLDING, NEXT, LeaseEvent, State, next_state
 
 pytestmark = pytest.mark.quick
 
