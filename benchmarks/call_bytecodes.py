@@ -21,7 +21,7 @@ import trio
 from swimring import Request, Service, open_node
 from swimring.testing import open_sim_cluster, run_simulation
 
-RELEASE = "8dc49e9e"
+RELEASE = "51d47908"
 CALLS = 30
 
 app = Service("echo")

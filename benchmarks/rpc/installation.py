@@ -17,7 +17,7 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "8dc49e9e"
+LAST_RELEASE = "51d47908"
 """The commit of release 0.5."""
 
 

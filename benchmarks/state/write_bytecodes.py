@@ -23,7 +23,7 @@ import swimring
 from swimring import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 
-RELEASE = "8dc49e9e"
+RELEASE = "51d47908"
 PACKAGE = Path(swimring.__file__).parent
 BESIDE = tuple(f"{PACKAGE / name}{os.sep}" for name in ("testing", "gossip", "swim", "storage"))
 """Packages that run meanwhile, and the statements by which the simulated database stands for a real one."""
