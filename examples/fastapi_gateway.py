@@ -1,4 +1,4 @@
-"""HTTP in front of a cluster: ``uvicorn examples.fastapi_gateway:gateway``, after ``pip install "swimring[examples]"``.
+"""HTTP in front of a cluster: ``uvicorn examples.fastapi_gateway:gateway``, after ``pip install -e ".[examples]"``.
 
 Before it, start the nodes: ``swimring run examples/ticker.py:app``. Then open http://localhost:8000/docs, or ask:
 ``curl -X POST 'localhost:8000/ticker/price?key=abc'``, ``curl -N 'localhost:8000/ticker/prices?key=abc'``.
@@ -11,9 +11,9 @@ import os
 
 from fastapi import FastAPI
 
-from examples.ticker import app
+from examples.ticker import price, prices
 from swimring import asgi
 
 nodes, secret = os.environ.get("TICKER_NODES", "").split(), os.environ.get("SWIMRING_SECRET") or None
 gateway = FastAPI(lifespan=asgi.client_lifespan(*nodes, secret=secret))
-gateway.include_router(asgi.routes(app, within=2))
+gateway.include_router(asgi.routes(price, prices, within=2))

@@ -1,6 +1,6 @@
 """Cron for several machines: each job runs on one of them, and goes on elsewhere if that one dies.
 
-Install ``pip install "swimring[cron]"``, write the jobs into a file, and start this on each machine, or several times
+Install ``pip install -e ".[cron]"``, write the jobs into a file, and start this on each machine, or several times
 on one:
 
     python examples/job_runner.py jobs.toml

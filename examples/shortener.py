@@ -1,6 +1,6 @@
 """A URL shortener. Each process is a web server and a node, and any of them may die without a loss.
 
-Install ``pip install "swimring[examples]"``, and start it on as many ports as you like:
+Install ``pip install -e ".[examples]"``, and start it on as many ports as you like:
 
     hypercorn -k trio -b 127.0.0.1:8001 examples.shortener:web
 

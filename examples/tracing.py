@@ -1,7 +1,7 @@
 """Two nodes and the spans of the calls between them, sent to an OpenTelemetry collector, to Zipkin, or to both.
 
 ``python examples/tracing.py --otlp http://localhost:4318/v1/traces --zipkin http://localhost:9411/api/v2/spans``, after
-``pip install "swimring[examples]"``. Prefer OTLP: Zipkin reads it with its module ``zipkin-otel``, and a collector can
+``pip install -e ".[examples]"``. Prefer OTLP: Zipkin reads it with its module ``zipkin-otel``, and a collector can
 forward it to other Zipkins. `ZipkinExporter` needs neither. OpenTelemetry's own exporter for Zipkin is deprecated
 (https://opentelemetry.io/blog/2025/deprecating-zipkin-exporters/).
 """

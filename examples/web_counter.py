@@ -1,6 +1,6 @@
 """A web program whose processes are the cluster: ``hypercorn -k trio -w 3 examples.web_counter:web``.
 
-It needs ``pip install "swimring[examples]"``. Count a visit with ``curl -X POST localhost:8000/visits/home``. Each
+It needs ``pip install -e ".[examples]"``. Count a visit with ``curl -X POST localhost:8000/visits/home``. Each
 request may reach another process. The visits of a page are counted by the process that owns the page, and
 kept in ``.swimring/visits.sqlite``.
 """

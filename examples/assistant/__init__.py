@@ -1,4 +1,4 @@
-"""A chat with a slow language model, after ``pip install "swimring[cli,web]"``.
+"""A chat with a slow language model, after ``pip install -e ".[cli,web]"``.
 
     swimring run examples.assistant.chats:app --workers 3 --http 8000 --web examples.assistant.web:web
     pytest examples/assistant --swimring-seeds 100

@@ -8,7 +8,7 @@ from fastapi.responses import FileResponse
 
 from swimring import asgi
 
-from .chats import app
+from .chats import app, ask, delete, history, mine, watch
 
 
 async def signed_in(user: Annotated[str, Cookie(alias="assistant_user")] = "") -> str:
@@ -19,7 +19,7 @@ async def signed_in(user: Annotated[str, Cookie(alias="assistant_user")] = "") -
 
 
 web = FastAPI(title="assistant", lifespan=asgi.lifespan(app, config=True), separate_input_output_schemas=False)
-web.include_router(asgi.routes(app, given={"user": signed_in}), prefix="/api")
+web.include_router(asgi.routes(ask, history, watch, delete, mine, given={"user": signed_in}), prefix="/api")
 
 
 @web.get("/", include_in_schema=False)

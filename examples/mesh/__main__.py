@@ -23,7 +23,7 @@ from swimring.client import connect
 HERE = Path(__file__).resolve().parent
 TEAMS = ("inventory", "orders", "search")
 CONTRACTS = [str(HERE / team / "api") for team in TEAMS]
-sys.path[:0] = CONTRACTS  # in place of `pip install inventory-api orders-api search-api`
+sys.path[:0] = CONTRACTS  # in place of `pip install inventory/api orders/api search/api`
 
 import inventory_api  # noqa: E402
 import orders_api  # noqa: E402

@@ -8,7 +8,7 @@ from fastapi.responses import FileResponse
 
 from swimring import Caller, asgi
 
-from .services import Ticket, balance, credit, events, orders, services, tickets
+from .services import Ticket, balance, credit, orders, seat_map, services, tickets
 
 Mesh = Annotated[Caller, Depends(asgi.mesh)]
 
@@ -23,8 +23,10 @@ async def signed_in(customer: Annotated[str, Cookie(alias="shop_user")] = "") ->
 Customer = Annotated[str, Depends(signed_in)]
 
 web = FastAPI(title="shop", lifespan=asgi.lifespan(*services, config=True), separate_input_output_schemas=False)
+PUBLIC = {"purchase", "purchase.result", "confirmed", "status", "watch"}
+of_orders = [one for one in orders.public_endpoints if one.cmd in PUBLIC]
 # Only the customer who has started an order can confirm it, or see its status and result.
-web.include_router(asgi.routes(events, orders, given={"customer": signed_in}), prefix="/api")
+web.include_router(asgi.routes(seat_map, *of_orders, given={"customer": signed_in}), prefix="/api")
 
 
 @web.post("/login")

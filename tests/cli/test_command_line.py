@@ -278,7 +278,7 @@ def test_a_missing_extra_is_one_line_that_says_how_to_install_it(module: str, co
     program = f"import sys; sys.modules[{module!r}] = None; from swimring.cli import main; main({command})"
     done = subprocess.run([sys.executable, "-c", program], check=False, capture_output=True, text=True)
     assert (done.returncode, done.stdout) == (2, "")
-    assert "pip install 'swimring[cli]'" in done.stderr
+    assert "pip install '/path/to/swimring[cli]'" in done.stderr
     assert done.stderr.count("\n") == 1
 
 

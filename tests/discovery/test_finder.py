@@ -143,7 +143,7 @@ async def test_srv_records_without_the_extra_name_the_command_that_installs_it(m
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.delitem(sys.modules, "swimring.discovery.dns", raising=False)
     monkeypatch.setitem(sys.modules, "dns", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'swimring\[dns\]'"):
+    with pytest.raises(MissingExtra, match=r"pip install '/path/to/swimring\[dns\]'"):
         async with open_finder(
             [SrvName("x.example")], network=SocketNetwork(), host=SystemHost(), cluster="c", bound=A, advertised=A
         ):

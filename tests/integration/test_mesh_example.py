@@ -62,7 +62,8 @@ def test_the_tests_of_each_package_pass(team):
 def needed_by(name):
     """Return a package of the example with those of the others that its pyproject.toml asks for."""
     dependencies = tomllib.loads((PACKAGES[name] / "pyproject.toml").read_text())["project"]["dependencies"]
-    return [name, *(one for one in dependencies if one in PACKAGES)]
+    names = [one.partition(" @ ")[0] for one in dependencies]
+    return [name, *(one for one in names if one in PACKAGES)]
 
 
 def install(folder, wheels):

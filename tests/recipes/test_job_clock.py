@@ -228,6 +228,6 @@ def test_any_text_is_a_cron_expression_or_a_config_error(text: str) -> None:
 
 def test_a_missing_package_for_cron_expressions_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "cronsim", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'swimring\[cron\]'"):
+    with pytest.raises(MissingExtra, match=r"pip install '/path/to/swimring\[cron\]'"):
         JobTimes("0 3 * * *").check("job x")
     JobTimes(every=300.0).check("job x")

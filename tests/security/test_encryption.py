@@ -151,7 +151,7 @@ def test_without_cryptography_a_seal_names_the_extra() -> None:
         "except MissingExtra as error: print(error)\n"
     )
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
-    assert "pip install 'swimring[seal]'" in said
+    assert "pip install '/path/to/swimring[seal]'" in said
 
 
 def test_importing_security_does_not_import_cryptography() -> None:

@@ -253,5 +253,5 @@ def test_only_a_schema_of_the_user_needs_the_extra_and_its_error_says_what_to_in
     run = subprocess.run([sys.executable, "-c", WITHOUT], capture_output=True, text=True, check=True)
     message, no_trio = run.stdout.splitlines()
     assert message.startswith("extra schema: jsonschema is missing")
-    assert "pip install 'swimring[schema]'" in message
+    assert "pip install '/path/to/swimring[schema]'" in message
     assert no_trio == "False"

@@ -44,6 +44,8 @@ _WEB_PROJECT: Final = {
     "container": " --publish 127.0.0.1:8000:8000 --volume polls:/var/tmp --env SWIMRING_STORAGE=/var/tmp/polls.sqlite",
 }
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,39}")
+_UNKNOWN_SOURCE: Final = "file:///path/to/swimring"
+"""Makes pip fail until the user corrects it. Without an address, pip would take any package of that name."""
 
 
 def new(
@@ -76,9 +78,7 @@ def new(
         "test": json.dumps(project["for_tests"].split()),
         "name": folder.name,
         "example": example,
-        "source": source or "swimring",
-        "at": f" @ {source}" if source else "",
-        "place": source or "the package index",
+        "source": source or _UNKNOWN_SOURCE,
     }
     try:
         written = _write(folder, template, values)
@@ -88,11 +88,13 @@ def new(
         print_json({"files": written})
     else:
         then = "\nthen open http://localhost:8000" if template == "web" else ""
+        if source is None:
+            then += f"\nbefore you install it, replace {_UNKNOWN_SOURCE} in pyproject.toml by your clone or wheel"
         print_text(f"wrote {', '.join(written)}\nnext: cd {name} && swimring dev app:app --reload{then}")
 
 
 def _source() -> str | None:
-    """Return the URL from which this swimring was installed; None if it came from a package index."""
+    """Return the URL from which this swimring was installed; None if the installer has not recorded one."""
     try:
         origin = metadata.distribution("swimring").read_text("direct_url.json")
     except metadata.PackageNotFoundError:
