@@ -1,4 +1,4 @@
-"""Count the bytecodes of a plain call, on both sides, beside release 0.5: ``python -m benchmarks.call_bytecodes``.
+"""Count the bytecodes of a plain call, on both sides, beside release 0.6: ``python -m benchmarks.call_bytecodes``.
 
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. Both versions use the codec in Python, or the one in C would hide a part of the work. The counts

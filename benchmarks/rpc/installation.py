@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 LAST_RELEASE = "51d47908"
-"""The commit of release 0.5."""
+"""The commit of release 0.6."""
 
 
 def default_folder() -> Path:

@@ -1,4 +1,4 @@
-"""Count the bytecodes of swimring that a checkpoint and a durable call with ``once=True`` take, beside release 0.5.
+"""Count the bytecodes of swimring that a checkpoint and a durable call with ``once=True`` take, beside release 0.6.
 
 ``python -m benchmarks.state.write_bytecodes`` takes a few seconds. Further arguments are commits, each of which gets a
 column. The nodes are simulated and use the codec in Python, so a count depends only on the version of Python.

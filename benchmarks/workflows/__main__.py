@@ -1,4 +1,4 @@
-"""Workflows of three empty steps on one PostgreSQL: swimring beside DBOS.
+"""Workflows of 3 and of 13 empty steps on one PostgreSQL: swimring beside DBOS.
 
 Each system is one process, which starts runs and waits for their results. The systems take turns, each on a new
 database. DBOS runs with threads, its quicker way, and comes from the Python package index if it is missing.
@@ -19,7 +19,8 @@ from benchmarks.rpc.installation import ROOT, last_release_in, pip_install, vers
 from tests.support.databases.postgres_server import run_postgres
 
 DBOS = "dbos==3.9.0"
-AT_A_TIME = (1, 32)
+CASES = ((3, 1), (3, 32), (13, 1))
+"""The steps of a run, and the runs at a time."""
 
 
 def processor_time_of(server):
@@ -35,12 +36,12 @@ def processor_time_of(server):
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def measure(server, system, source, *, callers, seconds):
+def measure(server, system, source, *, steps, callers, seconds):
     """Return the runs a second, and the milliseconds of Python and of PostgreSQL for each run."""
-    command = [sys.executable, "-m", "benchmarks.workflows.systems", system, server.url(server.new_database())]
-    command += [str(callers), str(seconds)]
-    # The current directory comes first when Python looks for modules.
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=source) as process:
+    command = [sys.executable, Path(__file__).with_name("systems.py"), system, server.url(server.new_database())]
+    command += [str(callers), str(seconds), str(steps)]
+    environment = {**os.environ, "PYTHONPATH": str(source)}
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stdout.readline() == "warm\n"
         before = processor_time_of(server)
         found = json.loads(process.stdout.readline())
@@ -51,14 +52,16 @@ def measure(server, system, source, *, callers, seconds):
 def compare(server, systems, *, rounds, seconds):
     found = defaultdict(list)
     for _ in range(rounds):
-        for callers in AT_A_TIME:
+        for steps, callers in CASES:
             for name, (system, source) in systems.items():
-                found[callers, name].append(measure(server, system, source, callers=callers, seconds=seconds))
+                figures = measure(server, system, source, steps=steps, callers=callers, seconds=seconds)
+                found[steps, callers, name].append(figures)
     print(f"medians of {rounds} rounds; {versions('psycopg', 'dbos')}\n")
-    print("| | at a time | runs a second | Python, ms a run | PostgreSQL, ms a run |\n|---|---:|---:|---:|---:|")
-    for (callers, name), measured in found.items():
+    print("| | steps | at a time | runs a second | Python, ms a run | PostgreSQL, ms a run |")
+    print("|---|---:|---:|---:|---:|---:|")
+    for (steps, callers, name), measured in found.items():
         rate, python, postgres = map(statistics.median, zip(*measured, strict=True))
-        print(f"| {name} | {callers} | {rate:.0f} | {python:.1f} | {postgres:.1f} |")
+        print(f"| {name} | {steps} | {callers} | {rate:.0f} | {python:.1f} | {postgres:.1f} |")
 
 
 def main():
@@ -66,7 +69,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
     parser.add_argument("--quick", action="store_true", help="one short round")
-    parser.add_argument("--beside-release", action="store_true", help="release 0.5, too")
+    parser.add_argument("--beside-release", action="store_true", help="release 0.6, too")
     parser.add_argument("--children", action="store_true", help="a parent with 100 children and with 1,000, on SQLite")
     given = parser.parse_args()
     if given.children:
@@ -80,7 +83,7 @@ def main():
     with run_postgres() as server, tempfile.TemporaryDirectory() as folder:
         systems = {"swimring": ("swimring", ROOT), "DBOS": ("dbos", ROOT)}
         if given.beside_release:
-            systems["swimring 0.5"] = "swimring", last_release_in(folder)
+            systems["swimring 0.6"] = "swimring", last_release_in(folder)
         compare(server, systems, rounds=rounds, seconds=seconds)
 
 

@@ -1,4 +1,4 @@
-"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS``."""
+"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS STEPS``."""
 
 # ruff: noqa: T201, TID251 - a program that measures time, prints, and imports only the system that it measures
 import json
@@ -12,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 class Runs:
     """Hands out run ids until the time is over, and checks each result."""
 
-    def __init__(self, seconds):
+    def __init__(self, seconds, steps):
+        self._steps = steps
         self._began, self._computed = time.perf_counter(), time.process_time()
         self._until = self._began + seconds
         self._results = []
@@ -22,7 +23,7 @@ class Runs:
             yield uuid.uuid4().hex
 
     def add(self, result):
-        assert result == 3, result
+        assert result == self._steps, result
         self._results.append(result)
 
     def report(self):
@@ -30,15 +31,15 @@ class Runs:
         return json.dumps({"runs": len(self._results), "seconds": seconds, "computed": computed})
 
 
-def phases(seconds):
+def phases(seconds, steps):
     """Yield the runs of the warm-up and then those of the measurement, and report the end of each."""
-    yield Runs(2 * seconds)  # swimring closes the key of a run 5 s after its end, and that work has to count
+    yield Runs(2 * seconds, steps)  # swimring closes the key of a run 5 s after its end, and that work has to count
     print("warm", flush=True)
-    yield (runs := Runs(seconds))
+    yield (runs := Runs(seconds, steps))
     print(runs.report(), flush=True)
 
 
-def swimring(url, callers, seconds):
+def swimring(url, callers, seconds, steps):
     import trio
 
     from swimring import open_node
@@ -51,7 +52,10 @@ def swimring(url, callers, seconds):
 
     @flows.workflow("count")
     async def count(run: WorkflowRun) -> int:
-        return await run.step(add, await run.step(add, await run.step(add, 0)))
+        number = 0
+        for _ in range(steps):
+            number = await run.step(add, number)
+        return number
 
     async def call(node, runs):
         for run_id in runs:
@@ -60,7 +64,7 @@ def swimring(url, callers, seconds):
 
     async def main():
         async with open_node(flows, storage=url, listen="127.0.0.1:0", join=["127.0.0.1:1"], expect=1) as node:
-            for runs in phases(seconds):
+            for runs in phases(seconds, steps):
                 async with trio.open_nursery() as nursery:
                     for _ in range(callers):
                         nursery.start_soon(call, node, runs)
@@ -69,7 +73,7 @@ def swimring(url, callers, seconds):
     trio.run(main)
 
 
-def dbos(url, callers, seconds):
+def dbos(url, callers, seconds, steps):
     from dbos import DBOS, SetWorkflowID
 
     pool = max(20, callers + 5)
@@ -81,7 +85,10 @@ def dbos(url, callers, seconds):
 
     @DBOS.workflow()
     def count():
-        return add(add(add(0)))
+        number = 0
+        for _ in range(steps):
+            number = add(number)
+        return number
 
     def call(runs):
         for run_id in runs:
@@ -90,11 +97,11 @@ def dbos(url, callers, seconds):
 
     DBOS.launch()
     with ThreadPoolExecutor(callers) as threads:
-        for runs in phases(seconds):
+        for runs in phases(seconds, steps):
             list(threads.map(call, [runs] * callers))
 
 
 if __name__ == "__main__":
     system = {one.__name__: one for one in (swimring, dbos)}[sys.argv[1]]
-    system(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))
+    system(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]))
     os._exit(0)  # the threads of DBOS would keep the process

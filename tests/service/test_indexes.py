@@ -318,3 +318,13 @@ def test_the_claim_that_an_upgrade_keeps_the_indexes_is_tried_on_a_stored_state(
     indexes, form = Indexes(["cents", "city"], Invoice, ..., setting="find_by"), StateForm(Invoice, setting="state")
     problems, warnings = indexes.check_upgrades(lambda: form.load(stored))
     assert ([f"its change of {changed} " in one for one in problems], warnings) == ([True] * bool(changed), [])
+
+
+def test_entries_of_plain_fields_are_reused_only_while_those_fields_have_the_same_bytes():
+    indexes = Indexes(["first"], Pair, ..., setting="find_by")
+    states = [encode({"first": first, "second": second}) for first in (1, 1.0, True, 2) for second in "ab"]
+    assert len(set(map(indexes.deciding_part, states))) == 8
+    indexes.declare_plain_fields()
+    assert len(set(map(indexes.deciding_part, states))) == 4
+    for other in (b"", encode(None), encode({"second": 1})):
+        assert indexes.deciding_part(other) == other

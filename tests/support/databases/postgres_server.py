@@ -110,12 +110,12 @@ class PostgresServer:
         while self.execute(query, values) != [(True,)]:
             self.execute("SELECT pg_sleep(0.02)")
 
-    def rows_read(self, database):
-        """Return how many rows of ``swimring_states`` were read, once all connections have ended and reported that."""
+    def rows_read(self, database, table="swimring_states"):
+        """Return how many rows of ``table`` were read, once all connections have ended and reported that."""
         self.wait_until("SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = %s", [database])
         counts = """SELECT max(seq_tup_read) + sum(idx_tup_read) FROM pg_stat_user_tables t
             JOIN pg_stat_user_indexes USING (relid) WHERE t.relname = %s"""
-        return self.execute(counts, ["swimring_states"], database=database)[0][0]
+        return self.execute(counts, [table], database=database)[0][0]
 
     def copy_as_standby(self, primary):
         """Fill the folder of this server from the running ``primary``, which it will follow."""
