@@ -206,10 +206,11 @@ def test_two_nodes_at_one_position_are_ordered_by_name_and_both_can_be_removed()
 def test_a_shared_position_survives_joining_and_leaving(monkeypatch: pytest.MonkeyPatch) -> None:
     # No two short names collide in 64 bits, so the hash is replaced by one in which all do.
     monkeypatch.setattr(
-        "swimring.ring.hashring._points_of", lambda _name, count, _seed: [7 * (i // 2) for i in range(count)]
+        "swimring.ring.hashring._points_of", lambda _name, indexes, _seed: [7 * (i // 2) for i in indexes]
     )
     # The cache may have the true points of these names from an earlier test, and must not keep the false ones.
     monkeypatch.setattr("swimring.ring.hashring._sorted_points_of", _sorted_points_of.__wrapped__)
+    monkeypatch.setattr("swimring.ring.hashring._in_use", {})
     both = ring_of({"a": 1}).with_node("b")
     assert both._owners == ring_of({"b": 1}).with_node("a")._owners == ring_of({"a": 1, "b": 1})._owners
     assert both.owner_at(0) == "a"
@@ -218,7 +219,7 @@ def test_a_shared_position_survives_joining_and_leaving(monkeypatch: pytest.Monk
 
 
 def test_points_depend_on_name_and_index_only() -> None:
-    assert list(_points_of("a", 4, SEED)) == list(_points_of("a", 8, SEED))[:4]
+    assert list(_points_of("a", range(4), SEED)) == list(_points_of("a", range(8), SEED))[:4]
 
 
 def test_a_part_of_a_weight_has_that_part_of_the_points_and_growing_keeps_every_key() -> None:

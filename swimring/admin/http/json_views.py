@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.builtin import describe
@@ -61,8 +62,8 @@ async def ring_json(node: Node, request: HttpRequest) -> HttpResponse:
     if service is not None and not ring.nodes:
         node.lookup("", service=service)  # raises if no member offers it
     # Positions are text, because they have 64 bits and numbers of JavaScript are exact up to 53.
-    arcs = [[str(start), str(end), owner] for start, end, owner in ring.ranges()]
-    return json_response({"version": ring.version, "share": ring.share(), "arcs": arcs[:SHOWN_ARCS]})
+    arcs = [[str(start), str(end), owner] for start, end, owner in islice(ring.ranges(), SHOWN_ARCS)]
+    return json_response({"version": ring.version, "share": ring.share(), "arcs": arcs})
 
 
 async def owner_json(node: Node, request: HttpRequest) -> HttpResponse:
@@ -84,7 +85,7 @@ def ring_arcs(ring: HashRing) -> dict[str, Any]:
     """
     names = sorted(ring.nodes)
     indexes = {name: index for index, name in enumerate(names)}
-    ranges = list(_merged(ring))
+    ranges = list(islice(_merged(ring), SHOWN_ARCS + 1))
     if len(ranges) > SHOWN_ARCS:
         ranges = list(_sampled(ring))
     return {

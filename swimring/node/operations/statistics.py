@@ -10,6 +10,7 @@ import trio
 
 from swimring._internal.version import __version__
 from swimring.instrument import Instrument
+from swimring.ring import CIRCLE, ranges_of
 from swimring.rpc import CallStatistics
 from swimring.swim import withdrawn_services
 
@@ -114,7 +115,7 @@ def gather_statistics(
     return NodeStatistics(
         gossip=gossiper.statistics(),
         lag=gossiper.lag(me) or 0.0,
-        owned={name: _share(ring).get(me, 0.0) for name, ring in snapshot.rings.items()},
+        owned={name: _share(ring, me) for name, ring in snapshot.rings.items()},
         ring_nodes={name: len(ring) for name, ring in snapshot.rings.items()},
         ring_version=int(snapshot.version[:_DIGITS], 16),
         ring_sequence=snapshot.sequence,
@@ -125,7 +126,7 @@ def gather_statistics(
     )
 
 
-@lru_cache(maxsize=64)
-def _share(ring: HashRing) -> dict[str, float]:
-    """Return the shares of all members. Rings are immutable, and monitors read the same ones repeatedly."""
-    return ring.share()
+@lru_cache(maxsize=16)
+def _share(ring: HashRing, name: str) -> float:
+    """Return the share of one member. Rings are immutable, and monitors read the same ones repeatedly."""
+    return sum(end - start for start, end in ranges_of(ring, name)) / CIRCLE
