@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import trio
 from cyclopts import Parameter
 
+from swimring._internal.platforms import require_unix
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.node_options import HttpAddress, StorageFile, StorageLocation, WebProgram
 from swimring.cli.running.fleet import clean_environment, open_fleet
@@ -61,6 +62,7 @@ def dev(
         ConfigError: `nodes` is out of range, or `target` cannot be loaded.
         MissingExtra: `reload` is true, and ``watchfiles`` is not installed.
     """
+    require_unix("swimring dev")
     if not 1 <= nodes <= MOST:
         raise ConfigError("nodes", nodes, f"from 1 to {MOST}")
     if reload and importlib.util.find_spec("watchfiles") is None:

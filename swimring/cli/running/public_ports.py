@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import re
 import socket
+import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Any, Final
@@ -27,6 +28,10 @@ if TYPE_CHECKING:
 
 HTTP_TAG: Final = "swimring.http"
 """The tag of a member with the port of its ``--http``."""
+_SHARING_ELSEWHERE: Final = (
+    " (on this system only --workers share the connections of a port; among other nodes, one gets them all)"
+)
+"""Only Linux spreads connections over sockets with ``SO_REUSEPORT``. Workers inherit one socket."""
 _HTTP_PORT: Final = 8000
 _DNS_PORT: Final = 8600
 _TRIES_FOR_A_COMMON_PORT: Final = 32
@@ -111,7 +116,8 @@ class PublicPorts:
                 options = WebOptions(hosts=hosts, proxies=self._proxies, idle=idle, drain_within=drain_within)
                 await stack.enter_async_context(open_web_server(*self._web, node, options))
                 where = _address_of(self._web[1])
-                _log.info("%s answers HTTP at http://%s/", node.name, where, extra={"event": "http.serves"})
+                sharing = "" if sys.platform == "linux" else _SHARING_ELSEWHERE
+                _log.info("%s answers HTTP at http://%s/%s", node.name, where, sharing, extra={"event": "http.serves"})
             yield
 
 

@@ -15,6 +15,7 @@ from rich.logging import RichHandler
 from rich.text import Text
 
 from swimring._internal.durations import to_seconds
+from swimring._internal.platforms import require_unix
 from swimring.admin.http import Stage, create_routes, open_admin
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.config_sources import sources
@@ -64,6 +65,7 @@ def run(
         ConfigError: a setting is wrong, or an address cannot be bound.
         NameConflict: another process runs under this name with a newer generation.
     """
+    require_unix("swimring run")
     with drop_unwritable_output(), _surviving_sigusr2(alone=node.workers == 1 and not supervised):
         if node.workers != 1:
             from . import workers  # noqa: PLC0415 - a single node does not need it

@@ -11,7 +11,6 @@ import logging
 import os
 import signal
 import sys
-import sysconfig
 import threading
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.platforms import library_folders
 from swimring.net import SystemHost
 from swimring.node.failure_log import PlaceLimit, is_framework
 from swimring.service import ChannelEndpoint, Endpoint, StreamingEndpoint
@@ -37,8 +37,7 @@ PATIENCE: Final = 0.5
 _STARVED: Final = "for most of that time the process got no processor. Give it more, or run less on this machine"
 _WAITING_FOR_IO: Final = ("trio._core._io", "selectors", "asyncio")
 _RUNS_HANDLER: Final = {kind.run.__code__ for kind in (Endpoint, StreamingEndpoint, ChannelEndpoint)}
-_PATHS: Final = {sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib", "purelib", "platlib")}
-_LIBRARIES: Final = ("<frozen", *_PATHS)
+_LIBRARIES: Final = ("<frozen", *library_folders("stdlib", "platstdlib", "purelib", "platlib"))
 
 _log = logging.getLogger("swimring.node")
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from swimring._internal.platforms import require_unix
 from swimring.testing.runtime.simulation import seed_of_processes
 
 from .cluster_node import NAME_IN_BOTH_WORLDS
@@ -50,6 +51,7 @@ async def open_real_cluster(
     Raises:
         ConfigError: ``storage`` is not the URL of one server over TCP, or the nodes cannot have their own schema there.
     """
+    require_unix("a cluster of real processes")
     for setting in sorted(others.keys() - {"time_limit", "skip_time"}):
         skip_on_processes(setting)
     if name is None:
