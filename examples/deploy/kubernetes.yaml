@@ -31,7 +31,7 @@ spec:
       labels: { app: ticker }
       annotations: { prometheus.io/scrape: "true", prometheus.io/port: "8079" }
     spec:
-      terminationGracePeriodSeconds: 45 # longer than --hand-over-within (30 s) and --drain-within (2 s) together
+      terminationGracePeriodSeconds: 320 # longer than a hand-off (up to 300 s) and --drain-within (2 s)
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001 }
       topologySpreadConstraints:
         - maxSkew: 1

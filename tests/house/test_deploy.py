@@ -18,6 +18,7 @@ import yaml
 from swimring import issue_certificate
 from swimring.admin.http import AdminRoutes
 from swimring.admin.http.http_types import HttpRequest
+from swimring.node.operations.drain import LONGEST_HAND_OFF
 from swimring.node.settings import DEFAULTS
 from swimring.swim import Profile
 
@@ -29,7 +30,7 @@ POD = PODS["spec"]["template"]["spec"]
 (CONTAINER,) = POD["containers"]
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 NGINX = (DEPLOY / "nginx.conf").read_text()
-LEAVING = DEFAULTS["hand_over_within"] + DEFAULTS["drain_within"] + Profile.lan().leave_propagate
+LEAVING = LONGEST_HAND_OFF + DEFAULTS["drain_within"] + Profile.lan().leave_propagate
 """Seconds that a node may take from SIGTERM to its end."""
 
 

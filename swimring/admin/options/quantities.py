@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from cyclopts import Token
 
-N = TypeVar("N", int, float)
+N = TypeVar("N", int, float, float | None)
 
 _MEBIBYTE: Final = 1024 * 1024
 

@@ -392,7 +392,7 @@ class Activations(KeyTable):
     def forget(self, activation: Activation) -> None:
         """Remove an activation that is closed."""
         if activation.was_reassigned and self._is_warm(activation):
-            self._warm_up.send(activation.state_key, activation.key)
+            self._warm_up.send(activation.state_key, activation.key, is_idle=not activation.is_running)
         if self._activations.get(activation.state_key) is activation:
             del self._activations[activation.state_key]
             if activation.owned in self._used:

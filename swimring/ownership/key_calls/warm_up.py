@@ -19,6 +19,11 @@ if TYPE_CHECKING:
     from swimring.state import StateKey
 
 MAX_QUEUED: Final = 65_536
+MAX_IDLE: Final = 2_048
+"""Hints about keys without calls, for each change of the rings. An opening costs as much as several transfers.
+
+Keys are released in the order of their opening, so these are the keys that were called often enough to stay open.
+"""
 _HINT_OVERHEAD: Final = 32
 
 Hint: TypeAlias = "tuple[str, Key]"
@@ -36,9 +41,17 @@ class WarmUpHints:
         self._batcher: PeerBatcher[Hint] = PeerBatcher(
             self._send, cost=_cost, max_items=max_items("inherit"), nursery=context.nursery
         )
+        self._rings_version = ""
+        self._idle_hints = 0
 
-    def send(self, state_key: StateKey, key: Key) -> None:
+    def send(self, state_key: StateKey, key: Key, *, is_idle: bool) -> None:
         """Notify the new owner of a key that was in use here and is closed."""
+        if self._rings_version != self._context.rings.snapshot.version:
+            self._rings_version = self._context.rings.snapshot.version
+            self._idle_hints = 0
+        self._idle_hints += is_idle
+        if is_idle and self._idle_hints > MAX_IDLE:
+            return
         owner = self._context.rings.owner(*state_key)
         if owner is not None and owner.name != self._context.me and self._batcher.queued(owner.name) < MAX_QUEUED:
             self._batcher.put(owner.name, (state_key[0], key))

@@ -5,13 +5,21 @@ from __future__ import annotations
 import operator
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 import trio_util
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator
+
+SECONDS_PER_COPY: Final = 120e-6
+"""The time to plan for the move of a small copy between two nodes that also serve calls."""
+
+
+def hand_off_time(copies: int) -> float:
+    """Return the seconds to plan for the drain of a node with so many copies."""
+    return copies * SECONDS_PER_COPY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -230,6 +230,16 @@ class LeaseTable:
                 if self._context.rings.snapshot is not snapshot:
                     return  # the caller begins again with the newer rings
 
+    async def close_moved(self, service: str | None = None) -> None:
+        """Release the keys that the rings give to other nodes, of one service or of all, and wait until they close."""
+        for count, lease in enumerate(self, 1):
+            if service in (None, lease.state_key[0]) and not self._context.is_owner(lease.state_key):
+                self.release(lease)
+                if lease.may_write:
+                    await lease.wait_closed()
+            if count % _BATCH == 0:  # an idle key closes without a wait
+                await trio.lowlevel.checkpoint()
+
     def release(self, lease: Lease) -> None:
         """Begin to end a lease whose key belongs to another node."""
         if lease.state is State.CLAIMING:

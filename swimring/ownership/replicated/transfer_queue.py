@@ -36,9 +36,9 @@ class _RangeQueue:
     def __contains__(self, state_key: StateKey) -> bool:
         return state_key in self._range_by_key
 
-    def add(self, state_key: StateKey) -> None:
+    def add(self, state_key: StateKey, index: int | None) -> None:
         if state_key not in self._range_by_key:
-            index = self._range_by_key[state_key] = self._range_of(state_key)
+            index = self._range_by_key[state_key] = self._range_of(state_key) if index is None else index
             self._ranges[index][state_key] = None
 
     def remove(self, state_key: StateKey) -> None:
@@ -122,11 +122,11 @@ class TransferQueue:
             self.arrivals += 1
             self._unsettled[state_key] = self.arrivals
 
-    def add(self, state_key: StateKey) -> None:
-        """Make a key due at once."""
+    def add(self, state_key: StateKey, index: int | None = None) -> None:
+        """Make a key due at once. ``index`` is that of its range, if the caller has it."""
         self._unsettle(state_key)
         if state_key not in self._first:
-            self._ready.add(state_key)
+            self._ready.add(state_key, index)
 
     def add_later(self, state_key: StateKey, *, now: float) -> None:
         """Make a key due in `LATER` seconds."""

@@ -15,6 +15,7 @@ from swimring.codec import encode
 from swimring.identity import Fence
 from swimring.ownership import HandOff, Progress, StateCopy
 from swimring.ownership.peers.batcher import MAX_BYTES
+from swimring.ownership.replicated import state_transfer
 from swimring.ownership.replicated.state_transfer import (
     AT_ONCE,
     HEAD_START,
@@ -27,7 +28,7 @@ from swimring.ownership.replicated.state_transfer import (
 from swimring.placement import RingSnapshot
 from swimring.ring import CIRCLE, HashRing, ring_seed
 from swimring.service import Endpoint, Request, StateForm, StateOptions
-from swimring.state import MAX_FENCE
+from swimring.state import MAX_FENCE, copy_table
 from swimring.swim import ServingState, Status
 from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes
 
@@ -214,9 +215,62 @@ async def test_a_node_with_many_copies_goes_on_with_other_work_while_it_begins_t
         nursery.start_soon(a.ownership.hand_over, progress)
         await trio.lowlevel.checkpoint()
         await trio.lowlevel.checkpoint()
-        assert 0 < a.ownership.statistics().keys_left < 20_000
+        assert 0 < len(a.ownership._transfer._queue) < a.ownership.statistics().keys_left == 20_000
         assert progress.now == HandOff(total=20_000, left=20_000)
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("drains", [False, True])
+async def test_the_queue_is_bounded_and_keys_that_wait_for_it_are_not_settled(autojump_clock, monkeypatch, drains):
+    async def watch():
+        while True:
+            await trio.sleep(JOURNEY)
+            assert len(transfer._queue) <= 64
+            assert transfer.keys_left >= len(a.ownership.store)
+            assert not any(transfer.is_settled(state_key) for state_key, _, _ in a.ownership.store.scan())
+            assert not transfer.stats.finished
+
+    monkeypatch.setattr(state_transfer, "MAX_DUE", 64)
+    monkeypatch.setattr(state_transfer, "_BATCH", 16)
+    monkeypatch.setattr(copy_table, "MAX_OBJECTS", 100)
+    monkeypatch.setattr(copy_table, "_MAX_READS", 1)  # so each read of a packed copy returns a new object
+    async with open_nodes("a", "b") as (a, b), trio.open_nursery() as nursery:
+        for one in (a, b):
+            one.believe(a=1, b=0)
+        await trio.sleep(1)
+        keep(a, 300)
+        transfer = a.ownership._transfer
+        for one in (a, b):
+            one.believe(a=0, b=1)
+        await trio.sleep(JOURNEY / 2)
+        nursery.start_soon(watch)
+        with trio.fail_after(10):
+            await (a.ownership.hand_over(Progress()) if drains else transfer.wait_settled())
+        assert (len(a.ownership.store), len(b.ownership.store)) == (0, 300)
+        assert b.ownership.statistics().keys_left == 0, "no other node needs these copies"
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(("size", "replicas", "offers"), [(1, 0, 0), (2048, 0, 1), (1, 1, 1)])
+async def test_a_drain_sends_small_copies_without_replicas_without_an_offer(autojump_clock, size, replicas, offers):
+    async with open_nodes("a", "b") as (a, b):
+        a.ownership.store.put(replace(copy(replicas=replicas), state=bytes(size)))
+        for one in (a, b):
+            one.believe(a=0, b=1)
+        await a.ownership.hand_over(Progress())
+        assert (holds(a), holds(b), b.asked["offer"]) == (False, True, offers)
+
+
+@pytest.mark.parametrize("fence", [7, 9])
+async def test_a_state_that_is_sent_without_an_offer_is_not_overwritten_silently(autojump_clock, fence):
+    async with open_nodes("a", "b") as (a, b):
+        b.ownership.store.has_last_writes = lambda _service: True
+        a.ownership.store.put(replace(copy(replicas=0), fence=Fence(fence, "a"), written=(Fence(6, "a"), 1)))
+        b.ownership.store.put(replace(copy(replicas=0), fence=Fence(8, "b"), base=0))
+        for one in (a, b):
+            one.believe(a=0, b=1)
+        await a.ownership.hand_over(Progress())
+        assert (holds(a), b.ownership.statistics().overwritten) == (False, 1)
 
 
 async def test_keys_under_way_count_as_left(autojump_clock: trio.testing.MockClock) -> None:
