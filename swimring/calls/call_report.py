@@ -46,7 +46,7 @@ class CallReport:
 
     def __enter__(self) -> Self:
         self._started = self._event_loop.now()
-        self._deadline = self._event_loop.deadline() if self._call.until is None else self._call.until
+        self._deadline = self._event_loop.deadline() if self._call.options.until is None else self._call.options.until
         if self._instruments.traced:
             self._span = call_span(self._instruments, self._call, self._event_loop).__enter__()
             self._call.follow(self._span)

@@ -191,7 +191,7 @@ class ReminderRunner:
         except UnicodeDecodeError:
             key = raw
         call = OutgoingCall(service, REMINDER_COMMAND + name, key)
-        call.until = math.inf  # the handler has no deadline
+        call.options = call.options._replace(until=math.inf)  # the handler has no deadline
         assert self._context.peers.calls is not None
         try:
             with trio.move_on_after(BEGIN_WITHIN) as scope:

@@ -74,7 +74,7 @@ def test_the_owner_bounds_the_queue_of_a_handler_for_calls_that_may_be_forwarded
 
             def as_with_forward(*args, **kwargs):
                 call = new_call(*args, **kwargs)
-                call.forward = True
+                call.options = call.options._replace(forward=True)
                 return call
 
             monkeypatch.setattr(caller, "_new_call", as_with_forward)

@@ -271,7 +271,7 @@ async def test_a_forwarded_call_is_converted(network):
     api = contract_of(own)
     call = outgoing(api.post.message((api.Comment("a"),)))
     async with nodes_at(network, "ab", own.app), outsider_at(network, "a") as outsider:
-        headers = [CallHeader(ns="s", cmd="post", key=str(key), input_note=call.input_note) for key in range(9)]
+        headers = [CallHeader(ns="s", cmd="post", key=str(key), input_note=call.options.input_note) for key in range(9)]
         assert {await outsider.ask(header, call.encoded()) for header in headers} == {"a(a)", "b(a)"}
 
 
@@ -301,7 +301,7 @@ async def test_a_mark_changes_neither_the_body_nor_the_id_of_a_call(cluster):
     calls = [caller._new_call(one.post.message((one.Comment("a"),)), idempotent=False) for one in (api, unmarked)]
     assert [call.encoded() for call in calls] == [encode({"value": TEXT})] * 2
     assert calls[0].once.id_at(0) == calls[1].once.id_at(0)
-    assert decode(calls[0].input_note) == {"value": [False, []]}
+    assert decode(calls[0].options.input_note) == {"value": [False, []]}
     assert [await caller.call(one.post, "k", one.Comment("a")) for one in (api, unmarked)] == ["(a)", "(a)"]
     assert len(own.runs) == 1
 
@@ -311,7 +311,7 @@ async def test_a_call_without_a_mark_carries_nothing_and_takes_the_fast_path(clu
     for one in own, api:
         call = outgoing(one.post.message((one.Comment(text="a"),)) | {"key": "k"})
         await node._router_for(call).request(call)
-        assert (call.input_note, call.fast) == (b"", True)
+        assert (call.options.input_note, call.fast) == (b"", True)
 
 
 @pytest.mark.parametrize("note", [b"\xff", *map(encode, [[], {"value": 1}, {"value": [True, [[]]]}])])
@@ -331,10 +331,10 @@ def test_a_handler_stays_compiled_for_few_notes():
 
 HANDLER = request_handler.RequestHandler
 BUGS = {
-    "dropped in a retry": (OutgoingCall.copy, "self.input_note", "b''", test_a_repeated_attempt_is_converted),
+    "dropped in a retry": (OutgoingCall.copy, "self.options", "_PLAIN", test_a_repeated_attempt_is_converted),
     "dropped on the fast path": (
         call_connection.OutboundCalls._send_fast,
-        " or call.input_note",
+        " or call.options.input_note",
         "",
         test_a_mark_changes_neither_the_body_nor_the_id_of_a_call,
     ),
@@ -359,7 +359,7 @@ BUGS = {
     "hashed into an id": (
         typed_caller._CallerNamed._new_call,
         "content.encode()",
-        "content.encode() + call.input_note",
+        "content.encode() + call.options.input_note",
         test_a_mark_changes_neither_the_body_nor_the_id_of_a_call,
     ),
     "sent without a mark": (
