@@ -95,3 +95,16 @@ def test_no_async_generator_yields_inside_a_with_block() -> None:
         if isinstance(block, (ast.With, ast.AsyncWith)) and any(isinstance(one, ast.Yield) for one in _inside(block))
     ]
     assert risky == []
+
+
+def test_recipes_look_up_only_members_of_pythons_own_objects_by_name() -> None:
+    """After a rename, the default of `getattr` would apply without a word. See `service/recipe_interface.py`."""
+    by_name = [
+        f"{relative(path)}:{call.lineno}"
+        for path in (ROOT / "swimring" / "recipes").rglob("*.py")
+        for call in ast.walk(ast.parse(path.read_text()))
+        if isinstance(call, ast.Call)
+        and ast.unparse(call.func) in {"getattr", "hasattr"}
+        and not re.fullmatch(r"'(__\w+__|cr_await)'", ast.unparse(call.args[1]))
+    ]
+    assert by_name == []

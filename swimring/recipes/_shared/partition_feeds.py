@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, Ty
 import trio
 
 from swimring import HandlerFailed, LocalProtocolError, NodeClosed, SwimringError
+from swimring.service.recipe_interface import is_lasting_refusal
 
 from .backoff import Backoff
-from .rights import is_lasting_refusal
 from .topic_filters import FilterTree, partitions_of
 from .topic_log import merge
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from swimring import HandlerFailed, NoSuchHandler, ServiceDown
+from swimring.service.recipe_interface import rights_in
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Collection
@@ -36,21 +37,9 @@ def _lacks_right(error: PermissionError) -> bool:
     return is_access_refusal(error) or (passed_on is not None and passed_on.type_name == _ACCESS_REFUSED)
 
 
-def is_lasting_refusal(error: BaseException) -> bool:
-    """Return whether a call needs a node that is refused, so that waiting does not help."""
-    return getattr(error, "_swimring_code", None) == "refused"
-
-
-def _rights(caller: Caller, service: str, *identity: str) -> frozenset[str] | None:
-    """Return the rights that the caller's own file lists; None on a node of the service."""
-    rights_in = getattr(getattr(caller, "origin", caller), "_rights_in", None)  # a program's own caller has neither
-    rights: frozenset[str] | None = frozenset() if rights_in is None else rights_in(service, *identity)
-    return rights
-
-
 def sender_lacks(request: Request, service: str, rights: Collection[str]) -> bool:
     """Return whether the file limits the sender of ``request`` to other rights than these."""
-    listed = _rights(request.node, service, request.caller)
+    listed = rights_in(request.node, service, request.caller)
     return bool(listed and listed.isdisjoint(rights))
 
 
@@ -63,7 +52,7 @@ async def within_rights(
     narrow: Callable[[], Awaitable[T]],
 ) -> T:
     """Return the result of ``wide``, or of ``narrow`` if the caller has none of the rights that ``wide`` ``needs``."""
-    listed = _rights(caller, service.name)
+    listed = rights_in(caller, service.name)
     if not listed or not listed.isdisjoint(needs):
         try:
             return await wide()

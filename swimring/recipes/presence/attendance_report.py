@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, TypeAlias
 
 from swimring import ConnectionLost, HandlerFailed, NodeClosed, SwimringError
-from swimring.recipes._shared.rights import is_lasting_refusal
+from swimring.service.recipe_interface import is_lasting_refusal
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -1,0 +1,76 @@
+"""The private interface of the recipes: all that they need of callers and errors beyond the public names.
+
+A recipe takes any `Caller`, also one that a program has written, and that must need no further member. So recipes call
+the functions here. These reach swimring's own objects through their types, and a renamed member fails the type checker.
+Only `_origin_behind` and `can_detach` look at a program's own caller.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
+from swimring.calls import FollowedStream
+from swimring.errors import CallError, StorageError
+
+from .typed_caller import TypedCaller
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+    from .endpoint import Caller
+
+__all__ = [
+    "can_detach",
+    "failover_within",
+    "gaps_of",
+    "is_deadlock",
+    "is_lasting_refusal",
+    "maybe_executed",
+    "origin_of",
+    "rights_in",
+]
+
+
+def _origin_behind(caller: Caller) -> TypedCaller | None:
+    """Return the node or client that sends the calls of ``caller``; None if a program's own caller hides it."""
+    if isinstance(caller, TypedCaller):
+        return caller.origin
+    origin = getattr(caller, "origin", None)  # a wrapper may pass this public member on
+    return origin if isinstance(origin, TypedCaller) else None
+
+
+def can_detach(caller: Caller) -> bool:
+    """Return whether `Caller.detach` exists. A program's own caller may have no tasks."""
+    return hasattr(caller, TypedCaller.detach.__name__)
+
+
+def origin_of(caller: Caller) -> Caller:
+    """Return the node or client behind ``within`` and ``repeated_as``, or else ``caller`` itself."""
+    origin = _origin_behind(caller)
+    return caller if origin is None else origin
+
+
+def rights_in(caller: Caller, service: str, identity: str = "") -> frozenset[str] | None:
+    """Return the rights in ``service`` to which the caller's access file limits ``identity``, by default the caller.
+
+    They are empty if no limit is known, and None for a node that runs the service itself.
+    """
+    origin = _origin_behind(caller)
+    return frozenset() if origin is None else origin._rights_in(service, identity)  # noqa: SLF001 - made for this file
+
+
+def failover_within(caller: Caller) -> float:
+    """Return `Node.failover_within`, or 0 for a caller that is no node."""
+    origin = _origin_behind(caller)
+    return 0.0 if origin is None else origin._failover_time()  # noqa: SLF001 - made for this file
+
+
+def gaps_of(items: AsyncIterator[object]) -> int:
+    """Return `FollowedStream.gaps`, or 0 for an iterator that is never opened again."""
+    return items.gaps if isinstance(items, FollowedStream) else 0
+
+
+def maybe_executed(error: BaseException) -> bool:
+    """Return whether the request that has raised ``error`` may have taken effect."""
+    return error.maybe_executed if isinstance(error, (CallError, StorageError)) else True
