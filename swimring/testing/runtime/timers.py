@@ -23,7 +23,7 @@ from .virtual_clock import Sleeper, VirtualClock
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator
 
-    from swimring._internal.upkeep import Kept
+    from swimring._internal.upkeep import LeaseId
 
     from .virtual_clock import Timer
 
@@ -82,7 +82,7 @@ class Marks:
         self._waits = {upkeep: wait for upkeep, wait in self._waits.items() if not is_killed(wait.task)}
         return list(self._waits.values())
 
-    def announce(self, seconds: float, kept: Collection[Kept]) -> None:
+    def announce(self, seconds: float, kept: Collection[LeaseId]) -> None:
         """Report a skip to the blocks of `OnSkip`."""
         self._listeners = {one: task for one, task in self._listeners.items() if not is_killed(task)}
         for listener in self._listeners:

@@ -155,16 +155,16 @@ def test_a_page_gets_each_message_once_across_connections(seed):
 
 
 def test_planted_bug_the_position_moves_at_the_start_of_a_batch(monkeypatch):
-    take = Subscription._take_earlier
+    take = Subscription._take_from_backlog
 
     def move_first(self):
-        for partition, line, found in self._earlier:
+        for partition, line, found in self._backlog:
             if found is None:
-                self._seen[partition] = line
-                self._history.pop(partition, None)
+                self._positions[partition] = line
+                self._retained_until.pop(partition, None)
         return take(self)
 
-    monkeypatch.setattr(Subscription, "_take_earlier", move_first)
+    monkeypatch.setattr(Subscription, "_take_from_backlog", move_first)
     assert any(got != sent for got, sent in (run_simulation(read_topics, seed=seed) for seed in range(5)))
 
 
