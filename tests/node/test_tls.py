@@ -260,3 +260,23 @@ async def test_a_unix_socket_takes_calls_but_no_gossip(authority: Authority, tmp
             assert recorder.refused == [("stream", "protocol version 1 is not spoken here")]
             node.hurry()
         assert not path.exists()
+
+
+@pytest.mark.parametrize("difference", ["certificate", "secret", "key", "cluster", "address"])
+def test_the_warning_of_a_node_that_stays_alone_names_the_last_refusal(authority, tmp_path, difference, caplog):
+    of_seed, of_new = {
+        "certificate": ({"tls": authority.issue()}, {"tls": Authority(tmp_path, "foreign").issue("foreign")}),
+        "secret": ({"secret": bytes(range(32))}, {}),
+        "key": ({"secret": bytes(range(32))}, {"secret": bytes(range(1, 33))}),
+        "cluster": ({}, {"cluster": "other"}),
+        "address": ({}, {"join": ["a:1"]}),
+    }[difference]
+
+    async def scenario(network: SimulatedNetwork) -> None:
+        async with node_at(network, "a", **of_seed), node_at(network, "b", **{"join": ["a"], **of_new}):
+            pass
+
+    simulate(scenario)
+    [warning] = [line for line in caplog.messages if "b runs alone" in line]
+    refusal = warning.partition("The last refusal was at a:")[2]
+    assert "refusal" not in warning if difference == "address" else difference in refusal

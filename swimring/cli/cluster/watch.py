@@ -50,7 +50,7 @@ def ring(service: ServiceOption = None, /, *, client: ClientOptions = DEFAULT_CL
     async def show(mesh: Mesh) -> None:
         hash_ring = mesh.ring(service)
         if service is not None and service not in mesh.services:
-            raise NoSuchHandler(describe_not_offered(service, mesh.services))
+            raise NoSuchHandler(describe_not_offered(service, mesh.services, mesh.cluster))
         name = service or (mesh.services[0] if mesh.services else "")
         if as_json:
             print_json(describe_ring(hash_ring, service=name))
