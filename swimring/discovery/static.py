@@ -14,6 +14,7 @@ import trio
 
 from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
+from swimring.net import ports_to_try
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -79,7 +80,7 @@ async def take_loopback_port(network: Network) -> Binding:
         ConfigError: all ports are taken.
         OSError: this machine has no loopback interface.
     """
-    for port in LOOPBACK_PORTS:
+    for port in ports_to_try(LOOPBACK_PORTS):
         try:
             return await network.reserve(Address(LOOPBACK, port))
         except OSError as error:

@@ -250,3 +250,71 @@ async def test_dev_logs_a_change_in_a_shared_handler(cluster: str, tmp_path: Pat
             await dev.wait_said("notes:scribble ran, which has shared=True")
             await dev.press("q")
             assert await dev.wait_ended() == 0
+
+
+LATE_IMPORTS = """
+from contextlib import asynccontextmanager
+from pathlib import Path
+from swimring import Request, Service
+
+app = Service("late")
+
+@app.resource
+@asynccontextmanager
+async def files(node):
+    import helper
+    Path("made.html").write_text(Path("page.html").read_text())
+    yield Path("made.html").read_text()
+"""
+
+
+async def test_only_files_of_the_program_reload_and_the_only_node_outlasts_each_reload(cluster, tmp_path):
+    for name, text in {"app.py": LATE_IMPORTS, "helper.py": "", "page.html": ""}.items():
+        (tmp_path / name).write_text(text)
+    with trio.fail_after(HANGS):
+        async with started("dev", "app:app", "-n", "1", "--cluster", cluster, "--reload", cwd=tmp_path) as dev:
+            await serving(dev, "n1")
+            for unused, name, text, outcome in [
+                ("test_app.py", "page.html", "new", "* reloaded"),
+                ("script.py", "helper.py", "import missing", "n1 did not start"),
+                ("notes.html", "missing.py", "", "* reloaded"),
+            ]:
+                dev.said = ""
+                (tmp_path / unused).write_text("")
+                (tmp_path / name).write_text(text)
+                await dev.wait_said(outcome)
+                assert re.findall("changed: (.*)", dev.said) == [name]
+                assert "Ctrl-C" not in dev.said
+            dev.signal(signal.SIGTERM)
+            assert await dev.wait_ended() == 0
+
+
+async def test_a_reload_starts_a_killed_node_and_each_name_keeps_its_ports(tmp_path):
+    alone = ["unshare", "-rn", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]  # other tests take default ports
+    if (await trio.run_process(["env", *alone, "true"], check=False)).returncode:
+        pytest.skip("this system gives no network namespace")
+
+    async def check_ports():
+        for number in range(3):
+            line = await dev.wait_said(f"* n{number + 1} serves at ")
+            assert re.findall(r":(\d+)", line) == [str(7979 + number), str(8079 + number)]
+
+    (tmp_path / "app.py").write_text(COUNTER)
+    with trio.fail_after(HANGS):
+        async with started("dev", "app:app", "--reload", cwd=tmp_path, prefix=alone) as dev:
+            await check_ports()
+            os.kill((await serving(dev, "n1"))[1], signal.SIGKILL)
+            await dev.wait_said("n1 has ended")
+            dev.said = ""
+            (tmp_path / "app.py").write_text(COUNTER + "\n")
+            await check_ports()
+
+
+async def test_without_a_temporary_folder_dev_starts_without_its_debugger(cluster, tmp_path):
+    program = "import tempfile, swimring.cli; tempfile._candidate_tempdir_list = list; swimring.cli.main()"
+    with trio.fail_after(HANGS):
+        async with started(
+            "dev", HELLO, "-n", "1", "--cluster", cluster, command=[sys.executable, "-c", program]
+        ) as dev:
+            await dev.wait_said("breakpoint() opens no debugger")
+            await serving(dev, "n1")

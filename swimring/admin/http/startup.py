@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 from swimring.admin.config import AUTO, OFF, Kind, parse_value
 from swimring.errors import ConfigError, MissingExtra
 from swimring.identity import Address, is_loopback
+from swimring.net import ports_to_try
 
 from .actions import AdminActions, read_token
 from .routes import AdminRoutes
@@ -73,7 +74,7 @@ async def open_admin(where: str, routes: AdminRoutes, hosts: Collection[str] = (
 
 
 async def _take_free_port(routes: AdminRoutes, names: set[str], stack: AsyncExitStack) -> str | None:
-    for port in range(PORT, PORT + _TRIED):
+    for port in ports_to_try(range(PORT, PORT + _TRIED)):
         try:
             return await _listen("127.0.0.1", port, routes, names, stack)
         except MissingExtra:

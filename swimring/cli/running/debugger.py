@@ -103,10 +103,21 @@ def set_trace(*, header: str | None = None, **options: object) -> None:
 
 
 @contextmanager
-def open_debugger_socket(environment: dict[str, str]) -> Iterator[trio.SocketListener]:
-    """Listen for the debuggers of nodes that get ``environment``. A debugger that the user has chosen stays."""
-    parent = None if len(tempfile.gettempdirb()) <= _LONGEST_PARENT else "/tmp"  # noqa: S108 - the new folder is private
-    with tempfile.TemporaryDirectory(dir=parent) as folder, trio.socket.socket(socket.AF_UNIX) as bound:
+def open_debugger_socket(environment: dict[str, str]) -> Iterator[trio.SocketListener | None]:
+    """Listen for the debuggers of nodes that get ``environment``. A debugger that the user has chosen stays.
+
+    Without a temporary folder it yields None, and ``breakpoint()`` does nothing: pdb would read the parent's channel.
+    """
+    try:
+        parent = None if len(tempfile.gettempdirb()) <= _LONGEST_PARENT else "/tmp"  # noqa: S108 - the folder is private
+        temporary = tempfile.TemporaryDirectory(dir=parent)
+    except OSError:
+        temporary = None
+    if temporary is None:
+        environment["PYTHONBREAKPOINT"] = environment.get("PYTHONBREAKPOINT") or "0"
+        yield None
+        return
+    with temporary as folder, trio.socket.socket(socket.AF_UNIX) as bound:
         path = environment[_VARIABLE] = str(Path(folder, "debugger"))
         environment["PYTHONBREAKPOINT"] = environment.get("PYTHONBREAKPOINT") or f"{__name__}.{set_trace.__name__}"
         with socket.fromfd(bound.fileno(), socket.AF_UNIX, socket.SOCK_STREAM) as same:  # Trio would bind in a thread

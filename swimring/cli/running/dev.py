@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import importlib.util
 import os
+import socket
 import subprocess
 import sys
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -14,15 +15,18 @@ import trio
 from cyclopts import Parameter
 
 from swimring._internal.platforms import require_unix
+from swimring.admin.http import PORT
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.node_options import HttpAddress, StorageFile, StorageLocation, WebProgram
 from swimring.cli.running.fleet import clean_environment, open_fleet
 from swimring.errors import ConfigError, MissingExtra
-from swimring.net import DEVELOPMENT_VARIABLE
+from swimring.identity import DEFAULT_PORT
+from swimring.net import DEVELOPMENT_VARIABLE, PORT_VARIABLE
 from swimring.node import NodeProcess
 
 from .debugger import open_debugger_socket, serve_debugger
 from .process_output import ProcessOutput
+from .program_files import PAGES, PIPE_VARIABLE, ProgramFiles
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
 if TYPE_CHECKING:
@@ -51,7 +55,7 @@ def dev(
     web: WebProgram = None,
     reload: Annotated[
         bool,
-        Parameter(negative="", help="Restart the nodes one after the other when a Python file of the project changes."),
+        Parameter(negative="", help="Restart the nodes one after the other when a file of the program changes."),
     ] = False,
     log_level: Annotated[str, Parameter(help="Lowest level to log: debug, info, warning or error.")] = "info",
     as_json: AsJson = False,
@@ -97,16 +101,20 @@ async def _develop(
     output: ProcessOutput,
 ) -> int:
     start = [sys.executable, "-m", "swimring", "run", target, "--supervised", *options]
+    files = None if watched is None else ProgramFiles(watched)
+    if files is not None:
+        environment[PIPE_VARIABLE] = str(files.descriptor)
     with open_shutdown_signals() as shutdown, open_debugger_socket(environment) as debuggers:
         async with open_fleet(
             lambda label: [*start, "--name", label],
             on_line=output.print_line,
             environment=environment,
+            descriptors=() if files is None else (files.descriptor,),
         ) as fleet:
             session = _Session(fleet, output, shutdown, target)
             async with trio.open_nursery() as nursery:
                 session.nursery = nursery
-                await session.run(nodes, watched, debuggers)
+                await session.run(nodes, files, debuggers)
                 nursery.cancel_scope.cancel()
             return session.status
     return INTERRUPTED
@@ -124,12 +132,18 @@ class _Session:
         self._shutdown = shutdown
         self._target = target
         self._selected = 1
+        self._ports: dict[str, int] = {}
+        """The position of each node among the default ports."""
+        self._replaced: dict[str, NodeProcess] = {}
+        """The last process of each node that a reload has ended."""
         self._actions: dict[str, Callable[[], Awaitable[None]]] = {
             "k": self._kill, "d": self._drain, "p": self._freeze, "h": self._heal, "a": self._add, "q": self._quit,
         }  # fmt: skip
 
-    async def run(self, nodes: int, watched: Path | None, debuggers: trio.SocketListener) -> None:
+    async def run(self, nodes: int, files: ProgramFiles | None, debuggers: trio.SocketListener | None) -> None:
         """Start the nodes, wait for the shutdown, and drain them."""
+        if files is not None:
+            self.nursery.start_soon(files.collect, name="swimring dev files")
         loads = False
         with self._shutdown.starting:  # a signal interrupts a module that takes long to load
             loads = await self._loads()
@@ -139,12 +153,13 @@ class _Session:
             return
         for number in range(1, nodes + 1):
             await self._start(f"n{number}")
-        if watched is not None:
-            self.nursery.start_soon(self._reload_on_changes, watched, name="swimring dev reload")
-        async with debuggers, trio.open_nursery() as terminal:  # a node in a debugger continues when these end
-            terminal.start_soon(self._share_terminal, debuggers, name="swimring dev terminal")
+        # These tasks end before the drain, so that no node starts after it, and a node in a debugger continues.
+        async with debuggers or nullcontext(), trio.open_nursery() as controls:
+            if files is not None:
+                controls.start_soon(self._reload_on_changes, files, name="swimring dev reload")
+            controls.start_soon(self._share_terminal, debuggers, name="swimring dev terminal")
             await self._shutdown.requested.wait()
-            terminal.cancel_scope.cancel()
+            controls.cancel_scope.cancel()
         if self._fleet.running:
             self._output.print_event("all drain and leave; Ctrl-C once more does not wait")
         await self._fleet.drain()
@@ -152,7 +167,13 @@ class _Session:
     # ------------------------------------------------------------------------------------------------ the nodes
 
     async def _start(self, label: str) -> None:
-        self.nursery.start_soon(self._report, await self._fleet.start(label), name=f"swimring dev {label}")
+        if label not in self._ports:
+            unused = (one for one in range(MOST) if one not in self._ports.values())
+            free = (one for one in unused if _is_free(DEFAULT_PORT + one) and _is_free(PORT + one))
+            self._ports[label] = next(free, MOST - 1)
+        with trio.CancelScope(shield=True):  # the drain would wait for ever for a process that was never created
+            process = await self._fleet.start(label, {PORT_VARIABLE: str(self._ports[label])})
+        self.nursery.start_soon(self._report, process, name=f"swimring dev {label}")
 
     async def _report(self, process: NodeProcess) -> None:
         """Print when a node serves and when it has ended. Shut down after the last one, except in a terminal."""
@@ -163,6 +184,8 @@ class _Session:
         self._output.print_ended(process, f"{process.label} has ended, {_describe_status(status)}")
         if self._fleet.running or self._fleet.processes[process.label] is not process:
             return
+        if self._replaced.get(process.label) is process or (serving is None and self._replaced):
+            return  # this reload starts the node again, or the next one does
         if serving is None:  # no node could start
             self.status = status or 1
             self._shutdown.request()
@@ -182,32 +205,47 @@ class _Session:
 
     # --------------------------------------------------------------------------------------------------- reload
 
-    async def _reload_on_changes(self, folder: Path) -> None:
-        self._output.print_event(f"a change of a Python file in {folder} restarts the nodes, one at a time")
+    async def _reload_on_changes(self, files: ProgramFiles) -> None:
+        self._output.print_event(f"a change of the program in {files.folder} restarts the nodes, one at a time")
+        works = True
         with _stop_event() as stop:
-            async with aclosing(_changes(folder, stop)) as changes:
-                async for names in changes:
-                    self._output.print_event(f"changed: {', '.join(names)}")
-                    await self._restart_all()
+            async with aclosing(_changes(files.folder, stop)) as changes:
+                async for paths in changes:
+                    # After a failure the remedy may be in a module that no node has loaded yet.
+                    changed = [path for path in paths if path in files or (not works and path.suffix == ".py")]
+                    if changed:
+                        names = ", ".join(str(path.relative_to(files.folder)) for path in changed)
+                        self._output.print_event(f"changed: {names}")
+                        works = await self._restart_all()
 
-    async def _restart_all(self) -> None:
+    async def _restart_all(self) -> bool:
+        """Give each node a new process, and return whether all of them serve."""
         if not await self._loads():
             self._output.print_event("it does not load: the nodes go on with the code they have")
-            return
-        for process in self._fleet.running:
-            if process.frozen or not process.running:
-                continue
-            restarted = await self._fleet.restart(process.label)
-            self.nursery.start_soon(self._report, restarted, name=f"swimring dev {process.label}")
-            if restarted.serving is None:
-                self._output.print_event(f"{process.label} did not start: the others go on with the code they have")
-                return
+            return False
+        processes = self._fleet.processes
+        # Ended and paused nodes come first, so that they can take the keys of the others.
+        for label in sorted(processes, key=lambda label: processes[label].state == "serving"):
+            old = self._replaced[label] = processes[label]
+            old.drain()
+            await old.wait_ended()
+            if processes[label] is old:  # else the key a has started it meanwhile
+                await self._start(label)
+            if await processes[label].wait_serving() is None:
+                then = "the others go on with the code they have" if self._fleet.running else "waiting for a change"
+                self._output.print_event(f"{label} did not start: {then}")
+                return False
         self._output.print_event("reloaded")
+        return True
 
     # ----------------------------------------------------------------------------------------------------- keys
 
-    async def _share_terminal(self, debuggers: trio.SocketListener) -> None:
+    async def _share_terminal(self, debuggers: trio.SocketListener | None) -> None:
         """Handle keys, except while a node is in a debugger."""
+        if debuggers is None:
+            self._output.print_event("no temporary folder can be written, so breakpoint() opens no debugger")
+            await self._handle_keys()
+            return
         while True:
             async with trio.open_nursery() as keys:
                 keys.start_soon(self._handle_keys, name="swimring dev keys")
@@ -266,16 +304,28 @@ class _Session:
         self._shutdown.request()
 
 
+def _is_free(port: int) -> bool:
+    try:
+        with socket.socket() as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(("127.0.0.1", port))
+    except OSError:
+        return False
+    return True
+
+
 def _describe_status(status: int) -> str:
     return f"killed by signal {-status}" if status < 0 else f"status {status}"
 
 
-async def _changes(folder: Path, stop: trio.Event) -> AsyncGenerator[list[str], None]:
-    """Yield the changed Python files below `folder` until `stop`. Changes between two iterations are yielded later."""
+async def _changes(folder: Path, stop: trio.Event) -> AsyncGenerator[list[Path], None]:
+    """Yield the changed modules and pages below `folder` until `stop`, also those changed between two iterations."""
     from watchfiles import PythonFilter, awatch  # noqa: PLC0415 - only with --reload
 
-    async for changes in awatch(folder, watch_filter=PythonFilter(), stop_event=stop, rust_timeout=500):
-        yield sorted({str(Path(path).relative_to(folder)) for _, path in changes})
+    async for changes in awatch(
+        folder, watch_filter=PythonFilter(extra_extensions=PAGES), stop_event=stop, rust_timeout=500
+    ):
+        yield sorted({Path(path) for _, path in changes})
 
 
 @contextmanager

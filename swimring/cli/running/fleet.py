@@ -48,26 +48,17 @@ class Fleet:
         """The processes that have not ended."""
         return [process for process in self.processes.values() if process.running]
 
-    async def start(self, label: str) -> NodeProcess:
-        """Start the process of a label and return before the node serves."""
+    async def start(self, label: str, variables: Mapping[str, str] | None = None) -> NodeProcess:
+        """Start the process of a label, with further environment `variables`, and return before the node serves."""
         process = NodeProcess(
             label,
             self._command(label),
             on_line=self._on_line,
-            environment=self._environment,
+            environment={**self._environment, **(variables or {})},
             descriptors=self._descriptors,
         )
         self.processes[label] = process
         await self._nursery.start(process.run)
-        return process
-
-    async def restart(self, label: str) -> NodeProcess:
-        """Drain a node, start it again, and return when the new process serves or has ended."""
-        process = self.processes[label]
-        process.drain()
-        await process.wait_ended()
-        process = await self.start(label)
-        await process.wait_serving()
         return process
 
     async def drain(self) -> None:

@@ -31,6 +31,7 @@ from swimring.node import BindFailures, ServingInfo, open_node, open_parent_chan
 from swimring.observe import HumanFormatter, set_up_logging
 
 from .garbage_collector import collect_less_often
+from .program_files import report_files_to_parent
 from .public_ports import PublicPorts, bind_public_ports, check_public_handlers
 from .reload import open_reload_on_sighup
 from .shutdown import INTERRUPTED, ShutdownSignals, open_shutdown_signals
@@ -99,6 +100,7 @@ def _run_node(
     trial: bool,
     as_json: bool,
 ) -> int:
+    report_files_to_parent()
     check_public_handlers(node, admin)
     services = load_services(target)
     settings = with_default_storage(node.settings(), services)
@@ -160,7 +162,8 @@ async def _serve_until_signal(
             nursery.start_soon(_leave_when_drained, node, shutdown, name="swimring drain")
             await shutdown.requested.wait()
             routes.health.enter(Stage.LEAVING)
-            _print(f"{node.name} leaves; a second Ctrl-C or SIGTERM stops it at once")
+            hint = "" if supervised else "; a second Ctrl-C or SIGTERM stops it at once"  # the parent gets Ctrl-C
+            _print(f"{node.name} leaves{hint}")
             if as_json:
                 print_json({"event": "leaves", "name": node.name})
             nursery.cancel_scope.cancel()

@@ -1,0 +1,84 @@
+"""The files whose change makes ``swimring dev --reload`` restart the nodes.
+
+A project also holds tests and scripts, and only a running node shows which files are its program: a handler may import
+a module at its first call. So each node reports the modules and pages that it reads to its parent, through a pipe.
+A file that a node also writes does not count, since each restart would cause the next one.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+PIPE_VARIABLE: Final = "_SWIMRING_DEV_FILES"
+"""The descriptor of the pipe. A report is `_READ` or `_WRITTEN`, a path, and a zero byte."""
+PAGES: Final = (".html", ".css", ".js", ".jinja", ".j2")
+_READ: Final = b"r"
+_WRITTEN: Final = b"w"
+
+
+def report_files_to_parent() -> None:
+    """Report the files that this process uses from here on, if its parent has asked for them."""
+    if (pipe := os.environ.pop(PIPE_VARIABLE, None)) is None:
+        return
+
+    @functools.lru_cache(maxsize=4096)
+    def send(use: bytes, path: str) -> None:
+        with suppress(OSError, ValueError):  # the parent has ended, or no file can have this name
+            os.write(int(pipe), use + bytes(Path(path).absolute()) + b"\0")
+
+    def report(use: bytes, file: object) -> None:
+        if isinstance(file, str | os.PathLike) and (path := os.fsdecode(file)).endswith((".py", *PAGES)):
+            send(use, path)
+
+    def audit(event: str, arguments: tuple[Any, ...]) -> None:
+        if event == "exec":  # the source of a module with cached bytecode is not opened
+            report(_READ, getattr(arguments[0], "co_filename", None))
+        elif event == "open":
+            report(_WRITTEN if arguments[2] & (os.O_WRONLY | os.O_RDWR) else _READ, arguments[0])
+        elif event == "os.rename":
+            report(_WRITTEN, arguments[1])
+
+    sys.addaudithook(audit)
+
+
+class ProgramFiles:
+    """The files below ``folder`` that nodes have read, and none has written."""
+
+    def __init__(self, folder: Path) -> None:
+        """Open the pipe. Nodes have to inherit `descriptor`."""
+        self.folder: Final = folder
+        reading, self.descriptor = os.pipe()
+        self._reports = trio.lowlevel.FdStream(reading)
+        self._read: set[Path] = set()
+        self._written: set[Path] = set()
+
+    def __contains__(self, path: Path) -> bool:
+        real = Path(os.path.realpath(path))
+        return real in self._read and real not in self._written
+
+    async def collect(self) -> None:
+        """Take the reports of the nodes until cancelled, and then close the pipe."""
+        rest = b""
+        try:
+            async for chunk in self._reports:
+                *reports, rest = (rest + chunk).split(b"\0")
+                for report in reports:
+                    self._add(report[:1], os.fsdecode(report[1:]))
+        finally:
+            self._reports.close()
+            os.close(self.descriptor)
+
+    def _add(self, use: bytes, file: str) -> None:
+        real = Path(os.path.realpath(file))
+        if real.is_relative_to(self.folder) or Path(file).is_relative_to(self.folder):
+            if use == _WRITTEN:
+                self._written.add(real)
+            elif os.access(real, os.F_OK):  # visitors can ask for any number of missing pages
+                self._read.add(real)
