@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring.errors import ConfigError, StorageError
-from swimring.storage import RecordStorage, SqlStorage, open_storage, repeat_at_start
+from swimring.storage import RecordStorage, open_storage, repeat_at_start
+from swimring.storage.builtin import BuiltinStorage
 
 if TYPE_CHECKING:
     from collections.abc import Collection
@@ -54,11 +55,11 @@ class NodeStorage:
                 if any(owned.indexes is not None or owned.record_kinds for owned in durable):
                     raise
         # A storage that the program has opened has a cluster name of its own.
-        if isinstance(self.opened, SqlStorage) and self.opened is not self._settings.storage:
+        if isinstance(self.opened, BuiltinStorage) and self.opened is not self._settings.storage:
             await self._find_other_names(self.opened, dict.fromkeys(owned.service for owned in durable))
         return self.opened
 
-    async def _find_other_names(self, storage: SqlStorage, services: Collection[str]) -> None:
+    async def _find_other_names(self, storage: BuiltinStorage, services: Collection[str]) -> None:
         found = {service: await storage.clusters_with_rows(service) for service in services}
         cluster = self._settings.cluster
         self._other_names = {service: names for service, names in found.items() if names and cluster not in names}

@@ -70,7 +70,13 @@ def storage_findings(
             finding = Finding(
                 check="storage", subject=name, verdict=BAD, found=f"{found}, unlike {', '.join(others)}",
                 means="members of one service refuse calls for its durable keys while they have different storages",
-                do="give all of them the same --storage; several machines need PostgreSQL",
+                do="give all of them the same --storage; several machines need PostgreSQL or MongoDB",
+            )  # fmt: skip
+        elif own.get("advice"):
+            finding = Finding(
+                check="storage", subject=name, verdict=BAD, found=f"{found}, with all keys counted as one shard",
+                means="no data is at risk, but one shard may get all writes, and its failure stops all durable keys",
+                do=own["advice"],
             )  # fmt: skip
         else:
             finding = Finding(check="storage", subject=name, verdict=GOOD, found=found)

@@ -1,4 +1,4 @@
-"""Proof that the members of a service use one database of PostgreSQL, and not copies of it.
+"""Proof that the members of a service use one database, and not copies of it.
 
 The id of a storage is a row, so a dump has it too. A node on a restored dump would join the nodes on the original::
 
@@ -26,7 +26,8 @@ from swimring.errors import CallError, ConfigError, NodeClosed, NoSuchHandler, S
 from swimring.identity import Fence
 from swimring.ownership import Announcement
 from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
-from swimring.storage import Ended, Save, SqlStorage
+from swimring.storage import Ended, Save
+from swimring.storage.builtin import BuiltinStorage
 from swimring.swim import may_hold_states
 
 if TYPE_CHECKING:
@@ -67,13 +68,12 @@ class StorageProof:
     @property
     def _copyable(self) -> Storage | None:
         """The storage, if a copy would have its id. That of SQLite contains the inode of its file."""
-        if (storage := self._storage.opened) is None or storage.kind != "postgresql":
-            return None
-        return storage if isinstance(storage, SqlStorage) else None
+        storage = self._storage.opened
+        return storage if isinstance(storage, BuiltinStorage) and storage.can_be_copied else None
 
     def guard(self, storage: Storage) -> Storage:
         """Return the storage for the keys of this node: its statements wait for the proof, and fail with it."""
-        return storage.guarded_by(self._admit) if isinstance(storage, SqlStorage) else storage
+        return storage.guarded_by(self._admit) if isinstance(storage, BuiltinStorage) else storage
 
     async def _admit(self) -> None:
         """Return when a statement may be sent.

@@ -71,6 +71,6 @@ class CallDeadlines(DeadlineWatch):
         row = self._rows.get(call.state_key)
         if row is None or not row.waits:
             return None
-        if (cause := row.lock or self._client.trouble(silent_after=_SILENT_AFTER)) is None:
+        if (cause := row.lock or self._client.trouble(call.state_key, silent_after=_SILENT_AFTER)) is None:
             return None
         return StateUnavailable(str(cause), key=call.state_key[1], owner=row.lease.fence.owner, maybe_executed=True)

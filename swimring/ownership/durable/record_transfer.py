@@ -12,6 +12,7 @@ the sweep away until then, and lets the sweep remove what an import has abandone
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -69,7 +70,7 @@ class RecordTransfer:
         """Return records of one of the lives of ``mark``; None if the server that answers is behind ``mark``."""
 
         def read(storage: RecordStorage) -> Awaitable[Portion]:
-            return storage.read_records(state_key[0], life, span)
+            return storage.read_records(state_key[0], life, replace(span, key=state_key[1]))
 
         async def read_unless_behind(storage: RecordStorage) -> Portion | None:
             # The row comes first: a standby could catch up between the records and a later look at the row.

@@ -125,7 +125,7 @@ async def trust_any_check(client, row, *, since):
     client.check_soon(row)
 
 
-async def miss_new_rows(client, batch):
+async def miss_new_rows(client, shard, batch):
     number, now = client._begin()
     fences = await client.storage.fences([row.lease.state_key for row in batch])
     for row, fence in zip(batch, fences, strict=True):

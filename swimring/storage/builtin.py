@@ -1,0 +1,44 @@
+"""The private interface between a node and the storages that come with swimring."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, ClassVar, Final, Self
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+DUE_WITHIN: Final = 1.0
+"""Seconds for which a scan for due rows waits for a shard.
+
+Nodes wait longer than that for the member that scans for them. Otherwise each would scan for itself during an outage.
+"""
+
+
+class BuiltinStorage(ABC):
+    """The base of the storages that a path or URL selects, and of the simulated one."""
+
+    can_be_copied: ClassVar[bool] = False
+    """Whether a copy of the database has its id."""
+    has_atomic_records: ClassVar[bool] = True
+    """Whether a read of records sees all edits of a save, or none."""
+
+    def read_only(self) -> Self:
+        """Return a view whose reads also work where the database cannot be written. They may be out of date then."""
+        return self
+
+    def guarded_by(self, admit: Callable[[], Awaitable[None]]) -> Self:  # noqa: ARG002 - for subclasses
+        """Return a view that awaits ``admit`` before each statement, if a copy of this database would have its id."""
+        return self
+
+    def partial_failure(self) -> str | None:
+        """Return which part of the database the scans for due rows leave out at the moment; None if they lack none."""
+        return None
+
+    def advice(self) -> str | None:
+        """Return what an administrator has to run so that keys are spread over the shards; None if nothing."""
+        return None
+
+    @abstractmethod
+    async def clusters_with_rows(self, service: str | None) -> list[str]:
+        """Return the names of the clusters in this database that have rows of ``service``, or of any service."""
