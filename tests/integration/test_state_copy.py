@@ -154,8 +154,8 @@ async def test_a_copy_ignores_the_time_limits_and_the_date_style_of_a_database(s
 async def test_a_copy_outlasts_the_limit_for_idle_transactions_if_it_stalls_after_each_statement(
     postgres, monkeypatch, begin
 ):
-    def ask_and_stall(self, statement):
-        rows = ask(self, statement)
+    def ask_and_stall(self, *statement):
+        rows = ask(self, *statement)
         postgres.execute("SELECT pg_sleep(0.05)")
         return rows
 

@@ -19,7 +19,7 @@ def copy(
     *,
     as_json: AsJson = False,
 ) -> None:
-    """Copy the states, reminders, records and receipts of all clusters in one transaction."""
+    """Copy the states, reminders, records and receipts of all clusters as of one moment."""
     counts = trio.run(copy_database, source, target)
     if as_json:
         print_json(counts)

@@ -68,7 +68,9 @@ def check(
     if not services and settings["cluster"] is None:
         settings["cluster"] = "unnamed"  # the default is the name of the service
     if check_settings(services, **settings).storage is None and durable_keys_of(one.owned for one in services):
-        raise ConfigError("storage", None, "off loopback, durable keys need --storage: a file or a postgresql:// URL")
+        raise ConfigError(
+            "storage", None, "off loopback, durable keys need --storage: a file, postgresql:// or mongodb://"
+        )
     if services:
         PublicPorts(admin, services)
     sources.warn_of_relative_storage()

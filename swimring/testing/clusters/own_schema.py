@@ -1,4 +1,4 @@
-"""Give one test a schema of its own in a PostgreSQL database, so that its nodes touch nothing else there.
+"""Give one test a schema of its own in PostgreSQL, or a database in MongoDB, so that its nodes touch nothing else.
 
 A random name of the cluster would not do: nodes create tables, and build missing indexes on tables that are in use.
 """
@@ -16,6 +16,8 @@ import trio
 from swimring._internal.passwords import hide_password
 from swimring.errors import ConfigError, MissingExtra
 from swimring.storage import check_location
+from swimring.storage.location import require_driver
+from swimring.storage.mongodb.url import MongoUrl
 
 from .server_urls import ServerUrl
 
@@ -58,6 +60,39 @@ async def own_schema(url: str) -> AsyncIterator[str]:
             with trio.CancelScope(shield=True):
                 drop = f"SET LOCAL lock_timeout = '30s'; DROP SCHEMA {schema} CASCADE"
                 await trio.to_thread.run_sync(_execute, url, drop)
+
+
+@asynccontextmanager
+async def own_database(url: str) -> AsyncIterator[str]:
+    """Yield the URL of the database ``swimring_test_<random>`` at a MongoDB, and drop it however the block ends.
+
+    Raises:
+        ConfigError: ``url`` is not that of one router or primary, or its user may not drop such a database.
+        MissingExtra: pymongo is not installed.
+        StorageError: the server does not answer.
+    """
+    given = MongoUrl(url)
+    ServerUrl(url, setting="storage")
+    require_driver(url)
+    from swimring.storage.mongodb.database import create_client, explaining  # noqa: PLC0415 - it imports an extra
+
+    options = {one.partition("=")[0].lower(): one for one in given.options}
+    options["directconnection"] = "directConnection=true"  # or the driver finds the members, and bypasses the relay
+    if "scram" in options.get("authmechanism", "scram").lower():  # the default is the database of the URL
+        options.setdefault("authsource", f"authSource={given.database}")
+    server = url.partition("?")[0].rpartition("/")[0]
+    own = MongoUrl(f"{server}/swimring_test_{secrets.token_hex(8)}?{'&'.join(options.values())}")
+
+    def drop() -> None:
+        with explaining(own.name), create_client(own) as client:
+            client.drop_database(own.database)
+
+    await trio.to_thread.run_sync(drop)  # a missing right shows before anything is left behind
+    try:
+        yield own.text
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(drop)
 
 
 def _with_search_path(url: str, schema: str) -> str:

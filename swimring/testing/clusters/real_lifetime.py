@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING
 import trio
 
 from swimring._internal.platforms import require_unix
+from swimring.storage.mongodb.url import is_mongodb
 from swimring.testing.runtime.simulation import seed_of_processes
 
 from .cluster_node import NAME_IN_BOTH_WORLDS
-from .own_schema import own_schema
+from .own_schema import own_database, own_schema
 from .real_cluster import RealCluster
 from .relay import open_relay
 from .relayed_cluster import RelayedCluster
@@ -44,8 +45,8 @@ async def open_real_cluster(
         secret: the key of a sealed cluster, or several.
         seal: which packets nodes seal and accept, as for `open_node`.
         faults: whether the nodes talk through a relay, so that the cluster has the faults of a simulated one.
-        storage: the URL of a PostgreSQL database, in which the cluster gets a schema of its own for as long as the
-            block lasts; None for a temporary SQLite file.
+        storage: the URL of PostgreSQL or MongoDB, where the cluster gets a schema or a database of its own for as long
+            as the block lasts; None for a temporary SQLite file.
         others: arguments that only `open_sim_cluster` has: all but ``time_limit`` and ``skip_time`` skip the test.
 
     Raises:
@@ -60,7 +61,8 @@ async def open_real_cluster(
         place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swimring-real-")))
         stack.callback(seed_of_processes.reset, seed_of_processes.set(seed))
         if storage is not None:
-            storage = await stack.enter_async_context(own_schema(storage))
+            isolate = own_database if is_mongodb(storage) else own_schema
+            storage = await stack.enter_async_context(isolate(storage))
         create: Callable[..., RealCluster] = RealCluster
         if faults:
             create = partial(RelayedCluster, await stack.enter_async_context(open_relay(seed)))

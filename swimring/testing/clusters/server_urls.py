@@ -9,7 +9,15 @@ from swimring._internal.passwords import hide_password
 from swimring.errors import ConfigError
 from swimring.identity import Address
 
-_PORTS: Final = {"postgresql": 5432, "postgres": 5432, "mysql": 3306, "redis": 6379, "http": 80, "ws": 80}
+_PORTS: Final = {
+    "postgresql": 5432,
+    "postgres": 5432,
+    "mongodb": 27017,
+    "mysql": 3306,
+    "redis": 6379,
+    "http": 80,
+    "ws": 80,
+}
 _OTHER_PLACES: Final = frozenset({"host", "hostaddr", "port", "service"})
 """Options of libpq that replace the host and port of a URL. With them a node would bypass the relay."""
 

@@ -1,0 +1,217 @@
+"""Runs the statements of a node in threads, and follows the clock, the shards and the credentials of its database.
+
+A statement that is cancelled returns at once. Its thread goes on until the deadline that its caller had, which the
+driver also sends to the server. So its write may still happen.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import AsyncExitStack, ExitStack, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Final, TypeVar
+
+import pymongo
+import trio
+from pymongo.errors import PyMongoError
+
+from swimring.errors import ConfigError, StorageError
+from swimring.storage.builtin import DUE_WITHIN
+
+from .database import REPLACED, Database, boot_time, explain, explaining
+from .documents import NOTHING
+from .opening import open_database
+from .shards import ShardMap, read_shard_map
+from .url import MongoUrl
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+T = TypeVar("T")
+
+ANSWER_WITHIN: Final = 20.0
+"""Seconds after which a statement fails, if its caller has no earlier deadline."""
+REFRESH_INTERVAL: Final = 5.0
+"""Seconds between two reads of the clock, of the ranges, and of the file with the URL."""
+_THREADS: Final = 64
+_THREADS_FOR_ALL_SHARDS: Final = 16
+"""The share of statements that need all shards. While one is down, abandoned searches must not take every thread."""
+_CLOSE_WITHIN: Final = 1.0
+
+_log = logging.getLogger("swimring.storage")
+
+
+class Connection:
+    """One database for the tasks of one node.
+
+    Attributes:
+        shard_map: the ranges as they were last read.
+        partial_failure: which shards the last scan for due rows has left out; None if it was complete.
+    """
+
+    _nursery: trio.Nursery
+
+    def __init__(self, url: MongoUrl, read_again: Callable[[], object] | None) -> None:
+        """``read_again`` returns the URL anew, if it came from a file."""
+        self.name: Final = url.name
+        self.id = ""
+        self.shard_map = ShardMap()
+        self.partial_failure: str | None = None
+        self._url = url
+        self._read_again = read_again
+        self._database: Database | None = None
+        self._is_replaced = False
+        self._file_warning = ""
+        self._for_keys = trio.CapacityLimiter(_THREADS - _THREADS_FOR_ALL_SHARDS)
+        self._for_all_shards = trio.CapacityLimiter(_THREADS_FOR_ALL_SHARDS)
+        self._opened = AsyncExitStack()
+
+    async def open(self) -> None:
+        """Connect, and create what is missing. The same task has to `close`, as if it left a nursery."""
+        self._database, shard_map = await _connect(self._url, creates=True)
+        self.id = self._database.id
+        self._use(shard_map)
+        self._nursery = await self._opened.enter_async_context(trio.open_nursery())
+        self._opened.callback(self._nursery.cancel_scope.cancel)
+        # Each has a task, since the shard with the clock may be down while the others go on.
+        for refresh in (self._refresh_clock, self._refresh_shards, self._refresh_credentials):
+            self._nursery.start_soon(_repeat, refresh, name="swimring storage refresh")
+
+    async def close(self) -> None:
+        """Close the connections."""
+        try:
+            await self._opened.aclose()
+        finally:
+            if (database := self._database) is not None:
+                self._database = None
+                await _close(database)
+
+    async def run(self, statement: Callable[[Database], T], *, needs_all_shards: bool = False) -> T:
+        """Return the result of a blocking ``statement``; raises `StorageError`."""
+        if (database := self._database) is None or self._is_replaced:
+            raise StorageError(self.name, REPLACED if self._is_replaced else "it is closed", maybe_executed=False)
+        deadline = trio.current_effective_deadline()
+        ends_at = boot_time() + min(deadline - trio.current_time(), ANSWER_WITHIN)
+
+        def run_bounded() -> T:
+            with pymongo.timeout(max(ends_at - boot_time(), 0.001)):  # 0 would mean no limit
+                return statement(database)
+
+        limiter = self._for_all_shards if needs_all_shards else self._for_keys
+        try:
+            return await trio.to_thread.run_sync(run_bounded, abandon_on_cancel=True, limiter=limiter)
+        except PyMongoError as error:
+            # The driver gives up a round trip before the deadline. A caller with little time has to be cancelled by
+            # its own scope all the same, or the storage would count as failing because of it.
+            if error.timeout and deadline < trio.current_time() + 1.0:
+                await trio.sleep_until(deadline + 0.001)
+            raise StorageError(self.name, explain(error)) from None
+
+    async def _refresh_clock(self) -> None:
+        if not await self.run(Database.read_clock):
+            self._is_replaced = True
+
+    # ---------------------------------------------------------------------------------------------------------- shards
+
+    async def _refresh_shards(self) -> None:
+        if self._database is not None and self._database.has_router:
+            # Another shard key gives the collection another UUID, so each write reports that.
+            with suppress(ConfigError):
+                self._use(await self.run(read_shard_map))
+
+    def _use(self, shard_map: ShardMap) -> None:
+        if shard_map.advice is not None and self.shard_map.advice is None:
+            text = "storage %s: all keys count as one shard; %s"
+            _log.warning(text, self.name, shard_map.advice, extra={"event": "storage.unsharded"})
+        self.shard_map = shard_map
+
+    def note_partial_scan(self) -> None:
+        """Report the shards that a scan for due rows has left out, until they answer. The router does not name them."""
+        if self.partial_failure is None and self._database is not None:
+            self.partial_failure = _describe_missing([])
+            self._nursery.start_soon(self._follow_missing_shards, name="swimring storage shards")
+
+    async def _follow_missing_shards(self) -> None:
+        logged = None
+        while missing := await self._find_missing_shards():
+            self.partial_failure = _describe_missing(missing)
+            if missing != logged:
+                _log.error("storage %s: %s", self.name, self.partial_failure, extra={"event": "storage.shard_missing"})
+                logged = missing
+            await trio.sleep(REFRESH_INTERVAL)
+        if logged is None:  # the shard is slow, or was away for a moment
+            _log.warning("storage %s: %s", self.name, self.partial_failure, extra={"event": "storage.shard_missing"})
+        self.partial_failure = None
+
+    async def _find_missing_shards(self) -> list[str]:
+        missing = dict(zip(self.shard_map.shards, self.shard_map.starts, strict=True))
+
+        async def probe(shard: str, start: str) -> None:
+            nothing = {"_id": start} if shard else NOTHING  # without a map, it asks all shards
+            with suppress(StorageError), trio.move_on_after(2 * DUE_WITHIN):
+                await self.run(lambda database: database.recent.find_one(nothing, ["_id"]))
+                del missing[shard]
+
+        async with trio.open_nursery() as nursery:
+            for shard, start in missing.items():
+                nursery.start_soon(probe, shard, start)
+        return sorted(missing)
+
+    # ----------------------------------------------------------------------------------------------------- credentials
+
+    async def _refresh_credentials(self) -> None:
+        """Change to the URL in the file once the server accepts it: the two never change at the same moment."""
+        if self._read_again is None or (old := self._database) is None:
+            return
+        try:
+            url = MongoUrl(str(await trio.to_thread.run_sync(self._read_again, abandon_on_cancel=True)))
+            if url.place != old.url.place:
+                raise ConfigError("storage_file", url.name, "other hosts or another database need a restart")
+            if url.text != old.url.text:
+                new, _ = await _connect(url, creates=False)
+                self._is_replaced |= not new.is_same(old)
+                self._database = new
+                self._nursery.start_soon(partial(_close, old, after=ANSWER_WITHIN))  # when its statements have ended
+        except (ConfigError, StorageError) as error:
+            if str(error) != self._file_warning:
+                _log.warning("%s; the node keeps the URL that it has", error, extra={"event": "storage.file_changed"})
+            self._file_warning = str(error)
+        else:
+            self._file_warning = ""
+
+
+def _describe_missing(shards: list[str]) -> str:
+    names = " and ".join(f"the shard {name}" for name in shards if name) or "a shard"
+    return f"no answer from {names}, so the reminders of its closed keys wait"
+
+
+async def _repeat(refresh: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await trio.sleep(REFRESH_INTERVAL)
+        with suppress(StorageError):  # the last result stays in use, and the statements of calls report the failure
+            await refresh()
+
+
+async def _connect(url: MongoUrl, *, creates: bool) -> tuple[Database, ShardMap]:
+    def connect() -> tuple[Database, ShardMap]:
+        with pymongo.timeout(ANSWER_WITHIN), explaining(url.name), ExitStack() as on_failure:
+            database = open_database(url, creates=creates)
+            on_failure.callback(database.client.close)
+            shard_map = read_shard_map(database) if database.has_router else ShardMap()
+            trio.from_thread.check_cancelled()
+            on_failure.pop_all()
+        return database, shard_map
+
+    return await trio.to_thread.run_sync(connect, abandon_on_cancel=True)
+
+
+async def _close(database: Database, *, after: float = 0.0) -> None:
+    def close() -> None:
+        with pymongo.timeout(_CLOSE_WITHIN):  # the driver ends its sessions at the server
+            database.client.close()
+
+    try:
+        await trio.sleep(after)
+    finally:
+        with trio.move_on_after(2 * _CLOSE_WITHIN, shield=True):
+            await trio.to_thread.run_sync(close, abandon_on_cancel=True)

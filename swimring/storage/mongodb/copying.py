@@ -1,0 +1,119 @@
+"""MongoDB as the source or the target of `copy_database`, in the tables and columns of the SQL databases.
+
+No transaction can hold a whole database. So a target is marked from before its first row until after its last, and no
+node opens a marked database. A source needs no snapshot, since the copy counts only if no node has written meanwhile.
+"""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.errors import ConfigError
+from swimring.identity import Fence
+from swimring.storage.interface import Save
+from swimring.storage.sql import FARTHEST
+
+from .database import ABOUT, explaining
+from .documents import IS_RECORD, IS_ROW, Edit, fence_of, names_of, to_bytes, to_document
+from .intents import apply_edits, apply_intents
+from .opening import INCOMPLETE, open_database
+from .url import MongoUrl
+
+if TYPE_CHECKING:
+    from collections.abc import Generator, Sequence
+
+    from .documents import Document
+
+_BATCH: Final = 100
+
+
+class MongoTables:
+    """One side of a copy. Its methods block, and mean what those for the SQL databases do."""
+
+    AFTER_FAILURE: Final = "the target is incomplete and has to be dropped"
+
+    def __init__(self, url: str) -> None:
+        self._database = open_database(MongoUrl(url), creates=False)
+        self.name = self._database.url.name
+        self._is_marked = False
+
+    def close(self) -> None:
+        """Close the connections. A target that was not committed keeps its mark."""
+        self._database.client.close()
+
+    def begin_reading(self) -> None:
+        """Do nothing: opening has checked the schema."""
+
+    def begin_writing(self) -> bool:
+        """Mark the database as incomplete if it is empty, and return whether it is."""
+        with explaining(self.name):
+            if self._database.current.find_one({}, ["_id"]) is not None:
+                return False
+            if not self._database.about.update_one(ABOUT, {"$set": {"incomplete": True}}).modified_count:
+                raise ConfigError("target", self.name, INCOMPLETE)
+        self._is_marked = True
+        return True
+
+    def commit(self) -> None:
+        """Remove the mark of a target."""
+        if self._is_marked:
+            with explaining(self.name):
+                self._database.about.update_one({**ABOUT, "id": self._database.id}, {"$unset": {"incomplete": True}})
+
+    def trace_of_writes(self) -> list[Any]:
+        """Return what changes with every checkpoint."""
+        totals = {"rows": {"$sum": 1}, "saves": {"$sum": "$sequence"}}
+        latest = {"fence": {"$max": "$fence"}, "used": {"$max": "$used"}}
+        steps: list[Document] = [{"$match": IS_ROW}, {"$group": {"_id": None, **totals, **latest}}]
+        with explaining(self.name):
+            return list(self._database.current.aggregate(steps))
+
+    def read(self, table: str) -> Generator[Sequence[Any]]:
+        """Yield the rows of a table in batches. The states have to come first, since that applies their intents."""
+        kind, to_columns = (IS_ROW, _columns_of_row) if table == "states" else (IS_RECORD, _columns_of_record)
+        with explaining(self.name), self._database.current.find(kind, batch_size=10 * _BATCH) as cursor:
+            while batch := list(itertools.islice(cursor, _BATCH)):
+                apply_intents(self._database, batch)
+                yield [to_columns(one) for one in batch]
+
+    def insert(self, table: str, rows: Sequence[Any]) -> None:
+        """Add rows to a table."""
+        with explaining(self.name):
+            if table == "records":
+                apply_edits(self._database, map(_record_of_columns, rows))
+            elif not all(self._database.write({"insert": 0, "document": _row_of_columns(row)} for row in rows)):
+                raise ConfigError("target", self.name, f"a node writes to it, so {self.AFTER_FAILURE}; stop all nodes")
+
+
+def _row_of_columns(columns: Sequence[Any]) -> Document:
+    cluster, service, key, fence, owner, sequence, present, used, due, content = columns
+    save = Save(
+        key=(service, key),
+        fence=Fence(fence, owner),
+        sequence=sequence,
+        content=content,
+        exists=bool(present),
+        age=-used,
+        due_in=due,
+    )
+    return to_document(cluster, save, now=0.0)  # seen from 1970, durations are times
+
+
+def _record_of_columns(columns: Sequence[Any]) -> tuple[Document, Edit, int]:
+    cluster, service, life, place, key, ends, value = columns
+    return names_of(cluster, (service, key)), Edit(life, place, value, ends), 0
+
+
+def _columns_of_row(row: Document) -> tuple[Any, ...]:
+    service, _, cluster = row["space"].partition("\0")
+    fence = fence_of(row)
+    written_by = fence.number, fence.owner, int(row["sequence"])
+    due = min(row["due"], 2 * FARTHEST) if "due" in row else None  # PostgreSQL refuses much later times
+    return cluster, service, to_bytes(row["key"]), *written_by, int(row["present"]), row["used"], due, row["content"]
+
+
+def _columns_of_record(record: Document) -> tuple[Any, ...]:
+    service, _, cluster = record["space"].partition("\0")
+    names = bytes.fromhex(record["life"]), to_bytes(record["place"]), to_bytes(record["key"])
+    return cluster, service, *names, record.get("ends"), record["value"]

@@ -1,0 +1,117 @@
+"""Writes and deletes records without a transaction: the row is their write-ahead log.
+
+MongoDB keeps the locks of a transaction between round trips, so a node that died in one would keep a whole batch of
+keys from their next owners for a minute. A save therefore changes one document, the row. That contains the *intent*:
+the edits of records that belong to this save. They are applied afterwards::
+
+    old owner                       storage                  new owner
+    save 5, intent {put 7} -------> row 5: committed
+    dies                            record 7 is missing
+                                    row 5 with its intent -> take
+                                    record 7, version 5  <-- applies the intent, and only then returns the row
+
+Invariant: a take or a scan returns the content of a row only when its records can be read. An edit has the sequence of
+its save as its version, and never replaces a later one. So any node can apply it, twice or late.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from swimring.storage.interface import PAGE_ROWS
+
+from .database import delete, first, update
+from .documents import EXISTS, Edit, end_of_life, record_id, row_id_of_record, to_text
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
+
+    from .database import Database
+    from .documents import Document
+
+TOMBSTONE_LASTS: Final = 86_400.0
+"""Seconds for which a deleted record keeps its version, and a swept life its marker. No edit is in flight that long."""
+_EDITS_AT_ONCE: Final = 1_000
+_LIVES_AT_ONCE: Final = 100
+
+
+def apply_intents(database: Database, rows: Iterable[Document | None]) -> None:
+    """Write the edits that the last saves of these rows have committed, and remove them from the rows."""
+    left = [
+        (row, number)
+        for row in rows
+        if row is not None and "intent" in row
+        for number in range(row["intent"]["applied"], len(row["intent"]["edits"]))
+    ]
+    for start in range(0, len(left), _EDITS_AT_ONCE):
+        step = left[start : start + _EDITS_AT_ONCE]
+        apply_edits(database, [(row, Edit(*row["intent"]["edits"][number]), row["sequence"]) for row, number in step])
+        # Without these notes, an intent that takes longer than one statement may would block its key for ever. If a
+        # fail-over loses one, the step is only repeated.
+        reached = {row["_id"]: (row, number + 1) for row, number in step}
+        database.write([_note_progress(*one) for one in reached.values()], may_be_lost=True)
+
+
+def _note_progress(row: Document, applied: int) -> Document:
+    intent = row["intent"]
+    unchanged = {"_id": row["_id"], "intent.id": intent["id"]}  # a later save may have stored another intent
+    if applied < len(intent["edits"]):
+        return update(unchanged, {"$max": {"intent.applied": applied}})
+    return update(unchanged, {"$unset": {"intent": True}})
+
+
+def apply_edits(database: Database, edits: Iterable[tuple[Document, Edit, int | None]]) -> None:
+    """Write edits, each with its row and its version. One without a version replaces any record."""
+    now = database.now()
+    operations = [_to_operation(row, edit, version, now) for row, edit, version in edits]
+    results = database.write(operations)
+    # A duplicate key mostly means that the record has a later version. But an earlier edit that was inserted at the
+    # same moment causes one, too. The second attempt finds that record, and compares the versions.
+    database.write(one for one, is_written in zip(operations, results, strict=True) if not is_written)
+
+
+def _to_operation(row: Document, edit: Edit, version: int | None, now: float) -> Document:
+    condition: Document = {"_id": record_id(row["_id"], edit.life, edit.place)}
+    if version is not None:
+        condition["version"] = {"$lte": version}
+    record = {"space": row["space"], "version": version or 0}
+    if edit.value is None:  # a tombstone, with nothing that could be personal data
+        record["ends"] = now + TOMBSTONE_LASTS
+    else:
+        record |= {"key": row["key"], "life": edit.life.hex(), "place": to_text(edit.place), "value": edit.value}
+        if edit.ends is not None:
+            record["ends"] = edit.ends
+    return update(condition, record, upsert=True)
+
+
+def sweep(database: Database, space: str) -> int:
+    """Delete some records and tombstones that have ended, and return their number."""
+    has_ended = {"ends": {"$lte": database.now(), **EXISTS}}
+    ended = list(database.recent.find({"space": space, **has_ended}, ["place"], **first(PAGE_ROWS, index="ends")))
+    operations = [delete({"_id": one["_id"], **has_ended}) for one in ended if one.get("place") != ""]
+    if heads := [one["_id"] for one in ended if one.get("place") == ""]:
+        operations += _sweep_lives(database, heads[:_LIVES_AT_ONCE], has_ended, limit=PAGE_ROWS - len(operations))
+    return sum(database.write(operations))
+
+
+def _sweep_lives(database: Database, head_ids: list[str], has_ended: Document, *, limit: int) -> list[Document]:
+    """Return the operations that delete records behind these heads, or the heads if no record is left."""
+    # A row may have adopted the life of an import, and its owner may have died before it had deleted the head.
+    row_ids = list(dict.fromkeys(map(row_id_of_record, head_ids)))
+    apply_intents(database, database.read(row_ids, ("space", "key", "sequence", "intent")))
+    unchanged = {"place": "", **has_ended}
+    heads = [head for head in database.read(head_ids, ("space", "value"), unchanged) if head is not None]
+    if not heads:
+        return []
+    lives = [{"_id": {"$gt": head["_id"], "$lt": end_of_life(head["_id"])}} for head in heads]
+    if records := list(database.recent.find({"$or": lives}, ["_id"], **first(limit, index="_id_"))):
+        return [delete(record) for record in records]
+    operations = []
+    for head in heads:
+        condition = {"_id": head["_id"], **unchanged}
+        if "value" in head:  # a delayed edit may still add a record, so a marker has the life swept once more
+            marker = {"space": head["space"], "place": "", "version": 0, "ends": database.now() + TOMBSTONE_LASTS}
+            operations.append(update(condition, marker))
+        else:
+            operations.append(delete(condition))
+    return operations

@@ -1,0 +1,253 @@
+"""The reads that walk an index. Each names its index, and bounds both the documents that it examines and its bytes."""
+
+from __future__ import annotations
+
+import itertools
+import math
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import pymongo
+
+from swimring.codec import decode, encode
+from swimring.state import HEAD
+from swimring.storage.builtin import DUE_WITHIN
+from swimring.storage.interface import PAGE_BYTES, PAGE_ROWS, Ended, Page
+from swimring.storage.record_interface import PORTION_BYTES, Item, Portion
+from swimring.storage.sql import WINDOW, end_of_prefix
+
+from .database import first
+from .documents import (
+    EXISTS,
+    IS_DELETED_ROW,
+    IS_RECORD,
+    IS_ROW,
+    ROW_FIELDS,
+    WHOLE_ROW,
+    condition_of,
+    end_of_life,
+    entry_field,
+    is_existing,
+    record_id,
+    row_id,
+    row_id_of_record,
+    seconds_until,
+    space_of,
+    to_bytes,
+    to_row,
+    to_text,
+)
+from .intents import apply_intents
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterable
+
+    from swimring.state import Span
+    from swimring.storage.interface import Due, Existing, Selection
+
+    from .database import Database
+    from .documents import Document
+
+T = TypeVar("T")
+
+_FEW_AT_ONCE: Final = {"batch_size": 102}
+"""For documents of unknown size. A reply may have 16 MiB, of which a portion takes only a little."""
+_RECORDS_FOR_LIVES: Final = 200
+"""The records that one read of lives examines. The next one jumps over the rest of the last life."""
+
+
+class Scans:
+    """The blocking reads of one service."""
+
+    def __init__(self, database: Database, cluster: str, service: str) -> None:
+        self._database = database
+        self._cluster = cluster
+        self._service = service
+        self._space = space_of(cluster, service)
+
+    # ------------------------------------------------------------------------------------------------------------ rows
+
+    def rows(self, selection: Selection, after: bytes | None, prefix: bytes, limit: int, *, contents: bool) -> Page:
+        """See `Storage.scan`."""
+        keys = {"$gte": to_text(prefix if after is None else max(prefix, after + b"\0"))}
+        if (end := end_of_prefix(prefix)) is not None:
+            keys["$lt"] = to_text(end)
+        index = "deleted" if isinstance(selection, Ended) and selection.unused_for == math.inf else "keys"
+        condition = condition_of(selection, self._database.now())
+        return self._to_page(*self._walk(index, keys, condition, limit, contents=contents))
+
+    def unindexed(self, indexes: Collection[str], after: bytes | None) -> Portion:
+        """See `RecordStorage.read_unindexed`."""
+        lacks = [{f"entries.{entry_field(self._space, index)}": None} for index in indexes]
+        keys = {"$gte": "" if after is None else to_text(after + b"\0")}
+        page = self._to_page(*self._walk("keys", keys, {"present": True, "$or": lacks}, PAGE_ROWS, contents=True))
+        return Portion([Item(row.key[1], row.key[1], row.content, None, row.sequence) for row in page.rows], page.after)
+
+    def _walk(
+        self, index: str, keys: Document, condition: Document, limit: int, *, contents: bool
+    ) -> tuple[list[Document], bytes | None]:
+        """Return the rows that meet ``condition`` in the next window of an index, and the key at which they end."""
+        database = self._database
+        window = {"space": self._space, "key": keys, **(IS_DELETED_ROW if index == "deleted" else IS_ROW)}
+        last = next(database.recent.find(window, ["key"], skip=WINDOW - 1, **first(1, index=index, by=["key"])), None)
+        if last is not None:
+            window["key"] = {**keys, "$lte": last["key"]}
+        options = first(limit, index=index, by=["key"])
+        rows = list(database.current.find({"$and": [window, condition]}, ROW_FIELDS, **options))
+        if len(rows) == limit:
+            last = rows[-1]
+        if contents:  # the sizes come first, so that large contents beyond the page are not read
+            rows, is_full = _fill(rows, PAGE_BYTES, lambda row: row["size"])
+            if is_full:
+                last = rows[-1]
+            rows = [row for row in database.read([row["_id"] for row in rows], WHOLE_ROW, condition) if row]
+            apply_intents(database, rows)
+        return rows, None if last is None else to_bytes(last["key"])
+
+    def due_rows(self, due: Due, after: bytes | None, limit: int) -> tuple[Page, bool]:
+        """Return due rows, the earliest first, and whether those of a shard are missing.
+
+        If it waited for each shard, no reminder of a closed key would run while one is down. ``after`` encodes the last
+        row and the end of the scan. That is fixed, or a scan would go on for as long as reminders are set anew.
+        """
+        states = self._database.recent
+        place: Any = [self._database.now() + due.within, -math.inf, None] if after is None else decode(after)
+        end, time, key = place
+        condition: Document = {"space": self._space, "due": {"$gte": time, "$lte": end, **EXISTS}}
+        if key is not None:
+            condition["$or"] = [{"due": {"$gt": time}}, {"key": {"$gt": to_text(key)}}]
+        command = {  # the driver's cursor does not show whether a result is partial
+            "find": states.name,
+            "filter": condition,
+            "projection": dict.fromkeys(ROW_FIELDS, True),
+            "hint": "due",
+            "sort": {"due": 1, "key": 1},
+            "limit": limit,
+            "batchSize": limit + 1,
+            "readConcern": states.read_concern.document,
+            "allowPartialResults": True,
+        }
+        with pymongo.timeout(DUE_WITHIN) if self._database.has_router else nullcontext():
+            cursor = states.database.command(command)["cursor"]
+        rows = cursor["firstBatch"]
+        has_more = rows and (len(rows) == limit or cursor["id"])
+        following = encode([end, rows[-1]["due"], to_bytes(rows[-1]["key"])]) if has_more else None
+        return self._to_page(rows, following), cursor.get("partialResultsReturned", False)
+
+    def _to_page(self, rows: list[Document], after: bytes | None) -> Page:
+        now = self._database.now()
+        return Page(rows=[to_row(self._service, row, now) for row in rows], after=after)
+
+    # --------------------------------------------------------------------------------------------------------- records
+
+    def records(self, life: bytes, span: Span) -> Portion:
+        """See `RecordStorage.read_records`. Each record is current, but together they are no snapshot."""
+        places = _bounds_of(span)
+        if span.only:
+            places["$in"] = [to_text(place) for place in span.only]
+        condition = {"space": self._space, "life": life.hex(), "place": places, **IS_RECORD}
+        if span.key is not None:  # so that the router asks only the shard of that key
+            head = record_id(row_id(self._cluster, (self._service, span.key)), life, HEAD)
+            condition["_id"] = {"$gte": head, "$lt": end_of_life(head)}
+
+        def to_item(record: Document) -> Item:
+            ends_in = seconds_until(record.get("ends"), self._database.now())
+            return Item(to_bytes(record["place"]), to_bytes(record["key"]), record["value"], ends_in)
+
+        options = first(span.limit, index="lives", by=["place"], reverse=span.reverse) | _FEW_AT_ONCE
+        with self._database.current.find(condition, **options) as cursor:
+            return _to_portion(map(to_item, cursor), span.limit)
+
+    def count_records(self, life: bytes, after: bytes) -> tuple[int, bytes | None]:
+        """See `RecordStorage.count_records`."""
+        behind = {"space": self._space, "life": life.hex(), "place": {"$gt": to_text(after)}, **IS_RECORD}
+        found = list(self._database.current.find(behind, ["place"], **first(WINDOW, index="lives", by=["place"])))
+        return len(found), to_bytes(found[-1]["place"]) if len(found) == WINDOW else None
+
+    def lives(self, after: bytes | None) -> Portion:
+        """See `RecordStorage.read_lives`. The rows are read after the records, and a row is never behind those."""
+        database = self._database
+        behind = {"space": self._space, "life": {"$gt": (after or b"").hex()}, **IS_RECORD}
+        options = first(_RECORDS_FOR_LIVES, index="lives", by=["life", "place"])
+        # A snapshot, because the records of an import would look abandoned without their head.
+        records: list[Document] = database.find_in_snapshot(list, behind, ["life", "key", "ends"], **options)
+        firsts = [next(group) for _, group in itertools.groupby(records, lambda record: record["life"])]
+
+        def read_field(field: str, records: list[Document]) -> dict[str, Any]:
+            """Return by life a field of its row, unless the life ends by time."""
+            ids = {one["life"]: row_id_of_record(one["_id"]) for one in records if "ends" not in one}
+            rows = database.read([*ids.values()], [field])
+            return {life: row[field] for life, row in zip(ids, rows, strict=True) if row is not None}
+
+        sizes = read_field("size", firsts)
+        firsts, is_full = _fill(firsts, PAGE_BYTES, lambda one: sizes.get(one["life"], 0))
+        contents = read_field("content", firsts)
+        items = []
+        for one in firsts:
+            ends_in = seconds_until(one.get("ends"), database.now())
+            items.append(Item(bytes.fromhex(one["life"]), to_bytes(one["key"]), contents.get(one["life"]), ends_in))
+        return Portion(items, items[-1].place if is_full or len(records) == _RECORDS_FOR_LIVES else None)
+
+    # --------------------------------------------------------------------------------------------------------- entries
+
+    def entries(self, index: str, span: Span, existing: Existing) -> Portion:
+        """See `RecordStorage.read_entries`. It is a snapshot, or an entry that changes could jump over the cursor."""
+        database = self._database
+        now = database.now()
+        name = entry_field(self._space, index)
+        path = f"entries.{name}"
+        bounds = _bounds_of(span)
+        fields = [*ROW_FIELDS, path, *(["content"] if span.needs_values else [])]
+        options = first(span.limit, index="entries", by=[path], reverse=span.reverse) | _FEW_AT_ONCE
+
+        def to_item(row: Document) -> Item:
+            place = to_bytes(row["entries"][name])
+            value = row.get("content", place) if is_existing(row, existing, now) else None
+            return Item(place, to_bytes(row["key"]), value, None, int(row["sequence"]))
+
+        def consume(rows: Iterable[Document]) -> Portion:
+            return _to_portion(map(to_item, rows), span.limit)
+
+        found = database.find_in_snapshot(consume, {path: bounds}, fields, **options)
+        if found.after is None or all(item.value is not None for item in found.items):
+            return found
+        # Expired keys keep their entries for days. So the database steps over them, up to the end of a window.
+        edge = next(database.recent.find({path: bounds}, [path], skip=WINDOW, **(options | {"limit": 1})), None)
+        if edge is not None:
+            bounds["$gte" if span.reverse else "$lte"] = edge["entries"][name]
+        found = database.find_in_snapshot(consume, {path: bounds, **condition_of(existing, now)}, fields, **options)
+        if found.after is None and edge is not None:
+            return Portion(found.items, to_bytes(edge["entries"][name]))
+        return found
+
+
+def read_cluster_names(database: Database, service: str | None) -> list[str]:
+    """See `BuiltinStorage.clusters_with_rows`. It takes one step in the index for each service of each cluster."""
+    spaces = {"$gte": "\1"} if service is None else {"$gte": service + "\0", "$lt": service + "\1"}
+    options = first(1, index="keys", by=["space"])
+    names = set()
+    while row := next(database.current.find({"space": spaces, **IS_ROW}, ["space"], **options), None):
+        names.add(row["space"].partition("\0")[2])
+        spaces["$gte"] = row["space"] + "\0"
+    return sorted(names)
+
+
+def _bounds_of(span: Span) -> Document:
+    return {"$gte": to_text(span.first), "$lt": to_text(span.end)}
+
+
+def _to_portion(items: Iterable[Item], limit: int) -> Portion:
+    taken, is_full = _fill(items, PORTION_BYTES, lambda item: len(item.place) + len(item.key) + len(item.value or b""))
+    return Portion(taken, taken[-1].place if is_full or len(taken) == limit else None)
+
+
+def _fill(items: Iterable[T], most: int, size: Callable[[T], int]) -> tuple[list[T], bool]:
+    """Return the items up to the one with which their sizes reach ``most``, and whether there is such an item."""
+    taken = []
+    total = 0
+    for item in items:
+        taken.append(item)
+        total += size(item)
+        if total >= most:
+            return taken, True
+    return taken, False

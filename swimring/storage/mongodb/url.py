@@ -1,0 +1,47 @@
+"""The parts of a URL of MongoDB. The driver gets only URLs that it cannot misread, since its errors quote them."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from swimring._internal.passwords import hide_password
+from swimring.errors import ConfigError
+
+FORM: Final = "mongodb://USER:PASSWORD@HOST:PORT,HOST:PORT/DATABASE"
+_PARTS: Final = r"""(?x)(?P<scheme>mongodb(\+srv)?://)
+    ((?P<user>[^:@/?]+)(:[^:@/?]*)?@)?
+    (?P<hosts>((\[[^]@]+\]|[^:@/?,[]+)(:\d+)?(,|(?=/)))+)
+    /(?P<database>[^@/?.\s]+)
+    (\?(?P<options>[^@]*))?"""
+
+
+def is_mongodb(text: str) -> bool:
+    """Return whether ``text`` begins as a URL of MongoDB."""
+    return text.startswith(("mongodb://", "mongodb+srv://"))
+
+
+class MongoUrl:
+    """A URL with hosts and a database.
+
+    Attributes:
+        name: the URL without its password, and without its options, which may contain other secrets.
+        place: the hosts and the database.
+        options: each as ``name=value``.
+    """
+
+    def __init__(self, text: str) -> None:
+        """Split ``text``.
+
+        Raises:
+            ConfigError: it has another form. The driver would take the start of a password with a ``/`` for a port.
+        """
+        if (parts := re.fullmatch(_PARTS, text)) is None:
+            escapes = "In a user, a password or an option, write @ as %40, / as %2F, : as %3A and ? as %3F"
+            raise ConfigError("storage", hide_password(text).partition("?")[0], f"{FORM}. {escapes}")
+        self.text = text
+        self.database = parts["database"]
+        self.place = f"{parts['hosts']}/{parts['database']}"
+        user = f"{parts['user']}@" if parts["user"] else ""
+        self.name = f"{parts['scheme']}{user}{self.place}"
+        self.options = [one for one in re.split("[&;]", parts["options"] or "") if one]
