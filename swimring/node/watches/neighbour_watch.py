@@ -38,6 +38,7 @@ class NeighbourWatch:
         """Watch the next member until cancelled. Without other members there is nothing to watch."""
         while True:
             watched = self._next_after(self._me)
+            self._pool.idle.pin("" if watched is None else watched.name)
             async with trio.open_nursery() as nursery:
                 if watched is not None:
                     nursery.start_soon(self._keep_connection, watched)

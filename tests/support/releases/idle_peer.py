@@ -1,0 +1,53 @@
+"""A node that calls its peers, and ends its idle connections after 20 ms if its release can: NAME SEED."""
+
+import sys
+from collections import defaultdict
+from collections.abc import AsyncIterator
+
+import trio
+
+from swimring import Request, Service, calls, open_node
+
+SECRET = "07" * 32
+app = Service("idle")
+_noted = defaultdict(trio.Event)
+
+
+@app.on("note")  # no handler is idempotent, so a lost call fails
+async def note(request: Request, word: str) -> None:
+    _noted[word].set()
+
+
+@app.on("relay")
+async def relay(request: Request, to: str, pause: float) -> None:
+    await trio.sleep(pause)
+    await request.node.call(note, to, "relayed")
+
+
+@app.on("wait_noted")
+async def wait_noted(request: Request, word: str) -> None:
+    await _noted[word].wait()
+
+
+@app.on("wait_all")
+async def wait_all(request: Request) -> None:
+    await request.node.wait_ring(app, nodes=4)
+
+
+@app.on("silent")
+async def silent(request: Request, word: str) -> AsyncIterator[str]:
+    await _noted[word].wait()
+    yield word
+
+
+async def main(name, seed):
+    if hasattr(calls, "idle_connections"):
+        calls.idle_connections.KEPT = 0
+        calls.idle_connections.IDLE_FOR = 0.02
+    async with open_node(app, name=name, listen="127.0.0.1:0", join=[seed], secret=SECRET, encrypt="require"):
+        print("serves", flush=True)  # noqa: T201 - the test waits for it
+        await trio.sleep_forever()
+
+
+if __name__ == "__main__":
+    trio.run(main, *sys.argv[1:])
