@@ -9,6 +9,7 @@ except ModuleNotFoundError as error:  # the class stays, since programs catch it
 
 from .blocking import Blocking, BlockingCaller, BlockingMesh, connect_blocking
 from .connector import connect
+from .direct_member import DirectMember as DirectMember  # for the command line; it is not public
 from .mesh import Mesh
 
 __all__ = ["Blocking", "BlockingCaller", "BlockingMesh", "Mesh", "connect", "connect_blocking"]

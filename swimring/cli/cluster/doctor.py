@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.cli.common.client import open_client
+from swimring.cli.common.client import ask_each, open_client
 from swimring.cli.common.output import print_json, print_text
 from swimring.derived_certificates import Encryption, read_encryption
 from swimring.errors import CallError, ConfigError, NotJoined
@@ -36,11 +36,11 @@ from .doctor_checks import (
 from .gossip_ping import GossipPinger, PingReply
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from swimring.client import Mesh
+    from swimring.client import DirectMember, Mesh
     from swimring.swim import Member
 
+_CHECKED_AT_ONCE: Final = 16
+"""Fewer members than other commands ask at once, since each sends its whole member list."""
 _PATIENCE: Final = 1.5
 """Seconds for each check of a member. All members are checked at the same time."""
 
@@ -171,10 +171,7 @@ class _ClusterChecks:
         self._sealed: set[str] = set()  # members that take calls without their secret, and no pings
 
     async def run(self) -> list[Finding]:
-        async with anyio.create_task_group() as tasks:
-            for number, member in enumerate(self._members):
-                others = [*self._members[number + 1 :], *self._members[:number]]
-                tasks.start_soon(self._check_member, member, others)
+        await ask_each(self._mesh, self._members, self._check_member, at_once=_CHECKED_AT_ONCE)
         findings = [one for member in self._members for one in self._findings[member.name]]
         findings += storage_findings(self._storages, {one.name: one.metadata.services for one in self._members})
         answering = {name for name, pings in self._pings.items() if pings.small}
@@ -183,13 +180,15 @@ class _ClusterChecks:
             {name: pings.missed for name, pings in self._pings.items()},
         )
 
-    async def _check_member(self, member: Member, others: Sequence[Member]) -> None:
+    async def _check_member(self, member: Member, direct: DirectMember) -> None:
+        number = self._members.index(member)
+        others = [*self._members[number + 1 :], *self._members[:number]]
         findings = self._findings[member.name] = []
         port = await _check_port(member.address, subject=f"{member.name} at {member.address}")
         reported: list[Finding] = []
         if port.verdict == GOOD:
             with suppress(CallError, NotJoined, ConfigError, TimeoutError), anyio.fail_after(_PATIENCE):
-                await self._query(member, reported)
+                await self._query(member, direct, reported)
         budget = self._budgets.get(member.name, LARGEST)
         pings = self._pings[member.name] = await self._pinger.ping(member, member.address, others, largest=budget)
         if member.name in self._sealed and not self._client.secret_keys():
@@ -200,26 +199,25 @@ class _ClusterChecks:
             datagrams = [udp_finding(member.name, pings.small), *sizes]
         findings += [port, *datagrams, *reported]
 
-    async def _query(self, member: Member, findings: list[Finding]) -> None:
-        """Get the clock, the storage and the member list of one member."""
-        async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
-            before = datetime.now(tz=UTC).timestamp()
-            report = await mesh.call(builtin_api.statistics, None)
-            after = datetime.now(tz=UTC).timestamp()
-            if report["name"] == member.name:
-                self._views[member.name] = {one.name: one.status.word for one in mesh.members}
-                findings.append(clock_finding(member.name, report["wall"] / 1000 - (before + after) / 2))
-                self._budgets[member.name] = report.get("datagram_budget", LARGEST)  # releases up to 0.5 report none
-                access = report.get("access")
-                findings += access_findings(member.name, access, is_expected=self._client.tls.tls_access is not None)
-                if access is not None and access["has_secret"]:
-                    self._sealed.add(member.name)
-                # In a second call, whose duration would blur the comparison of the clocks.
-                report = await mesh.call(builtin_api.statistics, None, about=["ownership"])
-                if storage := (report.get("ownership") or {}).get("storage"):
-                    self._storages[member.name] = storage
+    async def _query(self, member: Member, direct: DirectMember, findings: list[Finding]) -> None:
+        """Get the member list, the clock and the storage of one member."""
+        self._views[member.name] = {one.name: one.status.word for one in await direct.members(within=_PATIENCE)}
+        before = datetime.now(tz=UTC).timestamp()
+        report = await direct.call(builtin_api.statistics)
+        after = datetime.now(tz=UTC).timestamp()
+        findings.append(clock_finding(member.name, report["wall"] / 1000 - (before + after) / 2))
+        self._budgets[member.name] = report.get("datagram_budget", LARGEST)  # releases up to 0.5 report none
+        access = report.get("access")
+        findings += access_findings(member.name, access, is_expected=self._client.tls.tls_access is not None)
+        if access is not None and access["has_secret"]:
+            self._sealed.add(member.name)
+        # In a second call, whose duration would blur the comparison of the clocks.
+        report = await direct.call(builtin_api.statistics, about=["ownership"])
+        if storage := (report.get("ownership") or {}).get("storage"):
+            self._storages[member.name] = storage
         if self._encryption is not Encryption.OFF:
-            findings.append(tls_finding(member.name, encrypted=await self._takes_tls(member)))
+            encrypted = await direct.is_encrypted() or await self._takes_tls(member)
+            findings.append(tls_finding(member.name, encrypted=encrypted))
 
     async def _takes_tls(self, member: Member) -> bool:
         try:

@@ -10,7 +10,7 @@ from cyclopts import Parameter
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.builtin import describe, version_in
-from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.client import ask_each, open_client, run_with_client
 from swimring.cli.common.completers import ServiceOption
 from swimring.cli.common.key_lines import read_key
 from swimring.cli.common.output import TableView, format_duration, open_live_tables, print_json, print_table, print_text
@@ -21,7 +21,7 @@ from swimring.swim import Status
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from swimring.client import Mesh
+    from swimring.client import DirectMember, Mesh
     from swimring.swim import Member
 
 _COLUMNS: Final = ("name", "address", "status", "services", "weight", "takes", "zone", "version")
@@ -30,7 +30,6 @@ _KEPT: Final = 3
 """Columns that a narrow terminal shows, too."""
 _PATIENCE: Final = 2.0
 """Seconds in which the members have to report their versions."""
-_ASKED_AT_ONCE: Final = 16
 
 
 def members(
@@ -81,19 +80,14 @@ class _Versions:
 
     async def ask(self, mesh: Mesh) -> None:
         """Ask the members that are alive and have not answered yet. A silent one does not fail the command."""
-        slots = anyio.Semaphore(_ASKED_AT_ONCE)
 
-        async def ask_one(member: Member) -> None:
-            with suppress(CallError, ConfigError, NotJoined):
-                async with slots, open_client(self._client, member, cluster=mesh.cluster) as direct:
-                    report = await direct.call(builtin_api.statistics, None)
-                    self._known[member.name, member.generation] = version_in(report)
+        async def ask_one(member: Member, direct: DirectMember) -> None:
+            with suppress(CallError, PermissionError):
+                self._known[member.name, member.generation] = version_in(await direct.call(builtin_api.statistics))
 
+        alive = [one for one in mesh.members if one.status is Status.ALIVE]
         with anyio.move_on_after(min(_PATIENCE, self._client.within / 2)):
-            async with anyio.create_task_group() as tasks:
-                for member in mesh.members:
-                    if member.status is Status.ALIVE and (member.name, member.generation) not in self._known:
-                        tasks.start_soon(ask_one, member)
+            await ask_each(mesh, [one for one in alive if (one.name, one.generation) not in self._known], ask_one)
 
     def add_to(self, members: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
         """Return the results of `describe`, each with its ``version``, which is None if it is unknown."""

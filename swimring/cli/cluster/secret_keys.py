@@ -4,32 +4,34 @@ from __future__ import annotations
 
 import secrets
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, TypeAlias
 
 import anyio
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.cli.common.client import open_client
+from swimring.cli.common.client import ask_each, open_client
 from swimring.cli.common.output import print_json, print_table, print_text
-from swimring.errors import CallError, ConfigError, NotJoined
+from swimring.errors import CallError, ConfigError
 from swimring.security import NEW_KEY, SALT_SIZE, Keyring, Sealer, read_secret_file, require_seal
 from swimring.service import builtin_api
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from swimring.client import Mesh
+    from swimring.client import DirectMember
     from swimring.swim import Member
 
 
-_Send: TypeAlias = "Callable[[Mesh], Awaitable[list[str]]]"
+_Send: TypeAlias = "Callable[[DirectMember, str], Awaitable[list[str]]]"
+"""Sends a command to one member of the cluster with that name."""
 KeyId = Annotated[str, Parameter(help="The key's 8 digits, as in `swimring keys list`.")]
 
 
 def list_keys(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Print the keys of each node; return 1 if a node did not respond."""
-    return _request_all(lambda mesh: mesh.call(builtin_api.keys, None), client, is_change=False, as_json=as_json)
+    return _request_all(lambda direct, _: direct.call(builtin_api.keys), client, is_change=False, as_json=as_json)
 
 
 def add(
@@ -44,20 +46,20 @@ def add(
     require_seal()
     own = _own_keys(client)
 
-    async def install(mesh: Mesh) -> list[str]:
-        return await mesh.call(builtin_api.add_key, None, _seal(key, own, cluster=mesh.cluster))
+    async def install(direct: DirectMember, cluster: str) -> list[str]:
+        return await direct.call(builtin_api.add_key, _seal(key, own, cluster=cluster))
 
     return _request_all(install, client, as_json=as_json)
 
 
 def use(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Make another key the primary one on every node; return 1 if a node failed."""
-    return _request_all(lambda mesh: mesh.call(builtin_api.use_key, None, key), client, as_json=as_json)
+    return _request_all(lambda direct, _: direct.call(builtin_api.use_key, key), client, as_json=as_json)
 
 
 def remove(key: KeyId, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:
     """Remove a key from every node; return 1 if a node failed."""
-    return _request_all(lambda mesh: mesh.call(builtin_api.remove_key, None, key), client, as_json=as_json)
+    return _request_all(lambda direct, _: direct.call(builtin_api.remove_key, key), client, as_json=as_json)
 
 
 def _own_keys(client: ClientOptions) -> tuple[bytes, ...]:
@@ -81,14 +83,8 @@ def _request_all(send: _Send, client: ClientOptions, *, is_change: bool = True, 
     async def run() -> int:
         async with open_client(client) as mesh:
             members = [member for member in mesh.members if member.status.active]
-            cluster = mesh.cluster
-        replies = _Replies(cluster, client)
-        with anyio.move_on_after(client.within):
-            async with anyio.create_task_group() as tasks:
-                for member in members:
-                    tasks.start_soon(replies.request, member, send)
-        for member in members:
-            replies.failures.setdefault(member.name, f"no answer within {client.within:g} s")
+            replies = _Replies(mesh.cluster, client)
+            await ask_each(mesh, members, partial(replies.request, send))
         _print_replies(members, replies, as_json=as_json)
         if is_change and not as_json:
             print_text("In memory only: change the secret files in the same way, for restarts and for absent nodes.")
@@ -120,11 +116,13 @@ class _Replies:
         self.failures: dict[str, str] = {}
         self._client = client
 
-    async def request(self, member: Member, send: _Send) -> None:
+    async def request(self, send: _Send, member: Member, direct: DirectMember) -> None:
         try:
-            async with open_client(self._client, member, cluster=self.cluster) as mesh:
-                self.keys[member.name] = await send(mesh)
-        except (CallError, ConfigError, NotJoined, PermissionError) as error:
+            with anyio.fail_after(self._client.within):
+                self.keys[member.name] = await send(direct, self.cluster)
+        except TimeoutError:
+            self.failures[member.name] = f"no answer within {self._client.within:g} s"
+        except (CallError, ConfigError, PermissionError) as error:
             self.failures[member.name] = str(error)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -13,7 +14,7 @@ from swimring._internal.control_characters import escape_line
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.admin.options.quantities import Duration, check_above_zero
 from swimring.calls import describe_not_offered
-from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.client import ask_each, run_with_client
 from swimring.cli.common.completers import ServiceOption
 from swimring.cli.common.output import (
     TableView,
@@ -24,7 +25,7 @@ from swimring.cli.common.output import (
     print_table,
     print_text,
 )
-from swimring.errors import CallError, ConfigError, NoSuchHandler, NotJoined
+from swimring.errors import CallError, ConfigError, NoSuchHandler
 from swimring.service import builtin_api
 from swimring.swim import withdrawn_services
 
@@ -34,7 +35,7 @@ from .ring_chart import COLOURS, circle_strip, colour_strip, describe_ring, node
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
-    from swimring.client import Mesh
+    from swimring.client import DirectMember, Mesh
     from swimring.swim import Member
 
 SORTS: Final = {"rate": "rate", "p99": "p99", "errors": "failed"}
@@ -176,10 +177,13 @@ class _HandlerReports:
 
         members = [member for member in self._mesh.members if member.status.active]
         reports: dict[str, builtin_api.NodeReport] = {}
+
+        async def ask(member: Member, direct: DirectMember) -> None:
+            with suppress(CallError):  # the node is listed as silent
+                reports[member.name] = await direct.call(builtin_api.statistics, about=["traffic", "load", "ownership"])
+
         with anyio.move_on_after(self._client.within):
-            async with anyio.create_task_group() as tasks:
-                for member in members:
-                    tasks.start_soon(self._query, member, reports)
+            await ask_each(self._mesh, members, ask)
         self.silent = [member.name for member in members if member.name not in reports]
         self.handlers = handlers_of(reports.values())
         self.gauges = gauges_of(reports.values())
@@ -193,14 +197,6 @@ class _HandlerReports:
             for name, report in sorted(reports.items())
             if (numbers := report.get("ownership"))
         }
-
-    async def _query(self, member: Member, reports: dict[str, builtin_api.NodeReport]) -> None:
-        parts = ["traffic", "load", "ownership"]
-        try:
-            async with open_client(self._client, member, cluster=self._mesh.cluster) as mesh:
-                reports[member.name] = await mesh.call(builtin_api.statistics, None, about=parts)
-        except (CallError, ConfigError, NotJoined):
-            return  # `refresh` lists the node as silent
 
 
 def _describe_state(state: Mapping[str, Mapping[str, Any]]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import anyio
 
@@ -12,10 +12,13 @@ from swimring.client import Mesh, connect
 from swimring.errors import CallError, NotJoined
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Callable
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 
     from swimring.admin.options.client_options import ClientOptions
+    from swimring.client import DirectMember
     from swimring.swim import Member
+
+ASKED_AT_ONCE: Final = 64
 
 
 def run_with_client(
@@ -51,6 +54,25 @@ def run_with_client(
             raise CallError(late.format(options.within), maybe_executed=True) from None
 
     anyio.run(run)
+
+
+async def ask_each(
+    mesh: Mesh,
+    members: Iterable[Member],
+    ask: Callable[[Member, DirectMember], Awaitable[None]],
+    *,
+    at_once: int = ASKED_AT_ONCE,
+) -> None:
+    """Await `ask` for all members over one client. A client for each would fetch the whole member list again."""
+    waiting = iter(members)
+
+    async def ask_next() -> None:
+        for member in waiting:
+            await ask(member, mesh._direct(member))  # noqa: SLF001 - for commands, and not for programs
+
+    async with anyio.create_task_group() as tasks:
+        for _ in range(at_once):
+            tasks.start_soon(ask_next)
 
 
 @asynccontextmanager

@@ -11,7 +11,7 @@ from cyclopts import Parameter
 from swimring._internal.commands import MOST_REPORTED, is_before
 from swimring._internal.key_lines import key_to_json, key_to_line, to_key, unquote
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.client import ask_each, open_client, run_with_client
 from swimring.cli.common.completers import ServiceName
 from swimring.cli.common.output import encodes_all, format_duration, print_json, print_table, print_text, report
 from swimring.cli.entrypoint import FAILED
@@ -23,11 +23,10 @@ from .state import InHex, KeyArgument, check_offered, key_of_argument
 from .state_client import StateClient
 
 if TYPE_CHECKING:
-    from swimring.client import Mesh
+    from swimring.client import DirectMember, Mesh
     from swimring.identity import Key
     from swimring.swim import Member
 
-_ASKED_AT_ONCE: Final = 16
 _LISTS_PARKED_SINCE: Final = "0.6"
 
 
@@ -76,35 +75,27 @@ class _Survey:
         members = [member for member in mesh.members if member.status.active and self._runs_service(member)]
         if self.service is not None and not members:
             check_offered(mesh, self.service)
-        slots = anyio.Semaphore(_ASKED_AT_ONCE)
 
-        async def ask(member: Member) -> None:
-            async with slots:
-                if reason := await self._ask(member, mesh.cluster):
-                    self.missing.setdefault(reason, []).append(member.name)
+        async def ask(member: Member, direct: DirectMember) -> None:
+            if reason := await self._ask(member, direct):
+                self.missing.setdefault(reason, []).append(member.name)
 
-        async with anyio.create_task_group() as tasks:
-            for member in members:
-                tasks.start_soon(ask, member)
+        await ask_each(mesh, members, ask)
 
     def _runs_service(self, member: Member) -> bool:
         # Calls can still hang on a node that has withdrawn the service.
         return self.service in {None, *member.metadata.services, *withdrawn_services(member.metadata)}
 
-    async def _ask(self, member: Member, cluster: str) -> str | None:
+    async def _ask(self, member: Member, direct: DirectMember) -> str | None:
         """Store the report of a member, or return why there is none."""
-        # Not "service": under an access file, the client would send that question to a node that offers the service.
         of = {"ns": self.service, "key": self._key}
         try:
             with anyio.fail_after(self._client.within):
-                async with open_client(self._client, member, cluster=cluster) as direct:
-                    found = await direct.call(builtin_api.statistics, None, about=[self._part], of=of)
+                found = await direct.call(builtin_api.statistics, about=[self._part], of=of)
         except TimeoutError:
             return f"no answer within {self._client.within:g} s; a handler may block the process"
         except (SwimringError, PermissionError) as error:
             return str(error)
-        if found["name"] != member.name:  # a client turns to another node when its first is out of reach
-            return "another node has answered instead"
         if self._part in found:
             self.reports[member.name] = found
             return None

@@ -17,7 +17,7 @@ from cyclopts import Parameter
 
 from swimring._internal.control_characters import escape_line
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
-from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.client import ask_each, run_with_client
 from swimring.cli.common.importer import load_services
 from swimring.cli.common.output import print_json, print_text
 from swimring.cli.entrypoint import FAILED
@@ -36,15 +36,13 @@ from swimring.service import (
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
 
-    from swimring.client import Mesh
+    from swimring.client import DirectMember, Mesh
     from swimring.service import BaseEndpoint, Service
     from swimring.swim import Member
 
 _Offered: TypeAlias = "dict[BaseEndpoint[...], dict[str, Any] | None]"
 """For each handler of the contracts, the description of the handler that gets its calls."""
 
-_AT_ONCE: Final = 16
-"""Nodes that are asked at the same time."""
 _UNRECORDED: Final = "a change of the types in {0} cannot be found: write the contract again, with --import {0}"
 
 
@@ -167,12 +165,11 @@ def _ask_cluster(contracts: Sequence[Service], client: ClientOptions) -> dict[st
     answers: dict[str, _Offered] = {}
     failures: list[str] = []
 
-    async def ask(member: Member, cluster: str, limiter: anyio.CapacityLimiter) -> None:
+    async def ask(member: Member, direct: DirectMember) -> None:
         endpoints = [one for service in contracts if _offers(member, service) for one in service.endpoints]
         try:
-            async with limiter, open_client(client, member, cluster=cluster) as direct:
-                with anyio.fail_after(client.within):
-                    answers[member.name] = {one: await _ask_node(direct, member, one) for one in endpoints}
+            with anyio.fail_after(client.within):
+                answers[member.name] = {one: await _ask_node(direct, one) for one in endpoints}
         except (SwimringError, PermissionError, TimeoutError) as error:
             failures.append(f"{member.name} did not answer: {str(error) or f'not within {client.within:g} s'}")
 
@@ -180,11 +177,7 @@ def _ask_cluster(contracts: Sequence[Service], client: ClientOptions) -> dict[st
         for service in contracts:
             if not any(_offers(member, service) for member in mesh.members):
                 raise NotJoined(f"no node of the cluster {mesh.cluster} offers the service {service.name}")
-        limiter = anyio.CapacityLimiter(_AT_ONCE)
-        async with anyio.create_task_group() as tasks:
-            for member in mesh.members:
-                if any(_offers(member, service) for service in contracts):
-                    tasks.start_soon(ask, member, mesh.cluster, limiter)
+        await ask_each(mesh, [one for one in mesh.members if any(_offers(one, each) for each in contracts)], ask)
 
     run_with_client(ask_all, client, service=contracts[0].name, endless=True)
     if failures:
@@ -196,10 +189,8 @@ def _offers(member: Member, service: Service) -> bool:
     return member.status.active and service.name in member.metadata.services
 
 
-async def _ask_node(direct: Mesh, member: Member, endpoint: BaseEndpoint[...]) -> dict[str, Any] | None:
-    answer = await direct.call(builtin_api.statistics, None, about=["schema"], of=question_about(endpoint))
-    if answer.get("name") != member.name:  # a client turns to another node when its first is out of reach
-        raise NotJoined(f"{answer.get('name')} answered in its place")
+async def _ask_node(direct: DirectMember, endpoint: BaseEndpoint[...]) -> dict[str, Any] | None:
+    answer = await direct.call(builtin_api.statistics, about=["schema"], of=question_about(endpoint))
     if "schema" not in answer:
         raise NotJoined("its release does not describe its handlers")
     found: dict[str, Any] | None = json.loads(answer["schema"] or "null")

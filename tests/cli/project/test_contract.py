@@ -3,11 +3,14 @@
 import json
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
-from swimring import NotJoined, Request, Service
+from swimring import Request, Service, Unreachable
 from swimring.cli.project import contract
+from swimring.client import connect
+from swimring.testing.runtime.task_gate import belonging_to
 from tests.support.system.command_runner import run
 from tests.support.system.processes import environment
 
@@ -152,9 +155,11 @@ async def test_the_answer_of_another_node_is_not_taken(cluster):
     async def add(request: Request) -> None: ...
 
     asked, other = await cluster.start(2, app)
-    assert await contract._ask_node(asked.node, asked.node.me, add) is not None
-    with pytest.raises(NotJoined, match=f"{other.name} answered in its place"):
-        await contract._ask_node(other.node, asked.node.me, add)
+    with belonging_to("shell"):
+        async with connect(other.node.me.address) as mesh:
+            with pytest.raises(Unreachable, match=f"found {other.name}"):
+                await contract._ask_node(mesh._direct(replace(asked.node.me, address=other.node.me.address)), add)
+            assert await contract._ask_node(mesh._direct(asked.node.me), add) is not None
 
 
 def test_warnings_go_to_stderr_and_leave_the_status_alone(run, folder):

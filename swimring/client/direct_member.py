@@ -1,0 +1,54 @@
+"""Built-in commands for one chosen member, so that the command line needs only one client to ask all members."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+
+from swimring.calls import ConnectionReplaced, outgoing
+
+from .topology_watcher import ask_state
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from swimring.service import Endpoint
+    from swimring.swim import Member
+
+    from .connection import Connection
+    from .connection_pool import ConnectionPool
+
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+
+_MOST_OPEN: Final = 128
+"""Connections from which on an idle one ends for each new one. A shell may allow as few as 256 open files."""
+
+
+class DirectMember:
+    """One member, over the connections of a client. If it fails, methods raise `CallError`, and no other is asked."""
+
+    def __init__(self, pool: ConnectionPool, member: Member) -> None:
+        self._pool = pool
+        self._member = member
+
+    async def call(self, command: Endpoint[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        """Send a command without a key, and return its result."""
+        while True:
+            connection = await self._connect()
+            with suppress(ConnectionReplaced):
+                call = outgoing(command.message(args, kwargs), idempotent=False)
+                return command.load_result(await connection.outbound.request(call))
+
+    async def members(self, *, within: float) -> Sequence[Member]:
+        """Return the members as this one lists them."""
+        return (await ask_state(await self._connect(), within=within)).members
+
+    async def is_encrypted(self) -> bool:
+        """Return whether the connection to this member has TLS."""
+        return (await self._connect()).tls_context is not None
+
+    async def _connect(self) -> Connection:
+        if len(self._pool) >= _MOST_OPEN and self._pool.current(self._member.name) is None:
+            self._pool.idle.end_oldest()
+        return await self._pool.to(self._member)
