@@ -22,7 +22,8 @@ class Wrapper:
 
 async def test_a_minimal_caller_holds_and_releases_a_lock(cluster):
     locks = Locks("locks")
-    [node] = await cluster.start(1, locks)
+    [started] = await cluster.start(1, locks)
+    node = started.node
     caller = MinimalCaller(node)
     async with locks.hold(caller, "door"):
         pass
@@ -33,7 +34,8 @@ async def test_a_minimal_caller_holds_and_releases_a_lock(cluster):
 
 
 async def test_a_wrapper_and_a_derived_caller_stand_for_their_node(cluster):
-    [node] = await cluster.start(1, Locks("locks"))
+    [started] = await cluster.start(1, Locks("locks"))
+    node = started.node
     for caller in (node, node.within(1), Wrapper(node)):
         assert origin_of(caller) is node
         assert can_detach(caller)
