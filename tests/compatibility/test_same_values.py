@@ -18,7 +18,7 @@ def outcomes(source):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_release", ["8dc49e9e"], indirect=True)
+@pytest.mark.parametrize("each_release", ["8dc49e9e", "51d47908"], indirect=True)
 def test_drawn_classes_are_written_read_and_refused_as_in_the_release(each_release):
     released = outcomes(each_release)
     assert len(released) == SEEDS
