@@ -14,6 +14,8 @@ from dataclasses import replace
 from functools import cache
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
+from swimring._internal.numpy_scalars import plain_number
+
 from .converted import is_mark
 from .hints import is_from
 from .validator import Form, ShapeError, Validator, Violation, check_exit, show
@@ -117,6 +119,7 @@ def _by_pydantic(part: object) -> Callable[[Any], object]:
             return TypeAdapter(annotation, config={"regex_engine": "python-re"})
 
     def holds(value: Any) -> bool:
+        value = plain_number(value)
         # A float may be given as an int, and a str as an object of a class that pydantic does not know.
         kind = float if isinstance(value, int) else str if isinstance(value, str) else value.__class__
         adapter(kind).validate_python(value)

@@ -32,7 +32,7 @@ from .unknown_fields import IDS_WITH_UNKNOWN
 from .validator import ShapeError
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
     from .struct_types import Field
     from .validator import Convert
@@ -111,12 +111,14 @@ class _Source:
             if slot.field.name in optional:
                 self.add(f"if {slot.variable} is MISSING: del done[{slot.quoted}]")
 
-    def is_default(self, slot: _Slot) -> str:
-        """Return the expression for `Field.is_default`."""
+    def is_default(self, slot: _Slot, dump: Convert) -> str:
+        """Return the expression for `Field.is_same_as_default`."""
         field = slot.field
         if field.factory is None and (field.default is None or type(field.default) is bool):
             return f"{slot.variable} is {self.name(field.default)}"
-        return f"{self.name(field.is_default)}({slot.variable})"
+        if type(field.default) in (int, str) or field.factory in (list, dict, set):  # an equal one is the same
+            return f"{self.name(field.is_default)}({slot.variable})"
+        return f"{self.name(field.is_same_as_default)}({slot.variable}, {self.name(dump)})"
 
 
 def _generated(kind: type, fields: _Fields, write: Callable[[_Source], None]) -> Convert:
@@ -170,7 +172,9 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
                 attribute = f"value.{name}" if _is_identifier(name) else f"getattr(value, {slot.quoted})"
                 source.add(f"{slot.variable} = {attribute}")
             if name in omissible:
-                is_unset = f"{slot.quoted} not in value.__pydantic_fields_set__ and {source.is_default(slot)}"
+                is_unset = (
+                    f"{slot.quoted} not in value.__pydantic_fields_set__ and {source.is_default(slot, slot.convert)}"
+                )
                 source.add(f"if {is_unset}: {slot.variable} = MISSING")
             with source.block("else:") if name in omissible else nullcontext():
                 source.convert(slot)
@@ -220,8 +224,8 @@ class PlainModel(NamedTuple):
     validate: Convert
     may_change: bool
     """Whether pydantic may change a field that fits its type, as ``str_strip_whitespace`` does."""
-    unchecked_defaults: Collection[str]
-    """The fields that pydantic does not get if they equal their default."""
+    unchecked_defaults: Mapping[str, Convert]
+    """The fields that pydantic does not get if they have their default, each with its ``dump``."""
     maps: Collection[str]
     """The fields that may hold a deque or a subclass of dict, which pydantic would copy to a plainer one."""
     check_exit: Callable[[BaseException, object], None]
@@ -272,8 +276,8 @@ def _validate_once(source: _Source, model: PlainModel, optional: Collection[str]
         if model.may_change:
             source.add("whole = done.copy()")
         for slot in source.slots:
-            if slot.field.name in model.unchecked_defaults:
-                source.add(f"if {source.is_default(slot)}: del done[{slot.quoted}]")
+            if dump := model.unchecked_defaults.get(slot.field.name):
+                source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
         with source.block("try:"):
             source.add(f"made = {source.name(model.validate)}(done)")
             source.add("if whole.items() <= made.__dict__.items(): return made" if model.may_change else "return made")

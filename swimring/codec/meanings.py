@@ -38,11 +38,21 @@ class MeaningComparison(Comparison):
     """A comparison whose misfits also have reasons of the types `ChangedMeaning` and `Doubt`."""
 
     def __init__(
-        self, of_writer: Mapping[str, Any], of_reader: Mapping[str, Any], *, is_input: bool, reset: Collection[str] = ()
+        self,
+        of_writer: Mapping[str, Any],
+        of_reader: Mapping[str, Any],
+        *,
+        is_input: bool,
+        reset: Collection[str] = (),
+        positional: Collection[str] = (),
     ) -> None:
-        """``reset`` names the classes that callers can get, and then send back without their unknown fields."""
+        """``reset`` names the classes that callers can get, and then send back without their unknown fields.
+
+        ``positional`` names the classes whose fields callers can give by position.
+        """
         super().__init__(of_writer, of_reader, is_input=is_input)
         self._reset = reset
+        self._positional = positional
 
     def misfits(self, written: Any, read: Any, path: str = "") -> Iterator[Misfit]:
         """Yield the places at which a value of the schema ``written`` does not fit ``read``, or changes its meaning."""
@@ -81,10 +91,21 @@ class MeaningComparison(Comparison):
             reason = "callers that send a result back reset it: first release the parameter with KeepUnknown"
             for name in sorted(self._properties(read).keys() - self._properties(written).keys()):
                 yield f".{name}", ChangedMeaning(reason)
+        ours = self._properties(written)
+        theirs = self._properties(read)
+        if written.get("title") in self._positional and ours.keys() <= theirs.keys():  # a lost field is a misfit
+            yield from (("", doubt) for doubt in changed_order([*ours], [*theirs]))
         if self._is_input and written.get("omitsDefaults"):
             for name, default in written.get("defaults", {}).items():
                 if read.get("defaults", {}).get(name, default) != default:
                     yield f".{name}", Doubt("callers can leave it out, and the handler has another default")
+
+
+def changed_order(before: list[str], after: list[str]) -> Iterator[Doubt]:
+    """Yield a warning if a position has gone to another name. Released callers are safe, since they send names."""
+    if any(old != new for old, new in zip(before, after, strict=False)):
+        order = f"the order ({', '.join(before)}) has become ({', '.join(after)})"
+        yield Doubt(f"{order}: the next contract would mix up the values that callers give by position")
 
 
 def _names(members: list[JsonSchema], keyword: str) -> dict[str, set[Any]]:

@@ -9,13 +9,21 @@ import json
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final
 
-from swimring.codec import ChangedMeaning, Doubt, MeaningComparison, is_of_library, modules_in
+from swimring.codec import (
+    ChangedMeaning,
+    Doubt,
+    MeaningComparison,
+    changed_order,
+    classes_in,
+    is_of_library,
+    modules_in,
+)
 
 from .contracts import ITEMS_TO_HANDLER, Break, breaks, description, differences, inputs_of, wrong_handler
 from .endpoint import outputs_of
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping
+    from collections.abc import Collection, Iterable, Iterator, Mapping
 
     from .endpoint import BaseEndpoint
     from .service import Service
@@ -68,7 +76,8 @@ class ContractReview:
             versions = [installed, self._released[endpoint]] if endpoint in self._released else [installed]
             found = [one for version in versions for one in breaks(version, handler)]
             if handler is not None and wrong_handler(installed, handler) is None:
-                found += (one for version in versions for one in _changed_meanings(version, handler, received))
+                for version in versions:
+                    found += _changed_meanings(version, handler, received, _positional_classes(endpoint))
                 found += _doubts(installed, handler, sent)
             yield from ((endpoint, one) for one in dict.fromkeys(found))
 
@@ -77,9 +86,17 @@ def _returned(descriptions: Iterable[Mapping[str, Any]]) -> set[str]:
     return {name for one in descriptions for name in one.get("returned", ())}
 
 
-def _changed_meanings(declared: Mapping[str, Any], offered: Mapping[str, Any], received: set[str]) -> list[Break]:
+def _positional_classes(endpoint: BaseEndpoint[...]) -> set[str]:
+    """Return the names of the classes among the inputs whose constructors take fields by position."""
+    classes = (one for hint in inputs_of(endpoint).values() for one in classes_in(hint))
+    return {one.name for one in classes if getattr(one.kind, "__match_args__", ())}
+
+
+def _changed_meanings(
+    declared: Mapping[str, Any], offered: Mapping[str, Any], received: set[str], positional: Collection[str] = ()
+) -> list[Break]:
     reset = received.intersection(declared["strict"])
-    inputs = MeaningComparison(declared["$defs"], offered["$defs"], is_input=True, reset=reset)
+    inputs = MeaningComparison(declared["$defs"], offered["$defs"], is_input=True, reset=reset, positional=positional)
     outputs = MeaningComparison(offered["$defs"], declared["$defs"], is_input=False)
     found = differences(declared, offered, inputs, outputs)
     return [one for one in found if isinstance(one.reason, (ChangedMeaning, Doubt))]
@@ -89,6 +106,9 @@ def _doubts(declared: Mapping[str, Any], offered: Mapping[str, Any], sent: set[s
     """Yield the warnings about a handler. No check can know whether code converts a value, or only checks it."""
     if offered.get("once") and not declared.get("once"):
         yield Break("", Doubt("it has gained once=True, so it refuses calls without a key"))
+    if offered["parameters"]["properties"].keys() >= set(declared["positional"]):  # a lost parameter is a break
+        # A node of release 0.6 does not report the order.
+        yield from (Break("", one) for one in changed_order(declared["positional"], offered.get("positional", [])))
     for name, ours in declared["code"].items():
         place = name if name == ITEMS_TO_HANDLER else f"argument {name}"
         if "code" not in offered and ours["mark"] is not None:

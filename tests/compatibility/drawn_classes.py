@@ -29,7 +29,7 @@ SAMPLES = [
     (bool, [False, True]),
     (Decimal, [Decimal("-9.90"), Decimal("1E+3")]),
     (UUID, [UUID(int=1)]),
-    (datetime, [NOON, NOON.astimezone(ZoneInfo("Asia/Tokyo"))]),
+    (datetime, [NOON, NOON.replace(tzinfo=ZoneInfo("Asia/Tokyo"))]),
     (Size, list(Size)),
     (Size | None, [None, Size.LARGE]),
     (Literal["s", 1], ["s", 1]),

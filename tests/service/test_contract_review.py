@@ -243,3 +243,36 @@ def test_after_a_change_that_passes_each_value_arrives_with_its_names_and_values
         received = api.get.load_result(decode(encode(new.get.dump_result(stored))))
         assert meaning(received).items() <= meaning(stored).items()
         assert handlers == [GET] or meaning(put(received)) == meaning(stored)
+
+
+# ------------------------------------------------------------------------------------------ values given by position
+
+TRANSFER = "@app.on('put')\nasync def put(request: Request, {}) -> None: ..."
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "is_mixed_up"),
+    [
+        ("payer: str, payee: str", "payee: str, payer: str", True),
+        ("payer: str, payee: str = ''", "payer: str, note: str = '', payee: str = ''", True),
+        ("payer: str, payee: str", "payer: str, payee: str, note: str = ''", False),
+    ],
+)
+def test_another_order_of_parameters_or_fields_is_a_warning_if_they_have_positions(before, after, is_mixed_up):
+    for source, comma, has_positions in [
+        (TRANSFER, ",", True),
+        (TRANSFER.format("*, {}"), ",", False),
+        (f"@dataclass\nclass Value: {{}}\n{PUT}", ";", True),
+        (f"@dataclass(kw_only=True)\nclass Value: {{}}\n{PUT}", ";", False),
+        (f"class Value(BaseModel): {{}}\n{PUT}", ";", False),
+    ]:
+        problems, warnings = changed(*(source.format(one.replace(",", comma)) for one in (before, after)))
+        assert problems == []
+        assert ("the order (payer, payee) has become" in str(warnings)) == (is_mixed_up and has_positions)
+
+
+def test_a_node_that_does_not_report_the_order_of_its_parameters_gets_no_warning():
+    contract = contract_of(program(TRANSFER.format("payer: str, payee: str")))
+    offered = description(program(TRANSFER.format("payee: str, payer: str")).put)
+    del offered["positional"]
+    assert list(ContractReview(contract.api).findings({contract.put: offered})) == []
