@@ -81,9 +81,34 @@ async def count_without_key(nodes: int) -> int:
         return await fewest_bytecodes(lambda: caller.node.call(echo, None, "hello"))
 
 
+async def count_with_turn() -> dict[str, int]:
+    counter = Service("counter")
+    counts = counter.own_keys(int)
+
+    @counter.on("read", idempotent=True)
+    async def read(request: Request) -> int:
+        return counts.of(request).state
+
+    @counter.on("write")
+    async def write(request: Request) -> None:
+        counts.of(request).state += 1
+        await counts.of(request).checkpoint()
+
+    @counter.on("transact", once=True)
+    async def transact(request: Request) -> None:
+        counts.of(request).state += 1
+
+    async with open_node(counter, listen="127.0.0.1:0", profile="wan") as node:
+        return {
+            "local read with a turn": await fewest_bytecodes(lambda: node.call(read, "k")),
+            "local write with a checkpoint": await fewest_bytecodes(lambda: node.call(write, "k")),
+            "local write with once=True": await fewest_bytecodes(lambda: node.call(transact, "k")),
+        }
+
+
 def count_all() -> dict[str, int]:
     by_size = {f"without a key, {nodes} nodes": run_simulation(count_without_key, nodes, seed=1) for nodes in (3, 30)}
-    return trio.run(count) | by_size
+    return trio.run(count) | trio.run(count_with_turn) | by_size
 
 
 def counts_of(source: Path) -> dict[str, int]:

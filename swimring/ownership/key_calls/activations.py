@@ -17,7 +17,7 @@ from swimring.errors import NotOwner, Overloaded
 from swimring.ownership.leases.states import State
 from swimring.ownership.open_key.activation import Activation, KeyTable
 from swimring.ownership.open_key.opening import Opening
-from swimring.ownership.open_key.state_holders import Holder, HoldingReply, pass_to_streams
+from swimring.ownership.open_key.state_holders import Holder, HoldingReply
 from swimring.ownership.open_key.turns import NO_TURN, TurnWatch
 from swimring.rpc import hold_turns, refuse_unless_owner
 from swimring.service import REMINDER_COMMAND, UNDECLARED, Reply
@@ -95,7 +95,6 @@ def _start(
     errors: ErrorTypes,
     call: IncomingCall | None,
     check: ReaderCheck | None,
-    streams: Collection[SessionStream],
 ) -> Awaitable[T]:
     """Give a handler the state in the way that ``access`` asks for."""
     if access == "shared":
@@ -105,12 +104,14 @@ def _start(
     if access != "turn":
         once = None if call_id is None else OnceCall(call_id, errors, call)
         return run_once(activation, once, handle, passed_turn=turn if access == "pure" else NO_TURN)
-    if activation.kept.may_be_invalid:
-        activation.kept.good_state()
+    kept = activation.kept
+    if kept.may_be_invalid:
+        kept.good_state()
+    if kept.epoch.holders and turn != NO_TURN:
+        kept.look_whether_saved()
     handling = handle(activation.own)
-    # A stream can give its turn back. A reminder gets a holder for each attempt.
-    if (streams or not activation.owned.one_at_a_time) and not (call and call.cmd.startswith(REMINDER_COMMAND)):
-        handling = Holder(activation.kept).run(handling)
+    if not (call and call.cmd.startswith(REMINDER_COMMAND)):  # a reminder gets a holder for each attempt
+        handling = Holder(kept).run_in_steps(handling)
     if activation.owned._starts:  # noqa: SLF001 - see `OwnedKeys._add_start`
         return activation.reminder_runs.starts.commit_after(handling)
     return handling
@@ -261,9 +262,7 @@ class Activations(KeyTable):
                     if owned.limits.exist or not activation.lease.is_admitted:
                         self._begin_use(activation, idempotent=idempotent or access == "shared")
                     if activation.backend.confirms_answers:
-                        start = partial(
-                            _start, activation, handle, access, turn, call_id, errors, call, self._check, streams
-                        )
+                        start = partial(_start, activation, handle, access, turn, call_id, errors, call, self._check)
                         handling: Awaitable[T] = run_confirmed(
                             activation,
                             start,
@@ -274,7 +273,7 @@ class Activations(KeyTable):
                             has_streams=bool(streams),
                         )
                     else:
-                        handling = _start(activation, handle, access, turn, call_id, errors, call, self._check, streams)
+                        handling = _start(activation, handle, access, turn, call_id, errors, call, self._check)
                     result = await activation.run(handling, end_by, streams)
                     if owned._starts:  # noqa: SLF001 - see `OwnedKeys._add_start`
                         await _wait_for_runs(activation, access, turn, name, call)
@@ -317,19 +316,19 @@ class Activations(KeyTable):
         """Make the streams of a `Reply` run in the activation."""
         if not result.sources:
             return result
-        run = partial(self._run_stream, activation, pass_to_streams(result, activation.kept))
+        run = partial(self._run_stream, activation, result)
         return Reply(result.value, result.sources, run_stream=run)
 
     async def _run_stream(
-        self, activation: Activation, reply: HoldingReply, stream: SessionStream, fill: Callable[[], Awaitable[object]]
+        self, activation: Activation, reply: Reply[Any], stream: SessionStream, fill: Callable[[], Awaitable[object]]
     ) -> None:
         """Keep the key open while the stream runs, but let other calls take their turns: see `RunStream`."""
         activation.streams += 1
         self._begin_use(activation, idempotent=True)
         try:
-            holder = Holder(activation.kept)
-            holder.inherit(reply)
-            await _run_in_scope(lambda end_by: activation.run(holder.run(fill()), end_by, (stream,)))
+            if isinstance(reply, HoldingReply):  # that of a shared handler is not: it cannot change the state
+                fill = partial(reply.holder.run_stream, fill)
+            await _run_in_scope(lambda end_by: activation.run(fill(), end_by, (stream,)))
         finally:
             activation.streams -= 1
             self._end_use(activation)

@@ -6,9 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from swimring.ownership.leases.states import FENCED
-from swimring.ownership.open_key.state_holders import pass_to_streams
 from swimring.ownership.open_key.working_state import detached
-from swimring.service import Reply
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -65,7 +63,7 @@ async def run_confirmed(
             await conclude(key.kept.good_state)
         raise
     if access == "turn":  # other kinds of calls have a copy already
-        value = pass_to_streams(value, key.kept) if type(value) is Reply else detached(value)
+        value = detached(value)
     if key.lease.state in FENCED:
         await conclude(lambda: key.kept.checked(key.log.reminders))
     return value

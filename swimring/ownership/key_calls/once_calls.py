@@ -13,8 +13,8 @@ turns, other handlers see each change, and may build on it, as soon as the handl
 make its changes after its last await. One that does not is logged, and its earlier changes stay if it raises.
 
 Without turns, another call can also delete the key while the handler waits. The handler then has the deleted state, and
-its write would bring that back. So its change is undone, and the caller repeats the call on a new state. The same
-happens to a handler that holds an object which an undo has replaced: see `state_holders.py`.
+its write would bring that back. So its change is undone, and the caller repeats the call on a new state.
+`state_holders.py` has these rules, and `memento.py` the undo that disturbs no other call.
 """
 
 from __future__ import annotations
@@ -23,11 +23,12 @@ import logging
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.calls import LEFT_UNCHANGED
-from swimring.errors import LocalProtocolError, OwnershipLost
+from swimring.errors import LocalProtocolError, Overloaded
 from swimring.identity import AttemptCallId
 from swimring.mux import decode, encode
 from swimring.ownership.open_key.kept_state import OpenChange
-from swimring.ownership.open_key.state_holders import DELETED, Holder, run_in_steps
+from swimring.ownership.open_key.memento import Memento
+from swimring.ownership.open_key.state_holders import TransactionHolder
 from swimring.rpc import derive_ids
 from swimring.service import KeyState
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
@@ -88,7 +89,11 @@ async def run_once(
             await key.pass_turn_and_commit(passed_turn)
         raise
     change.before = NO_STATE
-    await key.pass_turn_and_commit(passed_turn)
+    try:
+        await key.pass_turn_and_commit(passed_turn)
+    except Overloaded:
+        key.kept.fail_riders(change)
+        raise
     return value
 
 
@@ -96,8 +101,8 @@ class Change(OpenChange):
     """What one handler changes, until it ends. As its `StateKeeper`, it lets the handler commit nothing before then."""
 
     __slots__ = (
-        "_base", "_call", "_call_id", "_draft", "_edits", "_has_assigned", "_is_deleted", "_is_lost", "_is_over",
-        "_is_reported", "_kept", "_key", "_once", "_outer", "_position",
+        "_base", "_call", "_call_id", "_draft", "_edits", "_holder", "_is_deleted", "_is_over", "_is_reported", "_kept",
+        "_key", "_memento", "_once", "_outer", "_position",
     )  # fmt: skip
 
     def __init__(self, key: Activation, call: OnceCall | None, outer: OuterCall | None) -> None:
@@ -112,9 +117,11 @@ class Change(OpenChange):
         self._base = self._draft = key.log.reminders
         """The reminders of the key, and the same after the edits."""
         self._call_id = ""
-        self._is_deleted = self._is_reported = self._has_assigned = False
-        self._is_lost = False
-        """Whether it has changed a deleted state and then waited. The next first state drops that change."""
+        self._is_deleted = self._is_reported = False
+        self.riders = ()
+        self._holder = TransactionHolder(key.kept)
+        self._memento = Memento(key.kept.state_object) if key.kept.epoch.holders else None
+        """For an undo in place, which is needed only if another running call has read the state."""
         self._is_over = False
         """Whether the handler has ended. Its state may be used by a task that it has started elsewhere."""
 
@@ -125,15 +132,13 @@ class Change(OpenChange):
         try:
             if key.owned.one_at_a_time:
                 kept.begin_change(self)
-                value = await handle(own)
+                value = await self._holder.run_in_steps(handle(own))
             else:
                 value = await self._run_beside_others(handle(own))
             if self.refusal is not None:
                 raise self.refusal
             reminders = self._reminders() if self._edits else key.log.reminders
             answer, state = encode(value), kept.checked(reminders)
-            if self._is_lost or (not key.log.is_usable and self._has_changed(state)):
-                raise OwnershipLost(DELETED, key=key.key)
             if len(answer) > MAX_ANSWERS_BYTES:
                 has = f"the answer of a call that takes effect once has {len(answer)} bytes"
                 raise LocalProtocolError(f"{has}, and may have at most {MAX_ANSWERS_BYTES} bytes")
@@ -144,6 +149,7 @@ class Change(OpenChange):
             raise
         finally:
             self._is_over = True
+            self._memento = None  # thousands of calls may wait for their commit
             kept.end_change()
         self._write(answer, state, reminders)
         # The value may contain a part of the state, which later calls change before this one is answered.
@@ -155,16 +161,12 @@ class Change(OpenChange):
         is_unchanged = type(self._call) is AttemptCallId and state == self.before and self._report_unchanged()
         if log.is_usable:
             log.write_once(self._call, self.before or log.last, (NO_STATE if self._is_deleted else state, reminders))
-            if self._edits and None in self._edits and self._kept.holders is not None:
-                self._kept.holders.lose_key()
+            if self._edits and None in self._edits:
+                self._kept.note_deletion(self._holder, is_final=self._is_deleted)
         else:  # the call counts as made before the deletion; the undo of a `write_once` would restore the deleted state
             log.write_answers()
         if self._call is not None:
             self._kept.answers.add(self._call, answer, is_unchanged=is_unchanged)
-
-    def _has_changed(self, state: bytes) -> bool:
-        """Return whether the handler, which leaves ``state``, has changed anything in its key or has deleted it."""
-        return state != self.before or bool(self._edits) or self._kept.record_position != self._position
 
     def _report_unchanged(self) -> bool:
         """Return whether a handler that has left its state as it was had no other effect. The reply says so."""
@@ -177,33 +179,42 @@ class Change(OpenChange):
 
     def undo(self) -> None:
         """Restore the state as it was before the handler, or after its last await if others run beside it."""
+        if self.riders and self._has_changed():
+            self._kept.fail_riders(self)
         if not self.before:  # another handler has left a state that cannot be encoded
             self.before = self._kept.good_state()
-        elif self._has_assigned:  # even an equal state is another object than the one that other handlers hold
-            self._kept.restore(self.before)
         else:
-            self._kept.go_back_to(self.before)
+            self._kept.go_back_to(self.before, self._memento)
         self._kept.undo_edits(self._position)
 
     async def _run_beside_others(self, running: Awaitable[Any]) -> Any:
         """Await a handler without a turn. Repetitions of its call wait for its end."""
-        holder = Holder(self._kept, is_once=True, ends_with_key=isinstance(self, ReminderChange))
-        watched = holder.run(run_in_steps(running, self._check_unchanged, self._begin_anew))
+        self._holder.call_around_waits(self._check_unchanged, self._begin_anew)
+        watched = self._holder.run_in_steps(self._check_edits_after(running))
         if self._call is None:
             return await watched
         with self._kept.answers.only_attempt(self._call):
             return await watched
 
+    async def _check_edits_after(self, running: Awaitable[Any]) -> Any:
+        value = await running
+        if self._edits:  # a reminder or a deletion is a write, although the state is the same
+            self._holder.check_write()
+        return value
+
+    def _has_changed(self) -> bool:
+        return self._kept.fingerprint() != (self.before, self._position)
+
     def _check_unchanged(self) -> None:
         """Report a handler that waits after it has changed the state."""
-        if self._kept.try_encoded() != self.before or self._kept.record_position != self._position:
+        if self._has_changed():
             self._report()
-            self._is_lost = self._is_lost or not self._key.log.is_usable
 
     def _begin_anew(self) -> None:
         """Exempt from an undo what other handlers have changed while this one waited."""
         self.before = self._kept.try_encoded()
         self._position = self._kept.record_position
+        self._memento = Memento(self._kept.state_object) if self._kept.has_holders(beside=self._holder) else None
 
     def _report(self) -> None:
         if not self._is_reported:
@@ -235,14 +246,13 @@ class Change(OpenChange):
 
     def get_state(self) -> Any:
         """Return the state, which the handlers of this key share."""
-        return self._kept.get_state()
+        return self._key.get_state()
 
     view_state = get_state
 
     def set_state(self, state: Any) -> None:
         """Replace the state."""
         self._kept.set_state(state)
-        self._has_assigned = True
 
     def get_call_id(self) -> str:
         """Return the id of the call as text. A call without one is not repeated, and gets a new one."""
@@ -320,6 +330,7 @@ class ReminderChange(Change):
         super().__init__(key, None, None)
         self._call_id = call_id
         self._is_set = is_set
+        self._holder.end_with_key()
         self._left: Snapshot | None = None
 
     async def run(self, handle: Callable[[KeyState[Any]], Awaitable[object]]) -> Snapshot | None:
@@ -341,3 +352,5 @@ class ReminderChange(Change):
             self.undo()
         else:
             self._left = NO_STATE if self._is_deleted else state, reminders
+            if None in self._edits:
+                self._kept.note_deletion(self._holder, is_final=self._is_deleted)

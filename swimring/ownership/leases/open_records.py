@@ -64,6 +64,16 @@ class OpenRecords(RecordKeeper):
         self.taken = self.newest = self.saved = Snapshot(start, mark.receipts, mark.receipt_count)
         self._followers = trio.lowlevel.ParkingLot()
         self._moved: Callable[[], OwnershipLost] | None = None
+        self._before_edit: Callable[[], None] | None = None
+
+    def guard_edits(self, before_edit: Callable[[], None]) -> None:
+        """Call ``before_edit`` for each edit, which it may refuse."""
+        self._before_edit = before_edit
+
+    def check_editable(self) -> None:
+        """Refuse the edit of a handler that may not write."""
+        if self._before_edit is not None:
+            self._before_edit()
 
     # ----------------------------------------------------------------------------------------------------------- saves
 

@@ -31,7 +31,7 @@ from __future__ import annotations
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
@@ -48,11 +48,11 @@ from .change_feed import Changes
 from .kept_state import KeptState
 from .opening import Opening
 from .reminders import KeyReminders
-from .state_holders import Holder, checked_result
+from .state_holders import current_holder
 from .turns import NO_TURN, Turns
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+    from collections.abc import AsyncIterator, Callable, Collection
     from types import TracebackType
 
     from swimring.errors import CallError
@@ -210,10 +210,9 @@ class Activation:
         try:
             if self.log.has_state or not opening.waiting:  # that handler has written again, or the callers have left
                 return
-            service = self.owned.service
-            made = [self.owned.make(self.key, self._table.enter_service(service))]
+            made = [self._call_initial()]
             if isinstance(made[0], Awaitable):
-                made = await opening.run_load(made[0], turn=turn, service=service, key=self.key)
+                made = await opening.run_load(made[0], turn=turn, service=self.owned.service, key=self.key)
             # A load that was cancelled has made nothing. A handler that goes on after the deletion may have written a
             # state during the load, and that write must not be replaced.
             if made and not self.log.has_state:
@@ -224,6 +223,28 @@ class Activation:
         finally:
             self.end_turn(turn)
             self._finish_if_empty()
+
+    def _call_initial(self) -> Any:
+        return self.owned.make(self.key, self._table.enter_service(self.owned.service))
+
+    def _begin_next_state(self) -> None:
+        """Give a running handler the state that an arriving call would get after a deletion, unless that waits."""
+        if self.kept.needs_next_state and not self.log.has_state:
+            made = self._call_initial()
+            if not isinstance(made, Awaitable):
+                self.kept.begin_with(made)
+            elif isinstance(made, Coroutine):
+                made.close()
+
+    async def _load_next_state(self) -> None:
+        """As `_begin_next_state`, but wait for the commit of the deletion, and for an async ``initial``."""
+        if self.log.pending is _DELETION:
+            await self._finish_last_write()
+        if self.kept.needs_next_state and not self.log.has_state:
+            made = self._call_initial()
+            state = await made if isinstance(made, Awaitable) else made
+            if not self.log.has_state:  # else a handler outside of a turn has assigned one meanwhile
+                self.kept.begin_with(state)
 
     @property
     def _load(self) -> trio.CancelScope | None:
@@ -353,14 +374,14 @@ class Activation:
     def is_window_full(self) -> bool:
         """Return whether one more write could push an earlier one out of the state before a follower can see it."""
         is_full, written = self.owned.is_window_full, self.count_checkpoints()
-        if is_full is None or not is_full(self.get_state(), written - self._pinned):
+        if is_full is None or not is_full(self.kept.get_state(), written - self._pinned):
             return False
         # Followers get the committed state in any case, so only the writes behind it have to stay in the window.
         copy = self.log.copy
         self._pinned = written if not self.log.is_pending else 0 if copy is None else copy.sequence
         if self.kept.feed is not None:  # a slow follower would skip that state for a later one, which lacks its writes
             self.kept.feed.pin()
-        return is_full(self.get_state(), written - self._pinned)
+        return is_full(self.kept.get_state(), written - self._pinned)
 
     async def _wait_window(self, name: str, call: IncomingCall | None) -> int | None:
         """Wait in the order of arrival until the window has capacity; returns as `begin_turn`."""
@@ -455,10 +476,6 @@ class Activation:
         """Return the committed states from the newest one on, and let other calls run: see `KeyState.changes`."""
         # A follower that held its turn would block the writes that it waits for. The turn of another call stays.
         if self._turns is not None and self._turns.number in held_turns():
-            for task, _ in reversed((self._running or {}).values()):  # its call has usually just begun
-                if is_below(task):
-                    Holder.join(self.kept, task)
-                    break
             self._turns.share()
             self._drop_free_turns()
         return self.follow()
@@ -503,6 +520,8 @@ class Activation:
             turns.share()  # the turn ends with the block
             hold_turns((*held, number))
         try:
+            if is_call and self.kept.needs_next_state:
+                await self._load_next_state()
             yield
         finally:
             hold_turns(held)
@@ -547,13 +566,6 @@ class Activation:
         try:
             try:
                 value = await handling
-                if self.kept.holders:
-                    value = checked_result(value, self.kept)
-            except BaseException as error:
-                value = None
-                if self.kept.holders:
-                    self.kept.holders.leave(answers=isinstance(error, Exception))
-                raise
             finally:
                 # An error can show the state as well as a result, so both are checked. After a pause, the answer waits
                 # until the lease is confirmed: most pauses are too short for another node to have opened the key.
@@ -595,8 +607,10 @@ class Activation:
     def _check_held(self) -> None:
         if not self._table.leases.holds(self.lease):
             raise self._lost()
-        if self.kept.holders is not None:  # an item can acknowledge a change as well as an answer can
-            self.kept.holders.check()
+        if self.kept.is_disturbed and (
+            holder := self.kept.holder
+        ):  # an item can acknowledge a change, as an answer can
+            holder.check(is_item=True)
 
     def _cut_off(self) -> CallError:
         """Return the error of a call that the end of the lease cancels."""
@@ -625,7 +639,12 @@ class Activation:
 
     def get_state(self) -> Any:
         """See `KeyState.state`."""
-        return self.kept.get_state()
+        kept = self.kept
+        if (holder := current_holder.get()) and holder.kept is kept:  # `kept.holder`, without the cost of a call
+            if kept.is_disturbed:
+                self._begin_next_state()
+            holder.hold()
+        return kept.get_state()
 
     view_state = get_state
 
@@ -635,6 +654,8 @@ class Activation:
 
     def checkpoint(self) -> Coroutine[Any, Any, None]:
         """See `KeyState.checkpoint`."""
+        if self.kept.is_disturbed:
+            self._begin_next_state()
         return self.kept.checkpoint()
 
     def delete(self) -> Coroutine[Any, Any, None]:
@@ -662,10 +683,20 @@ class Activation:
             )
         if is_new and self.lease.state is _MOVING:  # `end_soon` has found no records whose followers it could end
             records.end_following(self._lost)
+        records.guard_edits(self._before_edit)
         return records, True
+
+    def _before_edit(self) -> None:
+        """Treat the edit of a record as a change of the state; raises as `Holder.check_write`."""
+        if holder := self.kept.holder:
+            if self.kept.is_disturbed:
+                self._begin_next_state()
+                holder.check_write()
+            holder.hold()
 
     async def remind(self, new: NewReminder) -> None:
         """Commit the working state with a reminder: see `KeyState.remind`. A start waits for the next write."""
+        self._begin_next_state()
         await self.kept.wait_writable()
         stored = self.reminder_runs.plan(new, among=self.log.reminders)
         if self.log.only_starts((stored,)):
@@ -677,6 +708,7 @@ class Activation:
 
     async def forget_reminder(self, name: str, id: str) -> None:  # noqa: A002 - as `KeyState` names it
         """Commit the working state without a reminder: see `KeyState.forget_reminder`."""
+        self._begin_next_state()
         await self.kept.wait_writable()
         await self.kept.commit_with(replace_reminder(self.log.reminders, name, id, None))
 

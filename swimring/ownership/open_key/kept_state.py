@@ -27,6 +27,7 @@ from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog, size_of_reminder
 
 from .answers import KeyAnswers
 from .change_feed import ChangeFeed
+from .state_holders import UNDONE, UNREAD, Ending, Epoch, Holder, current_holder
 from .waiting_writes import WaitingWrites
 from .working_state import WorkingState
 
@@ -39,18 +40,27 @@ if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from swimring.state import Reminders
 
+    from .memento import Memento
+
 _log = logging.getLogger("swimring.ownership")
 
 
 class OpenChange:
     """The change of a handler with ``once=True``, while that handler runs."""
 
-    __slots__ = ("before", "refusal")
+    __slots__ = ("before", "refusal", "riders")
 
     before: bytes
     """The state that an error of the handler restores."""
     refusal: Overloaded | None
     """Why the writes were undone on which the change builds."""
+    riders: tuple[Holder, ...]
+    """The followers that have changed the state meanwhile, outside of a turn. An undo erases their changes too."""
+
+    def add_rider(self, follower: Holder) -> None:
+        """Let an undo fail ``follower``. Its answer does not wait for that: this handler may be waiting for it."""
+        if follower not in self.riders:
+            self.riders += (follower,)
 
     def refuse(self, before: bytes, refusal: Overloaded) -> None:
         """Let the handler fail when it ends, and restore the state ``before`` the writes that were undone."""
@@ -61,8 +71,8 @@ class KeptState(WorkingState):
     """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
 
     __slots__ = (
-        "_answers", "_change", "_ids", "_is_committing", "_now", "_waiting_for_change",
-        "_waiting_writes", "_watch", "feed", "lease", "log",
+        "_answers", "_has_waited", "_ids", "_is_committing", "_now", "_times_seen_saved", "_waiting_for_change",
+        "_waiting_writes", "_watch", "change", "deletions", "epoch", "feed", "is_disturbed", "lease", "log",
     )  # fmt: skip
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
@@ -75,12 +85,19 @@ class KeptState(WorkingState):
         self._answers: KeyAnswers | None = None
         self._is_committing = False
         self._waiting_writes: WaitingWrites | None = None
-        self._change: OpenChange | None = None
+        self.change: OpenChange | None = None
         """The change of the handler with ``once=True`` that has the turn."""
         self._waiting_for_change: trio.lowlevel.ParkingLot | None = None
         self._watch: Callable[[bytes], None] | None = None
         self.feed: ChangeFeed[Any] | None = None
         """The committed states for the handlers that follow the key, if any does."""
+        self.epoch = UNREAD
+        """It has an ending from a deletion until the next state exists."""
+        self.deletions = 0
+        self.is_disturbed = False
+        """Whether a deletion or an undo may ever have harmed a running call. Until then, no holder needs a check."""
+        self._times_seen_saved = 0
+        self._has_waited = False
 
     def _restore_found(self) -> bytes:
         copy = self.lease.restored
@@ -99,19 +116,22 @@ class KeptState(WorkingState):
             LocalProtocolError: it does not fit its type.
         """
         raw = self.owned.dump(state)
-        if self.holders is not None and state is not self._state:
-            self.holders.lose_object(drops_changes=True)
+        if (ending := self.epoch.ending) is not None:
+            if state is not None and state is ending.state:  # ``initial`` returns the same object each time
+                self._revoke_deletion()
+            else:
+                self.epoch = UNREAD
         self.log.begin_with(raw)
         self._state, self._unknown = state, ()
         self.undo_edits()  # of a handler that went on after its deletion
 
-    def checked(self, reminders: Reminders) -> bytes:
-        """Return the working state as bytes, for a write with ``reminders`` and the starts that wait for it.
+    def checked(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
+        """Return ``raw`` or the encoded working state, for a write with ``reminders`` and the starts that wait for it.
 
         Raises:
             LocalProtocolError: it does not fit its type, or is too large.
         """
-        raw = self.encoded()
+        raw = raw or self.encoded()
         beside = size_of_reminders(reminders + self.log.starts) if reminders or self.log.starts else 0
         if len(raw) + beside > MAX_STATE_BYTES:
             self.may_be_invalid = True
@@ -129,25 +149,14 @@ class KeptState(WorkingState):
             raw = self.checked(self.log.reminders)
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
             raw = self.log.last or self.log.committed
-            if raw:
+            if raw and self.epoch.ending is None:
                 text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
                 _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
-                self.restore(raw, drops_changes=True)
+                self._replace(raw, unsaved=self.save_point)
                 self.undo_edits()
                 self.log.drop_starts()
         self.may_be_invalid = False
         return raw
-
-    def go_back_to(self, raw: bytes) -> None:
-        """Undo a change. If there was none, the object stays for the handlers that may hold it."""
-        is_alone = self.owned.one_at_a_time and self.holders is None
-        if is_alone or self.try_encoded() != raw:
-            self.restore(raw)
-
-    @property
-    def live_object(self) -> object:
-        """The working state; None after a deletion, since a handler may use up the object that it has deleted."""
-        return self._state if self.log.is_usable else None
 
     def is_kept(self, raw: bytes | None = None) -> bool:
         """Return whether a crash would leave the working state, which may be given as ``raw``: see `KeyState.kept`."""
@@ -163,6 +172,123 @@ class KeptState(WorkingState):
         self._ids += 1
         text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {self._ids}"  # keys can share a fence
         return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
+
+    # ---------------------------------------------------------------------- calls that overlap: see `state_holders.py`
+
+    @property
+    def holder(self) -> Holder | None:
+        """The holder of the current call. Code outside of the handlers of this key has none, and is not restricted."""
+        holder = current_holder.get()
+        return holder if holder is not None and holder.kept is self else None
+
+    def enter_epoch(self) -> Epoch:
+        """Count one more holder of the current epoch, and return that."""
+        epoch = self.epoch
+        if epoch is UNREAD:
+            epoch = self.epoch = Epoch()
+        epoch.holders += 1
+        return epoch
+
+    def leave_epoch(self) -> None:
+        """Count one holder less in the current epoch."""
+        epoch = self.epoch
+        epoch.holders -= 1
+        if not (epoch.holders or epoch.ending):
+            self.epoch = UNREAD
+
+    def set_state(self, state: Any) -> None:
+        """Replace the working state: see `KeyState.state`."""
+        holder = self.holder
+        if holder and self.is_disturbed:
+            holder.check_assignment(state)
+        if (ending := self.epoch.ending) is not None:
+            if holder and holder is not ending.deleter:  # this is the next state, which no first state may replace
+                raw = self.checked(self.log.reminders, self.owned.dump(state))
+                self.undo_edits()
+                self.log.write(raw)
+                self._unknown = ()
+                self.epoch = UNREAD
+            elif state is not self._state:  # the key stays deleted, so other calls may only read this object too
+                self.epoch = Epoch()
+                self.epoch.ending = Ending(state, ending.deleter, None)
+        if holder:
+            holder.hold()
+        self._state = state
+
+    def go_back_to(self, raw: bytes, memento: Memento | None = None) -> None:
+        """Undo a change. With a ``memento``, or if nothing has changed, the objects stay for their holders."""
+        if self.epoch.ending is not None:  # the holder has put back its change of the deleted state
+            return
+        if memento is not None:
+            memento.put_back()
+            self._state = memento.state
+        is_alone = self.owned.one_at_a_time and not self.epoch.holders
+        if is_alone or self.try_encoded() != raw:
+            self._replace(raw)
+
+    def fail_riders(self, change: OpenChange) -> None:
+        """Fail the followers whose changes are undone together with ``change``."""
+        for rider in change.riders:
+            self.is_disturbed = True
+            rider.fail(UNDONE)
+
+    def _replace(self, raw: bytes, *, unsaved: object = None) -> None:
+        if self.epoch.holders:
+            self._end_epoch(None, unsaved)
+            self.epoch = UNREAD
+        self.restore(raw)
+
+    def _end_epoch(self, deleter: Holder | None, unsaved: object = None) -> None:
+        self.is_disturbed = True
+        if self.epoch is UNREAD:
+            self.epoch = Epoch()
+        self.epoch.ending = Ending(self._state, deleter, unsaved)
+        if self.has_holders(beside=deleter):
+            self.epoch.ending.protect(self.owned.dump)
+
+    def has_holders(self, *, beside: Holder | None) -> bool:
+        """Return whether another running call has read the state."""
+        return self.epoch.holders > (beside is not None and beside.epoch is self.epoch)
+
+    def note_deletion(self, deleter: Holder, *, is_final: bool = True) -> None:
+        """End the reminder that runs. End the epoch too, unless the same write brings the state back."""
+        self.is_disturbed = True
+        self.deletions += 1
+        deleter.note_deletion()
+        if is_final and self.epoch.ending is None:
+            self._end_epoch(deleter)
+            if deleter.is_running:
+                deleter.hold()
+
+    def _revoke_deletion(self) -> None:
+        if self.epoch.ending is not None:
+            self.epoch.ending.revoke()
+            self.epoch.ending = None
+
+    @property
+    def needs_next_state(self) -> bool:
+        """Whether the current call goes on to a new state, because the call that has deleted this one has ended."""
+        ending = self.epoch.ending
+        return ending is not None and not ending.deleter_runs and self.holder is not None and self.holder.is_plain
+
+    def fingerprint(self) -> tuple[bytes, int]:
+        """Return a value that differs after any change of the state or its records."""
+        return self.try_encoded(), self.record_position
+
+    @property
+    def save_point(self) -> object:
+        """A value that changes only at moments when a write contains all changes."""
+        return self.log.last, self._times_seen_saved
+
+    def note_wait(self) -> None:
+        """Note that a handler begins to wait, and may have left a change that no write has."""
+        self._has_waited = True
+
+    def look_whether_saved(self) -> None:
+        """Move the `save_point` before a plain call's turn, so that its invalid state fails no follower needlessly."""
+        if self._has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
+            self._times_seen_saved += 1
+        self._has_waited = False
 
     # ------------------------------------------------------------------------------- the parts that not every key needs
 
@@ -209,16 +335,21 @@ class KeptState(WorkingState):
 
     async def checkpoint(self) -> None:
         """Commit the working state: see `KeyState.checkpoint`."""
-        if self._change is not None or self.holders is not None:
+        if self.change is not None or self.is_disturbed:
             await self.wait_writable()
         self.log.write(self.checked(self.log.reminders))
+        self._revoke_deletion()
         await self.wait_committed()
 
     async def delete(self) -> None:
         """Delete the state: see `KeyState.delete`."""
-        await self.wait_writable()
-        if self.holders is not None:
-            self.holders.lose_key()
+        await self.wait_change_ended()
+        if (holder := self.holder) is None:  # code outside of a handler counts as a call that has ended
+            holder = Holder(self)
+            holder.release()
+        else:
+            holder.check_write(overwrites=True)  # a call that is going to fail must not delete first
+        self.note_deletion(holder)
         self.log.delete()
         await self.wait_committed()
 
@@ -227,6 +358,7 @@ class KeptState(WorkingState):
         state = self.checked(reminders)
         self.log.set_reminders(reminders)  # before the write, which adds the starts to them
         self.log.write(state)
+        self._revoke_deletion()
         await self.wait_committed()
 
     async def commit_starts(self) -> None:
@@ -246,24 +378,26 @@ class KeptState(WorkingState):
 
     def begin_change(self, change: OpenChange) -> None:
         """Let other writes wait, because a handler with ``once=True`` has the turn: they would commit half of it."""
-        self._change = change
+        self.change = change
 
     def end_change(self) -> None:
         """Let other writes begin."""
-        self._change = None
+        self.change = None
         if self._waiting_for_change is not None:
             self._waiting_for_change.unpark_all()
             self._waiting_for_change = None
 
     async def wait_writable(self) -> None:
-        """Wait until the current handler may begin a write; raises as `Holder.check`."""
+        """Wait until the current handler may begin a write; raises as `Holder.check_write`."""
+        if self.change is not None and (holder := self.holder) and holder.epoch is not None:
+            self.change.add_rider(holder)  # it may have made a change through a variable, or in another task
         await self.wait_change_ended()
-        if self.holders is not None:
-            self.holders.check()
+        if self.is_disturbed and (holder := self.holder):
+            holder.check_write()
 
     async def wait_change_ended(self) -> None:
         """Wait until a write may begin."""
-        while self._change is not None:  # the next handler may begin its change before the woken task runs
+        while self.change is not None:  # the next handler may begin its change before the woken task runs
             self._waiting_for_change = self._waiting_for_change or trio.lowlevel.ParkingLot()
             await self._waiting_for_change.park()
 
@@ -328,16 +462,18 @@ class KeptState(WorkingState):
         for call in refusal.calls:
             self.answers.discard(call)
         if refusal.is_undone:
-            if self._change is None:
+            if self.log.is_usable:
+                self._revoke_deletion()
+            if self.change is None:
                 self.go_back_to(self.log.last)
             else:  # a handler is using the working state
-                self._change.refuse(self.log.last, error)
+                self.change.refuse(self.log.last, error)
         if self._waiting_writes:
             self._waiting_writes.release(refusal.through, error)
 
     def _state_without_change(self) -> bytes:
         """Return the working state without the change that a handler is making; `NO_STATE` if it cannot be encoded."""
-        return self.try_encoded() if self._change is None else self._change.before
+        return self.try_encoded() if self.change is None else self.change.before
 
     # -------------------------------------------------------------------------------------------------------- hand-off
 

@@ -45,7 +45,7 @@ from swimring.state import (
 from swimring.swim import ANSWERS_LEVEL, REMINDER_DATA_LEVEL
 
 from .starts import KeyStarts
-from .state_holders import run_attempt
+from .state_holders import Holder
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -246,7 +246,7 @@ class KeyReminders:
             with calls:
                 if is_once:
                     return await self._handle_once(begun, partial(handle, given), call_id)
-                await run_attempt(key, handle(given), is_alone=bool(is_start) or key.owned.one_at_a_time)
+                await (Holder(key) if is_start else Holder(key).end_with_key()).run_in_steps(handle(given))
             await key.wait_change_ended()
             # A deleted state would come back.
             return key.checked(key.log.reminders) if key.log.is_usable and not is_start else None

@@ -1,21 +1,19 @@
-"""Handlers that run beside others in one key, and may hold its state in a variable while they wait.
+"""Calls that overlap in one key, and may hold its state in a variable while they wait.
 
-An undo, and the first call after a deletion, put another object in the place of the state:
+Invariant: **a change reaches the live state, or its call fails.** An undo keeps to that by replacing no object: see
+`memento.py`. A deletion has to replace it, because the deleting call may go on with the object. That ends an `Epoch`:
 
-    deposit                        withdraw, with once=True
+    deposit                        close
     account = own.state
-    waits                          own.state.cents -= 5000, and raises: the undo decodes a new object
-    account.cents += 100           this change is in an object that no write stores
+    waits                          deletes the key, and pays out its 10
+    account.cents += 100           no write may store this object: it would bring the 10 back
 
-Invariant: a handler whose change is in a replaced object neither writes nor answers. It gets `OwnershipLost`, so a call
-with ``once=True`` and a reminder run again. A handler that reads ``own.state`` anew is not disturbed.
+The object of an ended epoch is read-only, except for the call that has deleted it. Any other call that changes it gets
+`OwnershipLost`, after which a call with ``once=True`` runs again. A call that only reads is not disturbed.
 
-Python does not report who changes an object. So a replaced object is encoded before and after each *step* of a handler
-that has read it, which is its code from one wait to the next. Until an object is replaced, nothing is encoded.
-
-A handler with a turn needs no holder. It gets one when it gives the turn back, and so does each stream of a `Reply`.
-No record says what was read before that, so these holders *inherit* the object that was the state then.
-They stop watching it at a deletion: the deleting call may use the object up, and their change counts as made before.
+Python does not report who changes an object. So each call has a `Holder`, which compares the ended objects that the
+call has read with their last bytes, before a write or an answer. While the deleting call could see a change, it also
+compares around each *step*, which is the handler's code between two waits, and puts the change back.
 """
 
 from __future__ import annotations
@@ -23,15 +21,15 @@ from __future__ import annotations
 import types
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
-
-import trio
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 
 from swimring.errors import OwnershipLost
 from swimring.service import Reply
 
 from .change_feed import is_immutable
-from .working_state import Holders
+from .memento import Memento
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
@@ -40,280 +38,356 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-DELETED: Final = "the key was deleted while the handler ran"
-_REPLACED: Final = "the state was replaced while the handler held it: read own.state anew after each await"
-_MOST_REPLACED: Final = 8
-"""Replaced objects that are watched for one handler. Beyond that, these are the first ones and the last."""
+MAX_ENDED: Final = 64
+"""Ended objects that one call keeps beside the last one. With more, it can send items, but neither write nor answer."""
 
-_ticket: Final[ContextVar[object]] = ContextVar("swimring holder", default=None)
-"""Names the holder in all tasks and threads of its handler. A context can outlive the key, so it has no `Holder`."""
+UNDONE: Final = "the key went back to an earlier state while the handler ran"
+_DELETED: Final = "the key was deleted while the handler ran"
+_TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were deleted or replaced while it ran"
 
-
-@types.coroutine
-def run_in_steps(
-    running: Awaitable[Any], on_wait: Callable[[], None], on_resume: Callable[[], None]
-) -> Generator[Any, Any, Any]:
-    """Await ``running``, and call the two functions around each of its waits."""
-    steps: Any = running.__await__() if hasattr(running, "__await__") else running  # this generator has none
-    resume, sent = steps.send, None
-    while True:
-        try:
-            trap = resume(sent)
-        except StopIteration as ended:
-            return ended.value
-        on_wait()
-        try:
-            resume, sent = steps.send, (yield trap)
-        except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
-            resume, sent = steps.throw, error
-        on_resume()
+current_holder: Final[ContextVar[Holder | None]] = ContextVar("swimring holder", default=None)
+"""The holder, in all tasks and threads of its handler."""
 
 
-class _Replaced:
-    """An object that has been the state. All handlers that have read it share this record."""
+class _Baseline:
+    """The contents that an object should keep."""
 
     def __init__(self, state: object, dump: Callable[[Any], bytes]) -> None:
-        self.state = state
+        self._memento = Memento(state)
         self._dump = dump
         self._content = self._read()
-        self._blames_all = False
 
     def _read(self) -> object:
         for show in self._dump, repr:  # the object may have been replaced because it cannot be encoded
             with suppress(Exception):
-                return show(self.state)
+                return show(self._memento.state)
         return object()
 
-    def blames(self, *, in_step: bool) -> bool:
-        """Return whether the asking handler may have changed the object."""
-        content = self._read()
-        has_changed = content != self._content
-        self._content = content
-        if has_changed and not in_step:  # by a task or a thread that any of the handlers may have started
-            self._blames_all = True
-        return has_changed or self._blames_all
+    def find_change(self, *, puts_back: bool) -> bool:
+        """Return whether the object has changed since the last look."""
+        if self._read() == self._content:
+            return False
+        if puts_back:
+            self._memento.put_back()
+        self._memento = Memento(self._memento.state)
+        self._content = self._read()
+        return True
 
 
-class HoldingReply(Reply[Any]):
-    """A reply with the objects that its handler may have given to its streams, which begin later."""
+class Ending:
+    """The end of an epoch, with the object that was the state then."""
 
-    __slots__ = ("replaced", "state")
+    def __init__(self, state: object, deleter: Holder | None, unsaved: object) -> None:
+        self.state = None if is_immutable(state) else state
+        self.deleter: Final = deleter
+        """None if the key has gone back to an earlier state."""
+        self.unsaved: Final = unsaved
+        """For an invalid state, the `KeptState.save_point` behind which all changes were dropped."""
+        self.reason: Final = UNDONE if deleter is None else _DELETED
+        self.blames_all = False
+        """Whether the object was changed outside of a watched step, so by any of the calls that have read it."""
+        self._baseline: _Baseline | None = None
 
-    def __init__(self, reply: Reply[Any], state: object, replaced: tuple[_Replaced, ...]) -> None:
-        super().__init__(reply.value, reply.sources)
-        self.state, self.replaced = state, replaced
+    @property
+    def deleter_runs(self) -> bool:
+        """Whether the deleting call can still use the object."""
+        return self.deleter is not None and self.deleter.is_running
+
+    def protect(self, dump: Callable[[Any], bytes]) -> None:
+        """Make the object read-only, because a call other than its deleter has it. Until then, nothing is encoded."""
+        if self._baseline is None and self.state is not None:
+            self._baseline = _Baseline(self.state, dump)
+
+    def revoke(self) -> None:
+        """Let all calls change the object again, because it is the live state."""
+        self.state = self._baseline = None
+        self.blames_all = False
+
+    def find_change(self, *, by: Holder | None) -> bool:
+        """Return whether the object was changed against the rule. Only ``by`` has run since the last look, if given."""
+        is_allowed = by is not None and by is self.deleter
+        if self._baseline is None or not self._baseline.find_change(puts_back=by is not None and not is_allowed):
+            return False
+        if by is None:  # the change stays, since a task of the deleter may have made it
+            self.blames_all = True
+        return not is_allowed
 
 
-def pass_to_streams(result: T, kept: KeptState) -> T:
-    """Return the result of the current handler, which has just ended; as a `HoldingReply` if it has streams."""
-    if isinstance(result, Reply) and result.sources and not isinstance(result, HoldingReply):
-        kept.set_holders(holders := cast("_ByTicket", kept.holders or _NO_HOLDERS))
-        holder = holders.get(_ticket.get())
-        return cast("T", HoldingReply(result, kept.live_object, holder.replaced if holder else ()))
-    return result
+class Epoch:
+    """The life of a state until a deletion, or until a decoded object replaces it. `KeptState` keeps this record."""
+
+    holders: int = 0
+    """The running calls that have read the state. They are counted only in the current epoch."""
+    ending: Ending | None = None
+
+
+UNREAD: Final = Epoch()
+"""Stands for each epoch without holders and without an ending, so that an idle key needs no object for it."""
+
+
+@dataclass
+class _Streams:
+    """The streams of a reply. They never begin if its caller has left."""
+
+    to_come: int
+    running: int = 0
 
 
 class Holder:
-    """One run of a handler beside others, with the objects that it has got as the state."""
+    """The record of what one call has read: one run of a handler, together with the streams of its reply."""
 
-    __slots__ = (
-        "_before", "_ends_with_key", "_has_changed_deleted", "_in_step", "_inherited", "_is_behind", "_is_joined",
-        "_is_once", "_kept", "_last_write", "_state", "failure", "replaced",
-    )  # fmt: skip
+    # Nearly all calls keep most of these values, and assigning them would cost each call time.
+    kept = cast("KeptState", None)
+    """None after the end of the call."""
+    is_transaction = False
+    _streams: _Streams | None = None
+    _deletions: int | None = None
+    """For a reminder, the `KeptState.deletions` that do not end it."""
+    _failure = ""
+    """Why the call may store nothing more; empty while it may."""
+    epoch: Epoch | None = None
+    """The epoch in which it has read the state last."""
+    _earlier: tuple[Ending, ...] = ()
+    _watched: tuple[Ending, ...] = ()
+    """The deleted objects that are compared around each step."""
+    _save_point: object = ()
+    """The `KeptState.save_point` when it has last run."""
+    _in_step = True
+    _after_step: Callable[[], object] | None = None
+    """Looks at what the current step has done to the live state."""
 
-    def __init__(self, kept: KeptState, *, is_once: bool = False, ends_with_key: bool = False) -> None:
-        """A reminder ``ends_with_key``: it stores nothing after another call has deleted the key."""
-        self._kept = kept
-        self._is_once, self._is_joined = is_once, False
-        self._ends_with_key = ends_with_key
-        self._state: object = None
-        self._inherited: object = None
-        self.replaced: tuple[_Replaced, ...] = ()
-        self._is_behind = False
-        """Whether the last object that it has read was replaced."""
-        self._in_step = True
-        self._last_write = kept.log.last
-        """The state of the last write when its last step began."""
-        self._before: tuple[bytes, int, int, int] | None = None
-        """For a step that may have to be undone: the state, and the numbers of edits, starts and writes."""
-        self._has_changed_deleted = False
-        self.failure = ""
-        """Why it may store nothing more; empty while it may."""
+    def __init__(self, kept: KeptState) -> None:
+        self.kept = kept
 
-    @classmethod
-    def join(cls, kept: KeptState, handler: trio.lowlevel.Task) -> None:
-        """Watch a running ``handler`` that gives its turn back, until `Holders.leave`, unless it has a holder.
+    def end_with_key(self) -> Self:
+        """Let a reminder store nothing after another call has deleted its key."""
+        self._deletions = self.kept.deletions
+        return self
 
-        Its steps cannot be told apart any more, so each change of a replaced object counts as its own.
-        """
-        holders = cast("_ByTicket", kept.holders or {})
-        if _ticket.get() not in holders and handler not in holders:
-            holder = cls(kept)
-            holder._is_joined, holder._in_step, holder._inherited = True, False, kept.live_object
-            holder._register(handler)
-            if handler is not trio.lowlevel.current_task():
-                handler.context.run(_ticket.set, handler)
+    @property
+    def is_plain(self) -> bool:
+        """Whether it may go on from a deleted state to the next. A transaction runs again, and a reminder ends."""
+        return not self.is_transaction and self._deletions is None
 
-    def inherit(self, reply: HoldingReply) -> None:
-        """Take over the objects of the handler that has returned ``reply``, for one of its streams."""
-        self._inherited, self.replaced = reply.state, reply.replaced
-        if reply.state is not self._kept.live_object:
-            self.lose_object({})
+    @property
+    def is_running(self) -> bool:
+        """Whether the handler or one of its streams is running."""
+        return bool(self.kept) and (self._streams is None or self._streams.running > 0)
 
-    def _register(self, ticket: object) -> None:
-        _ticket.set(ticket)
-        holders = cast("_ByTicket", self._kept.holders or _ByTicket())
-        holders[ticket] = self
-        self._kept.set_holders(holders)
-
-    def unregister(self, ticket: object) -> None:
-        """Stop getting reports about the key."""
-        holders = cast("_ByTicket", self._kept.holders)
-        del holders[ticket]
-        self._kept.set_holders(holders or _NO_HOLDERS)
-
-    async def run(self, handling: Awaitable[T]) -> T:
+    @types.coroutine
+    def run_in_steps(self, running: Awaitable[T]) -> Generator[Any, Any, T]:
         """Await the handler; raises as `check` in place of its result or its error."""
-        self._register(ticket := object())
+        current_holder.set(self)
+        steps = running.__await__()
         try:
-            value: T = await run_in_steps(handling, self._end_step, self._begin_step)
-        except Exception:
-            self._check_outcome()
+            trap = next(steps)
+            while True:
+                self._wait()
+                try:
+                    resume, sent = steps.send, (yield trap)
+                except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
+                    resume, sent = steps.throw, error
+                self._begin_step()
+                trap = resume(sent)
+        except StopIteration as ended:
+            value: T = ended.value
+            if self._streams or self.kept.is_disturbed or isinstance(value, Reply):
+                return cast("T", self._finish(value, answers=True))
+            self.release()
+            return value
+        except BaseException as error:
+            self._finish(answers=isinstance(error, Exception))
             raise
-        else:
-            self._check_outcome()
-            return pass_to_streams(value, self._kept)
-        finally:
-            self.unregister(ticket)
-            self._end_step()
 
-    def _check_outcome(self) -> None:
-        if self._is_once and self._is_behind:  # its outcome may rest on a change that was undone, or on a deleted state
-            self._fail()
+    async def run_stream(self, fill: Callable[[], Awaitable[T]]) -> T:
+        """Run a stream of the reply, which may use the objects that its handler has read; raises as `check`."""
+        assert self._streams is not None
+        filling = fill()
+        self._streams.to_come -= 1
+        self._streams.running += 1
+        self._begin_step()
+        return await self.run_in_steps(filling)
+
+    def _finish(self, result: object = None, *, answers: bool) -> object:
+        """End the handler or a stream, and return its result; raises as `check` if it ``answers``."""
+        if self._streams:
+            self._streams.running -= 1
+        try:
+            if answers:
+                self.check()
+            if isinstance(result, Reply) and result.sources and not self._streams:
+                self._streams = _Streams(len(result.sources))
+                return HoldingReply(result, self)
+            return result
+        finally:
+            self._end_step()
+            if not (self._streams and (self._streams.running or self._streams.to_come)):
+                self.release()
+
+    def release(self) -> None:
+        """End the call. A task that it has started elsewhere keeps the holder, and must not keep the key in memory."""
+        if self.epoch is self.kept.epoch:
+            self.kept.leave_epoch()
+        self.__dict__.clear()
+
+    # ------------------------------------------------------------------------------------------- what the handler does
+
+    def hold(self) -> None:
+        """Record that the handler gets the state; raises as `check` if it has failed."""
+        kept = self.kept
+        if kept.is_disturbed:
+            self._catch_up()
+        if self.epoch is None:
+            self.epoch = kept.enter_epoch()
+        self._save_point = kept.save_point
+        if kept.change is not None and not self.is_transaction and self._in_step and self._after_step is None:
+            self._after_step = partial(self._ride_if_changed, kept.fingerprint())
+
+    def _catch_up(self) -> None:
+        """Leave an epoch that is over, and watch the state if it is a deleted one."""
+        kept = self.kept
+        self._notice_losses()
+        if self._failure and kept.log.is_usable:
+            self.check()  # a call that can store nothing must not act on a later state: it could pay that out
+        if self.epoch is not None and self.epoch is not kept.epoch:
+            ending = self.epoch.ending
+            assert ending is not None
+            self._watch(ending)
+            if ending.state is not None and ending.deleter is not self:
+                self._earlier = (*self._earlier[:MAX_ENDED], ending)
+            self.epoch = None
+        self._watch(kept.epoch.ending)
+
+    def note_deletion(self) -> None:
+        """Record that the handler has deleted the key, which does not end its own reminder."""
+        if self._deletions is not None:
+            self._deletions += 1
+
+    def fail(self, reason: str) -> None:
+        """Let the call neither write nor answer."""
+        self._failure = self._failure or reason
+
+    def check(self, *, is_item: bool = False) -> None:
+        """Raise `OwnershipLost` if a change of the handler may be lost.
+
+        An item compares only the object that was read last, or each deletion would make all later items dearer.
+        """
+        self._notice_losses()
+        if self.epoch is not None and (last := self.epoch.ending) is not None:
+            self._compare(last)
+            if self.is_transaction and last.deleter is None:  # its answer may rest on a change that was undone
+                self.fail(UNDONE)
+        if not is_item:
+            for ending in self._earlier:
+                self._compare(ending)
+            if len(self._earlier) > MAX_ENDED:
+                self.fail(_TOO_MANY)
+        if self._failure:
+            raise OwnershipLost(self._failure, key=self.kept.key) from None
+
+    def check_write(self, *, overwrites: bool = False) -> None:
+        """Raise as `check`, and also if a write would build on a state that another call has deleted.
+
+        A plain handler that ``overwrites`` the state may go on: two logouts look exactly like two payouts.
+        """
+        ending = self.kept.epoch.ending
+        if self.is_transaction and self.epoch is not None:  # what it has read decides, even if the next state exists
+            ending = self.epoch.ending
+        if ending is not None and ending.deleter is not self and not (overwrites and self.is_plain):
+            self.fail(ending.reason)
         self.check()
 
-    def check(self) -> None:
-        """Raise `OwnershipLost` if the handler may neither write nor answer."""
-        self._look_for_changes()
-        if self.failure:
-            raise OwnershipLost(self.failure, key=self._kept.key)
+    def check_assignment(self, state: object) -> None:
+        """Raise as `check_write`, and also if ``state`` is a read-only object."""
+        for ending in (*self._earlier, self.epoch.ending if self.epoch else None):
+            if ending is not None and ending.deleter is not self and state is not None and state is ending.state:
+                self.fail(ending.reason)
+        self.check_write(overwrites=True)
 
-    def _fail(self) -> None:
-        self.failure = self.failure or _REPLACED
+    def _notice_losses(self) -> None:
+        if self._deletions not in (None, self.kept.deletions):
+            self.fail(_DELETED)
+        # An invalid state cannot be compared, so each call that has run since it was saved may have changed it.
+        if self.epoch is not None and self.epoch.ending is not None and self.epoch.ending.unsaved == self._save_point:
+            self.fail(UNDONE)
 
-    def _look_for_changes(self) -> None:
-        for one in self.replaced:
-            if one.blames(in_step=self._in_step):
-                self._fail()
+    def _compare(self, ending: Ending) -> None:
+        is_guilty = ending.find_change(by=self if self._in_step and ending in self._watched else None)
+        if (is_guilty or ending.blames_all) and ending.deleter is not self:
+            self.fail(ending.reason)
+
+    # ----------------------------------------------------------------------------------------------------------- steps
 
     def _begin_step(self) -> None:
-        kept, log = self._kept, self._kept.log
-        self._last_write = log.last
-        if self.replaced or self.failure or not log.is_usable:
-            self._look_for_changes()
-            self._before = kept.try_encoded(), kept.record_position, len(log.starts), log.begun
         self._in_step = True
+        if self.epoch is None:
+            return
+        kept = self.kept
+        if self.epoch is kept.epoch:
+            self._save_point = kept.save_point
+        if kept.is_disturbed:
+            self._notice_losses()
+            endings = *self._watched[-MAX_ENDED:], self.epoch.ending
+            self._watched = ()
+            for ending in endings:
+                self._watch(ending)
+            if self._failure and self.epoch.ending is None:  # it holds the live state, but may store nothing
+                self._after_step = partial(_Baseline(kept.state_object, kept.owned.dump).find_change, puts_back=True)
+
+    def _watch(self, ending: Ending | None) -> None:
+        """Compare an ended object at the end of this step, if its deleter or ``own.state`` could show a change."""
+        if ending is None or ending in self._watched:
+            return
+        # Knowing the changer also spares the other readers. But followers have steps for each write, and would slow it.
+        is_cheap = self.kept.feed is None and self.epoch is not None and ending is self.epoch.ending
+        if ending.deleter_runs or ending is self.kept.epoch.ending or is_cheap:
+            ending.find_change(by=None)
+            if ending.deleter is not self:
+                ending.protect(self.kept.owned.dump)
+            self._watched += (ending,)
 
     def _end_step(self) -> None:
-        if self._before is not None:
-            kept = self._kept
-            state, edits, starts, writes = self._before
-            self._before = None
-            self._look_for_changes()
-            has_changed = kept.try_encoded() != state
-            if kept.log.begun != writes:
-                self._has_changed_deleted = False
-            elif self.failure:  # records and starts must not be stored without the change that they belong to
-                kept.undo_edits(edits)
-                kept.log.drop_starts(keep=starts)
-                if state and has_changed:
-                    kept.restore(state)
-            elif not kept.log.is_usable and (has_changed or kept.record_position != edits):
-                self._has_changed_deleted = True
+        for ending in self._watched:
+            self._compare(ending)
+        if self._after_step is not None:
+            self._after_step()
+            self._after_step = None
         self._in_step = False
+        self.kept.note_wait()
 
-    def hold(self, state: object, *, is_read: bool) -> None:
-        """Record that the handler reads or assigns ``state``; raises as `check`."""
-        if not is_read and any(one.state is state for one in self.replaced):
-            self._fail()
-        # A handler that can store nothing must not act on the state of later calls: it could pay that balance out.
-        if self.failure and self._kept.log.is_usable:
-            self.check()
-        # Without steps, a handler that only reads cannot be told from one whose change an invalid state takes along.
-        self._state, self._inherited = (None, state) if self._is_joined else (state, None)
-        self._is_behind = self._is_behind and not is_read
+    _wait = _end_step
 
-    def lose_key(self) -> None:
-        """React to a deletion by another call."""
-        if self._ends_with_key:
-            self.failure = DELETED
-
-    def lose_unwritten_changes(self) -> None:
-        """Fail if the deleted or invalid state that is being dropped may have a change of the handler."""
-        # An invalid state cannot be compared, so each handler that has run since the last write may have changed it.
-        has_run_since = self._last_write == self._kept.log.last
-        if self._has_changed_deleted or (self._kept.log.is_usable and has_run_since and self._state is not None):
-            self._fail()
-
-    def lose_object(self, replaced: dict[int, _Replaced | None]) -> None:
-        """Begin to watch the object that the handler has got last. ``replaced`` has those of the others, by id."""
-        state = self._inherited if self._state is None and self._kept.log.is_usable else self._state
-        self._state = self._inherited = None
-        if id(state) not in replaced:
-            replaced[id(state)] = None if is_immutable(state) else _Replaced(state, self._kept.owned.dump)
-        if (watched := replaced[id(state)]) is not None:
-            self.replaced = (*self.replaced[: _MOST_REPLACED - 1], watched)
-            self._is_behind = True
+    def _ride_if_changed(self, before: object) -> None:
+        if self.kept.change is not None and self.kept.fingerprint() != before:
+            self.kept.change.add_rider(self)
 
 
-def checked_result(result: T, kept: KeptState) -> T:
-    """Return the result of the current handler, which may have given its turn back; raises as `Holder.check`."""
-    result = pass_to_streams(result, kept)
-    if kept.holders:
-        kept.holders.leave(answers=True)
-    return result
+class TransactionHolder(Holder):
+    """The holder of a handler with ``once=True``."""
+
+    is_transaction = True
+    _around_waits: tuple[Callable[[], None], Callable[[], None]] | None = None
+
+    def call_around_waits(self, before: Callable[[], None], after: Callable[[], None]) -> None:
+        """Call these functions around each wait of the handler."""
+        self._around_waits = before, after
+
+    def _wait(self) -> None:
+        if self._around_waits:
+            self._around_waits[0]()
+        self._end_step()
+
+    def _begin_step(self) -> None:
+        super()._begin_step()
+        if self._around_waits:
+            self._around_waits[1]()
 
 
-async def run_attempt(kept: KeptState, handling: Awaitable[object], *, is_alone: bool) -> None:
-    """Await the handler of a reminder; raises as `Holder.check`. One that ``is_alone`` may give its turn back."""
-    has_returned = False
-    try:
-        await (handling if is_alone else Holder(kept, ends_with_key=True).run(handling))
-        has_returned = True
-    finally:
-        if kept.holders:
-            kept.holders.leave(answers=has_returned)
+class HoldingReply(Reply[Any]):
+    """A reply with the holder of its handler, for its streams, which begin later."""
 
+    __slots__ = ("holder",)
 
-class _ByTicket(dict[object, Holder], Holders):
-    """The holders of one key, by their tickets. Code outside of their handlers is not restricted."""
-
-    def leave(self, *, answers: bool) -> None:
-        if holder := self.get(handler := trio.lowlevel.current_task()):
-            holder.unregister(handler)
-            if answers:
-                holder.check()
-
-    def check(self) -> None:
-        if holder := self.get(_ticket.get()):
-            holder.check()
-
-    def hold(self, state: object, *, is_read: bool) -> None:
-        if holder := self.get(_ticket.get()):
-            holder.hold(state, is_read=is_read)
-
-    def lose_key(self) -> None:
-        for ticket, holder in self.items():
-            if ticket is not _ticket.get():
-                holder.lose_key()
-
-    def lose_object(self, *, drops_changes: bool) -> None:
-        replaced: dict[int, _Replaced | None] = {}
-        for holder in self.values():
-            if drops_changes:
-                holder.lose_unwritten_changes()
-            holder.lose_object(replaced)
-
-
-_NO_HOLDERS: Final = _ByTicket()
-"""Stays empty. Unlike None, it lets an undo spare an unchanged object, for the streams that have yet to begin."""
+    def __init__(self, reply: Reply[Any], holder: Holder) -> None:
+        super().__init__(reply.value, reply.sources)
+        self.holder = holder

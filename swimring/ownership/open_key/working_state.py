@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -37,34 +36,10 @@ class _Unreadable:
     reason: str
 
 
-class Holders(ABC):
-    """The running handlers that may hold the object of a state while other calls run: see `state_holders.py`."""
-
-    @abstractmethod
-    def check(self) -> None:
-        """Raise `OwnershipLost` if the current handler may neither write nor answer."""
-
-    @abstractmethod
-    def hold(self, state: object, *, is_read: bool) -> None:
-        """Record that the current handler reads or assigns ``state``; raises as `check`."""
-
-    @abstractmethod
-    def leave(self, *, answers: bool) -> None:
-        """End `Holder.join` for the current task, if it has joined; raises as `check` if its handler ``answers``."""
-
-    @abstractmethod
-    def lose_key(self) -> None:
-        """Report to the other handlers that the current one deletes the key."""
-
-    @abstractmethod
-    def lose_object(self, *, drops_changes: bool) -> None:
-        """Report that the state is about to be replaced, and whether that ``drops_changes`` which no write has."""
-
-
 class WorkingState:
     """The decoded state of one open key. It may have changes that no checkpoint has committed."""
 
-    __slots__ = ("_state", "_unknown", "holders", "key", "may_be_invalid", "owned")
+    __slots__ = ("_state", "_unknown", "key", "may_be_invalid", "owned")
 
     def __init__(self, owned: OwnedKeys[Any], key: Key) -> None:
         self.owned, self.key = owned, key
@@ -73,28 +48,23 @@ class WorkingState:
         """Fields that a newer version of the program has stored; see `StateForm`."""
         self.may_be_invalid = False
         """Whether the state could not be stored, and may not have been repaired since: see `KeptState.good_state`."""
-        self.holders: Holders | None = None
-        """None until code without a turn can have got the object; false while no such code runs."""
 
-    def set_holders(self, holders: Holders) -> None:
-        """Report each use and each replacement of the object to ``holders``."""
-        self.holders = holders
+    @property
+    def state_object(self) -> object:
+        """The working state, even if its type refuses it."""
+        return self._state
 
     def get_state(self) -> Any:
         """Return the working state: see `KeyState.state`."""
         state = self._state
         if type(state) is _Unreadable:
             raise LocalProtocolError(state.reason)
-        if self.holders is not None:
-            self.holders.hold(state, is_read=True)
         return state
 
     view_state = get_state
 
     def set_state(self, state: Any) -> None:
         """Replace the working state: see `KeyState.state`."""
-        if self.holders is not None:
-            self.holders.hold(state, is_read=False)
         self._state = state
 
     def encoded(self) -> bytes:
@@ -119,10 +89,8 @@ class WorkingState:
         except Exception:  # noqa: BLE001 - code of the application encodes the state
             return NO_STATE
 
-    def restore(self, raw: bytes, *, drops_changes: bool = False) -> None:
-        """Replace the working state by one that was encoded. ``drops_changes``: it may lack those of any handler."""
-        if self.holders is not None:
-            self.holders.lose_object(drops_changes=drops_changes)
+    def restore(self, raw: bytes) -> None:
+        """Replace the working state by one that was encoded."""
         try:
             self._state, self._unknown = self.owned.load(raw)
         except Exception as error:  # noqa: BLE001 - code of the application checks the state

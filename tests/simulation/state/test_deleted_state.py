@@ -317,7 +317,7 @@ async def test_the_end_of_a_reminder_does_not_write_a_state_that_is_being_delete
 ):
     if is_rule_left_out:
         monkeypatch.setattr(WriteLog, "is_usable", WriteLog.has_state)
-        monkeypatch.setattr(Holder, "lose_key", lambda _: None)
+        monkeypatch.setattr(Holder, "end_with_key", lambda holder: holder)
     bank, running, deleting = Bank(replicas=1, one_at_a_time=False), trio.Event(), trio.Event()
 
     @bank.accounts.on_reminder("interest")
@@ -344,7 +344,7 @@ async def test_the_end_of_a_reminder_does_not_write_a_state_that_is_being_delete
 
 @BOTH
 @pytest.mark.parametrize("act", ["nothing", "checkpoint", "remind", "forget_reminder"])
-async def test_a_plain_handler_brings_a_deleted_key_back_only_by_asking_for_a_write(cluster, options, act):
+async def test_a_plain_handler_goes_on_with_a_new_state_after_the_deleting_call(cluster, options, act):
     bank = Bank(one_at_a_time=False, **options)
 
     @bank.app.on("late")
@@ -362,4 +362,4 @@ async def test_a_plain_handler_brings_a_deleted_key_back_only_by_asking_for_a_wr
     owner, other = await bank.start(cluster)
     await gather(*[lambda one=one: other.node.call(one, "ada") for one in (late, bank.close)], every=0.5)
     await owner.drain()
-    assert await other.node.call(bank.read, "ada") == (0 if act == "nothing" else 101)
+    assert await other.node.call(bank.read, "ada") == 1

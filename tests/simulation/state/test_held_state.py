@@ -27,10 +27,21 @@ class Account:
     cents: int = 0
 
 
+@dataclass
+class IndexedAccount(Account):
+    """It has a mutable attribute beside its fields, so an undo replaces the object."""
+
+    def __post_init__(self):
+        self.index = {}
+
+
+BOTH_UNDOS = pytest.mark.parametrize("kind", [Account, IndexedAccount], ids=["in place", "replaced"])
+
+
 class Bank:
-    def __init__(self, *, one_at_a_time=False, durable=True, **options):
+    def __init__(self, kind=Account, *, one_at_a_time=False, durable=True, **options):
         self.app = app = Service("bank", errors=[Refused])
-        self.accounts = accounts = app.own_keys(Account, one_at_a_time=one_at_a_time, durable=durable, **options)
+        self.accounts = accounts = app.own_keys(kind, one_at_a_time=one_at_a_time, durable=durable, **options)
         self.bookings = accounts.records("bookings", int) if durable else None
         self.runs = Counter()
 
@@ -123,7 +134,7 @@ class Bank:
 
 @ONCE
 async def test_an_error_that_has_changed_nothing_disturbs_no_handler(cluster, once):
-    bank = Bank()
+    bank = Bank(IndexedAccount)
     deposit = bank.deposit("held", once=once)
     await bank.start(cluster)
     assert await bank.beside([deposit], ["raise"]) == [110]
@@ -132,17 +143,34 @@ async def test_an_error_that_has_changed_nothing_disturbs_no_handler(cluster, on
 
 @ONCE
 @pytest.mark.parametrize(
+    ("how", "acts"),
+    [
+        *[(how, ["add raise"]) for how in ("held", "in_task", "assigned", "with_checkpoint")],
+        ("held", ["assign raise"]),
+        ("held", ["spoil"]),
+        ("held", ["add raise"] * 12),
+    ],
+)
+async def test_an_undo_takes_back_only_the_failed_call(cluster, once, how, acts):
+    bank = Bank()
+    deposit = bank.deposit(how, once=once)
+    await bank.start(cluster)
+    assert await bank.beside([deposit], acts) == [110]
+    assert (await bank.act(), await bank.act(bank.booked), bank.runs[how]) == (110, 100, 1)
+
+
+@ONCE
+@pytest.mark.parametrize(
     ("how", "acts", "left"),
     [
         *[(how, ["add raise"], 10) for how in ("held", "in_task", "assigned", "with_checkpoint")],
-        ("held", ["assign raise"], 10),
         ("held", ["spoil"], 10),
         ("held", ["add raise"] * 12, 10),
         ("held", ["delete", ""], 0),
     ],
 )
 async def test_no_change_of_a_replaced_object_is_acknowledged(cluster, once, how, acts, left):
-    bank = Bank()
+    bank = Bank(IndexedAccount)
     deposit = bank.deposit(how, once=once)
     await bank.start(cluster)
     assert await bank.beside([deposit], acts) == [left + 100 if once else OwnershipLost]
@@ -152,7 +180,7 @@ async def test_no_change_of_a_replaced_object_is_acknowledged(cluster, once, how
 
 @ONCE
 async def test_a_handler_that_reads_anew_is_not_blamed_for_the_change_of_another(cluster, once):
-    bank = Bank()
+    bank = Bank(IndexedAccount)
     handlers = [bank.deposit("held", once=False), bank.deposit("anew", once=once, waits=2)]
     await bank.start(cluster)
     assert await bank.beside(handlers, ["add raise"]) == [OwnershipLost, 110]
@@ -213,10 +241,13 @@ async def wait_for_twenty(own):
         ("anew", "spoil", 120, 120),
     ],
 )
+@BOTH_UNDOS
 async def test_a_handler_that_has_given_its_turn_back_saves_no_change_of_a_replaced_object(
-    cluster, durable, follows_in_task, how, what, outcome, left
+    cluster, durable, follows_in_task, how, what, outcome, left, kind
 ):
-    bank = Bank(one_at_a_time=True, durable=durable)
+    if kind is Account:
+        outcome = left = 120
+    bank = Bank(kind, one_at_a_time=True, durable=durable)
 
     @bank.app.on("bonus")
     async def bonus(request: Request) -> int:
@@ -236,12 +267,12 @@ async def test_a_handler_that_has_given_its_turn_back_saves_no_change_of_a_repla
 
     await bank.start(cluster)
     assert await bank.beside([bonus], [bank.spoil if what == "spoil" else what, "add"]) == [outcome]
-    assert (await bank.act(), bank.runs["checkpoints"]) == (left, int(outcome == 120))
+    assert (await bank.act(), bank.runs["checkpoints"]) == (left, int(outcome == 120 and how != "unsaved"))
 
 
 @pytest.mark.parametrize("durable", [True, False])
 async def test_the_stream_of_a_follower_saves_no_change_of_an_object_that_was_replaced_before(cluster, durable):
-    bank = Bank(one_at_a_time=True, durable=durable)
+    bank = Bank(IndexedAccount, one_at_a_time=True, durable=durable)
 
     @bank.app.on("bonus")
     async def bonus(request: Request) -> Reply[None]:
@@ -291,7 +322,7 @@ async def test_a_follower_that_only_reads_outlasts_an_invalid_state_and_a_delete
 
 
 async def test_a_reminder_that_has_given_its_turn_back_runs_again_if_its_object_was_replaced(cluster):
-    bank = Bank(one_at_a_time=True)
+    bank = Bank(IndexedAccount, one_at_a_time=True)
 
     @bank.accounts.on_reminder("due")
     async def due(request: Request, reminder: Reminder) -> None:
@@ -307,7 +338,7 @@ async def test_a_reminder_that_has_given_its_turn_back_runs_again_if_its_object_
 
 
 async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_replaced_object(cluster):
-    bank = Bank(one_at_a_time=True)
+    bank = Bank(IndexedAccount, one_at_a_time=True)
 
     @bank.app.on("interest")
     async def interest(request: Request) -> AsyncIterator[int]:
@@ -321,15 +352,20 @@ async def test_a_stream_that_has_given_its_turn_back_reports_no_change_of_a_repl
     async with bank.node.open(interest, "ada") as balances:
         assert await anext(balances) == 11
         await bank.act("add raise")
-        with pytest.raises(OwnershipLost, match=r"read own\.state anew"):
+        with pytest.raises(OwnershipLost, match="went back to an earlier state"):
             await anext(balances)
 
 
 @pytest.mark.parametrize(("what", "saved", "left"), [("raise", [110], 110), ("add raise", [], 10)])
 @pytest.mark.parametrize("turns", [True, False])
 @pytest.mark.parametrize("reader", ["stream", "handler", "slow handler"])
-async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(cluster, turns, reader, what, saved, left):
-    bank = Bank(one_at_a_time=turns)
+@BOTH_UNDOS
+async def test_the_stream_of_a_reply_saves_no_change_of_a_replaced_object(
+    cluster, turns, reader, what, saved, left, kind
+):
+    if kind is Account:
+        saved, left = [110], 110
+    bank = Bank(kind, one_at_a_time=turns)
     acknowledged = []
 
     @bank.app.on("bonus")
@@ -377,9 +413,9 @@ async def test_the_stream_of_a_reply_may_use_up_the_state_that_its_handler_has_d
         assert await (await call.result()).streams["paid"].receive() == b"paid"
 
 
-@pytest.mark.parametrize(("index", "outcome"), [(6, OwnershipLost), (7, None), (8, OwnershipLost)])
-async def test_only_the_first_seven_replaced_objects_and_the_last_are_checked(cluster, index, outcome):
-    bank = Bank()
+@pytest.mark.parametrize("index", [0, 7, 8])
+async def test_each_replaced_object_is_checked(cluster, index):
+    bank = Bank(IndexedAccount)
 
     @bank.app.on("collect")
     async def collect(request: Request) -> None:
@@ -390,7 +426,7 @@ async def test_only_the_first_seven_replaced_objects_and_the_last_are_checked(cl
         held[index].cents += 100
 
     await bank.start(cluster)
-    assert (await bank.beside([collect], []), await bank.act()) == ([outcome], 10)
+    assert (await bank.beside([collect], []), await bank.act()) == ([OwnershipLost], 10)
 
 
 # ----------------------------------------------------------------------------------------------------------- reminders
@@ -398,7 +434,7 @@ async def test_only_the_first_seven_replaced_objects_and_the_last_are_checked(cl
 
 @ONCE
 async def test_a_reminder_whose_change_is_in_a_replaced_object_runs_again(cluster, once):
-    bank = Bank()
+    bank = Bank(IndexedAccount)
 
     @bank.accounts.on_reminder("due", once=once)
     async def due(request: Request, reminder: Reminder) -> None:
@@ -565,4 +601,4 @@ async def test_no_handler_gets_a_first_state_that_a_pending_deletion_then_drops(
     await bank.start(cluster)
     with cluster.slow_storage(0.5, 0.5):
         _, answer = await bank.beside([close, deposit], [""])
-    assert (answer, await bank.act()) == (110, 0)  # the deposit counts as made before the deletion
+    assert (answer, await bank.act()) == (OwnershipLost, 0)

@@ -66,11 +66,10 @@ def test_that_minute_has_every_step_fault_and_option():
 
 BUGS = {
     "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
-    "a change of a replaced object is acknowledged": (Holder._fail, "self.failure or _REPLACED", "self.failure"),
-    "only a transaction notices a replaced object": (Holder._look_for_changes, "self._fail()", "pass"),
-    "a handler that reads anew runs again": (Holder.hold, "self._is_behind and not is_read", "self._is_behind"),
+    "a change of a deleted object is acknowledged": (Holder._compare, "self.fail(ending.reason)", "pass"),
+    "a handler that reads anew stays with the deleted state": (Holder._catch_up, "self.epoch = None", "pass"),
     "a removed reminder begins": (KeyReminders._attempt, "if self._current(begun) is None:", "if False:"),
-    "the reminder of a deleted key is stored": (Holder.lose_key, "if self._ends_with_key:", "if False:"),
+    "the reminder of a deleted key is stored": (Holder._notice_losses, "self.fail(_DELETED)", "pass"),
     "a reminder that was set anew deletes its key": (ReminderChange._write, "not self._is_set()", "False"),
     "each reminder that was set anew is undone": (ReminderChange._write, "None in self._edits and ", ""),
     "a deleted key hands off no changes": (
@@ -108,7 +107,7 @@ def test_a_planted_bug_is_found_within_100_seeds(bug, monkeypatch):
 
 def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
     with monkeypatch.context() as patch:
-        plant(patch, *BUGS["a change of a replaced object is acknowledged"])
+        plant(patch, *BUGS["a change of a deleted object is acknowledged"])
         failed = find_failure()
         small = reduce(failed)
         pasted = eval(repr(small.program), vars(programs))

@@ -14,9 +14,11 @@ from swimring.recipes import Step, WorkflowRun, Workflows
 
 from .allowances import Allowance
 from .model import Part
-from .programs import INNER, REMINDERS, TRANSACTIONS, WRITERS, Handler
+from .programs import INNER, REMINDERS, TRANSACTIONS, WAITS, WRITERS, WRITES, Handler
 
 now = trio.current_time
+_CHANGE_NOTHING = {*WAITS, "checkpoint", "decline", "decline_if_odd", "fail"}
+"""The steps with which a transaction only reads."""
 _ANSWERS_LAST = 55
 """Seconds for which a key remembers an answer for certain."""
 
@@ -67,8 +69,8 @@ class Application:
         self.tick = itertools.count(1).__next__
         self.jobs = {}
         self.parts = defaultdict(list)
-        self.replacements = defaultdict(list)
-        """By key, the ticks and the causes for which swimring may replace the object of its state."""
+        self.deletions = defaultdict(list)
+        """By key, the ticks at which a handler has asked for its deletion."""
         self.interrupted = set()
         """The keys of which a handler was cancelled."""
         self.runs = defaultdict(set)
@@ -200,8 +202,6 @@ class Attempt:
             application.stay_busy(2 ** min(self.reminder.attempt - 1, 9) if self.reminder else 0)
             if isinstance(error, trio.Cancelled):
                 application.interrupted.add(job.key)
-            if self.is_transaction and any(part.does("add") for part in self.parts):
-                application.replacements[job.key].append((application.tick(), "undo"))
             raise
         finally:
             running.discard(self)
@@ -256,7 +256,10 @@ class Attempt:
     def _record(self, *steps):
         """Add steps to the open part, or to a new one, and return that part."""
         if self.open_part is None:
-            may_be_old = self.job.handler.holds and not (self.is_transaction or self.service.options.turns)
+            only_reads = all(step.do in _CHANGE_NOTHING for step in self.job.handler.steps)
+            may_be_old = (
+                self.job.handler.holds and self._overlaps_deletion() and (only_reads or not self.is_transaction)
+            )
             is_excused = may_be_old and Allowance.HOLDS_OLD_OBJECT in self.application.allowed
             self.open_part = self._add_part([] if is_excused else [("sees", tuple(self.state.items))])
             self.open_part.is_forbidden = self.is_transaction  # until the handler returns
@@ -269,21 +272,28 @@ class Attempt:
 
     def acknowledge(self):
         """Record that the result or the error of this attempt has reached the caller."""
+        holds_beside_others = self.job.handler.holds and not (self.is_transaction or self.service.options.turns)
+        has_deleted = False
         for part in self.parts:
+            writes = part.does(*WRITES, "start")
+            if writes:
+                has_deleted = part.does("delete")
             if part.is_forbidden:
                 continue
-            if self.is_transaction or self.service.options.durable or part.does("start"):
+            if holds_beside_others and has_deleted and not writes and part.excuse:  # the next state may exist already
+                part.excuse = Allowance.USES_OWN_DELETED_STATE
+            elif self.is_transaction or self.service.options.durable or part.does("start"):
                 part.require(now())
             elif part.excuse:
                 part.excuse = Allowance.NO_CHECKPOINT
 
     def may_have_changed_old_object(self):
         """Return whether swimring has a reason to fail this attempt, or to repeat it."""
-        causes = {cause for tick, cause in self.application.replacements[self.job.key] if tick > self.tick}
-        has_reason = "deletion" in causes or ("undo" in causes and self.job.handler.holds)
-        return (
-            has_reason and not self.service.options.turns and Allowance.CHANGED_OLD_OBJECT in self.application.allowed
-        )
+        return self._overlaps_deletion() and Allowance.CHANGED_OLD_OBJECT in self.application.allowed
+
+    def _overlaps_deletion(self):
+        ticks = self.application.deletions[self.job.key]
+        return not self.service.options.turns and any(tick > self.tick for tick in ticks)
 
     def _why_counts_again(self):
         if self.job.began < self.application.exported_at:
@@ -334,7 +344,7 @@ class Attempt:
 
     async def delete(self, step, item):
         part = self._record(("delete", self.application.tick()))
-        self.application.replacements[self.job.key].append((self.application.tick(), "deletion"))
+        self.application.deletions[self.job.key].append(self.application.tick())
         await self._write(step, part, self.own.delete)
 
     async def remind(self, step, item):
