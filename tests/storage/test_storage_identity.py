@@ -11,6 +11,7 @@ from swimring.node.watches import storage_proof
 from swimring.recipes import KeyValue, Topics
 from tests.support.databases.fail_over import open_nodes, refusal_of
 from tests.support.databases.postgres_server import find_programs
+from tests.support.membership.member_table import member
 from tests.support.suite.hanging import HANGS
 
 store, news = KeyValue("prices", int, durable=True), Topics("news", str)
@@ -92,6 +93,25 @@ async def test_nodes_on_one_database_start_without_a_warning_and_leave_no_row(po
         database = original.partition("?")[0].rpartition("/")[2]
         while postgres.execute("SELECT FROM swimring_states LIMIT 1", database=database):  # noqa: ASYNC110 - no event
             await trio.sleep(0.02)
+
+
+def test_the_oldest_members_are_asked_and_three_confirmations_cover_the_younger_ones(monkeypatch):
+    members = [member(f"n{number}") for number in range(10, 40)]
+    monkeypatch.setattr(storage_proof, "_stores", lambda one, service: service == "kv" or one.name == "n39")
+    monkeypatch.setattr(storage_proof.StorageProof, "_older", lambda _: members)
+    proof = storage_proof.StorageProof(None, None, None)
+    proof._services = {"kv", "rare"}
+
+    def asked_after(**answers):
+        proof._answers |= {member(name).id: answer for name, answer in answers.items()}
+        return [int(one.name[1:]) for one in proof._pending()]
+
+    assert asked_after() == [*range(10, 18), 39]
+    assert asked_after(n11=True, n12=True, n39=None) == [10, *range(13, 18)]
+    assert asked_after(n13=None) == [10, *range(14, 19)]  # a release that cannot look takes no place
+    assert asked_after(n14=True) == [10]
+    members.append(member("n50"))
+    assert asked_after(n10=True) == [50]
 
 
 async def test_a_node_that_no_member_can_confirm_starts_and_warns(original, caplog, monkeypatch):

@@ -10,6 +10,9 @@ was made. So a node writes a row with a random key, and asks the older members w
 
 Only older members are asked, and each answers when its own start is decided. So the answer is that of a node that
 serves, and no two nodes wait for each other. Until the first answer, no other statement of this node is sent.
+
+A node asks only the oldest members of each service. The younger ones have compared their database with those, too, so a
+few confirmations cover them. They cover no member that appears later, which may come from a group on another database.
 """
 
 from __future__ import annotations
@@ -44,6 +47,10 @@ if TYPE_CHECKING:
 
 ANSWER_WITHIN: Final = 4.0
 """Seconds for which a starting node waits for an answer. Statements wait meanwhile, and fail after 5 s."""
+_ASKED: Final = 8
+"""The oldest members of a service that are asked."""
+_WITNESSES: Final = 3
+"""Confirmations that cover the younger members."""
 _ASK_AGAIN: Final = 10.0
 _NO_SERVICE: Final = ""
 """The service of the rows that are proofs. No real service has that name."""
@@ -54,7 +61,7 @@ _log = logging.getLogger("swimring.storage")
 
 
 class StorageProof:
-    """Compares the database of this node with that of each older member that shares a durable service with it."""
+    """Compares the database of this node with that of the older members that share a durable service with it."""
 
     def __init__(self, node: Node, gossiper: Gossiper, storage: NodeStorage) -> None:
         self._node = node
@@ -63,6 +70,8 @@ class StorageProof:
         self._services: set[str] = set()
         self._answers: dict[NodeId, bool | None] = {}
         """Whether a member has seen the proof; None if its release cannot look."""
+        self._covered: dict[str, set[NodeId]] = {}
+        """By service, the members that enough confirmations stand for."""
         self._decided = trio.Event()
 
     @property
@@ -142,9 +151,23 @@ class StorageProof:
         return [one for one in older if one.status.active and any(_stores(one, name) for name in self._services)]
 
     def _pending(self) -> list[Member]:
-        older = self._older()
+        """Return the members to ask next."""
+        older = sorted(self._older(), key=lambda one: (one.generation, one.name))
         self._answers = {one.id: self._answers[one.id] for one in older if one.id in self._answers}
-        return [one for one in older if one.id not in self._answers]
+        asked: set[NodeId] = set()
+        for service in self._services:
+            able = [one.id for one in older if _stores(one, service) and self._answers.get(one.id, True) is not None]
+            asked.update(self._uncovered(service, able)[:_ASKED])
+        return [one for one in older if one.id in asked and one.id not in self._answers]
+
+    def _uncovered(self, service: str, members: list[NodeId]) -> list[NodeId]:
+        """Extend what the confirmations cover, and return the other ``members``, which are in the order of age."""
+        covered = self._covered[service] = self._covered.get(service, set()).intersection(members)
+        line = [one for one in members if one not in covered]
+        witnesses = [one for one in line if self._answers.get(one)][:_WITNESSES]
+        if len(witnesses) == _WITNESSES:  # a silent member that is older than a witness stays in line
+            covered.update(witnesses, line[line.index(witnesses[-1]) :])
+        return [one for one in line if one not in covered]
 
     def _denial(self) -> ConfigError | None:
         if False not in self._answers.values() or (storage := self._copyable) is None:
