@@ -91,6 +91,7 @@ COMMANDS: Final = {
     "vouch": Command("0.4", Right.OWN),
     "purge_keys": Command("0.5", Right.OWN, Bound("keys", 200)),
     "due_rows": Command("0.6", Right.OWN),
+    "due_share": Command("0.7", Right.OWN),
     # Listings and searches
     "list_keys": Command("0.2", Right.SEARCH, merges_members=True),
     "collect_keys": Command("0.2", Right.SEARCH, later_fields=(("may_lag", "0.4"), ("with_starts", "0.5"))),

@@ -42,7 +42,7 @@ def rows_read(monkeypatch):
 
     async def counted(*arguments):
         page = await read_page(*arguments)
-        counts.append(sum(map(len, page.by_owner.values())))
+        counts.append(len(page.rows))
         return page
 
     monkeypatch.setattr(DuePages, "_read_page", counted)
@@ -73,13 +73,13 @@ async def test_every_page_is_shared(cluster, monkeypatch, rows_read):
     assert sum(rows_read) <= 4 * 60
 
 
-@pytest.mark.parametrize("trouble", ["silent", "earlier release", "malformed", "ring", "storage"])
+@pytest.mark.parametrize("trouble", ["silent", "earlier release", "malformed", "ranges", "storage"])
 async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monkeypatch, rows_read, trouble):
     request = PeerClient.request
     asking = []
 
     async def troubled(self, name, cmd, fields):
-        if cmd == "due_rows":
+        if cmd == "due_share":
             asking.append(self.me)
             if trouble == "silent":
                 await trio.sleep_forever()
@@ -87,7 +87,7 @@ async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monk
                 raise NoSuchHandler(cmd)
             if trouble == "malformed":
                 return [[[b"key"]], None]
-            fields = {**fields, trouble: "another"}
+            fields = {**fields, trouble: "another" if trouble == "storage" else b"odd"}
         return await request(self, name, cmd, fields)
 
     monkeypatch.setattr(PeerClient, "request", troubled)
@@ -97,27 +97,61 @@ async def test_nodes_read_for_themselves_if_the_reader_cannot_help(cluster, monk
     assert (len(asking) == 4) == (trouble == "earlier release")
 
 
-async def test_each_node_reads_for_itself_after_a_change_of_the_rings(cluster, rows_read):
-    await ring_alarms(cluster, 5, keys=1)
+async def test_only_nodes_that_gain_keys_scan_and_they_share_their_pages(cluster, rows_read):
+    await ring_alarms(cluster, 12, keys=1)
     rows_read.clear()
-    await cluster.nodes[0].drain()
+    await cluster.start(1, Service("other"))
+    await trio.sleep(2)
+    assert not rows_read
+    await cluster.nodes[5].drain()
     await trio.sleep(3)
-    assert len(rows_read) >= 4
-    rows_read.clear()
-    await trio.sleep(20)
-    assert len(rows_read) == 2
+    assert 1 <= len(rows_read) <= 6
 
 
-async def test_a_node_reads_for_itself_after_a_failed_lease(cluster, rows_read):
+async def test_a_node_gets_fresh_pages_after_a_failed_lease(cluster, monkeypatch):
     plan = await ring_alarms(cluster, 5, keys=1)
     owner = cluster.owner_of("k")
+    fresh = set()
+    ask = DuePages.ask
+
+    async def noted(self, service, after, *, since):
+        if since is not None:
+            fresh.add(self._context.me)
+        return await ask(self, service, after, since=since)
+
+    monkeypatch.setattr(DuePages, "ask", noted)
     await owner.node.call(plan, "k", 500)
     with cluster.storage_away([owner]), pytest.raises(CallError):
         await owner.node.call(plan, "k", 600)
+    await trio.sleep(40)
+    assert fresh == {owner.name}
+    fresh.clear()
+    await trio.sleep(20)
+    assert not fresh
+
+
+async def test_a_reader_of_a_lower_level_shares_its_pages_by_name(cluster, monkeypatch, rows_read):
+    monkeypatch.setattr(due_pages, "SHARED_WORK_LEVEL", 255)
+    await ring_alarms(cluster, 5)
+    assert sum(rows_read) <= 4 * 60
+
+
+async def test_a_node_with_too_many_ranges_takes_whole_pages(cluster, monkeypatch, rows_read):
+    monkeypatch.setattr(due_pages, "_MOST_RANGES", 5)
+    await ring_alarms(cluster, 5)
+    assert sum(rows_read) <= 4 * 60
+
+
+async def test_the_reader_reads_a_page_at_most_four_times_a_second(cluster, rows_read):
+    await ring_alarms(cluster, 4, keys=1)
+    pages = cluster.nodes[0].node._wiring.ownership._durable.due_pages
     rows_read.clear()
-    await trio.sleep(20)
-    assert len(rows_read) > 2
-    await trio.sleep(20)
-    rows_read.clear()
-    await trio.sleep(20)
-    assert len(rows_read) == 2
+
+    async def ask():
+        assert await pages.ask("alarms", None, since=pages._context.boot_time()) is not None
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(45):
+            nursery.start_soon(ask)
+            await trio.sleep(0.02)
+    assert len(rows_read) == 5

@@ -1,0 +1,45 @@
+"""The same programs under release 0.6 and today: keys have the same places, and reminders are as punctual."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from swimring.testing import run_simulation
+from tests.compatibility.conftest import ROOT
+from tests.support.releases import punctual_alarms
+from tests.support.system.processes import environment
+
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908"], indirect=True)]
+
+RINGS = """
+import hashlib, random
+from swimring.ring import HashRing, ring_seed
+
+rng = random.Random(1)
+ring = HashRing.build({}, seed=ring_seed("same"))
+weights = {}
+for changed in (200, 1, 3, 70, 1):
+    weights |= {f"n{number}": rng.choice([0, 0.25, 1, 1, 2]) for number in rng.sample(range(250), changed)}
+    ring = ring.with_nodes(weights, zones={name: name[-1] for name in weights if changed > 1})
+    places = list(ring.ranges()), [ring.keepers_at(ring.position(str(key)), 3) for key in range(1000)]
+    print(ring.version, hashlib.sha256(repr(places).encode()).hexdigest())
+"""
+
+
+def output_under(version, *arguments):
+    environ = {**environment(), "PYTHONPATH": str(version)}
+    return subprocess.run([sys.executable, "-P", *arguments], env=environ, stdout=subprocess.PIPE, check=True).stdout
+
+
+def test_placement_is_identical(each_release):
+    assert output_under(ROOT, "-c", RINGS) == output_under(each_release, "-c", RINGS)
+
+
+@pytest.mark.costly
+def test_no_reminder_runs_more_than_two_seconds_later_in_rolls_and_crashes(each_release, seed):
+    before = json.loads(output_under(each_release, punctual_alarms.__file__, str(seed)))
+    today = run_simulation(punctual_alarms.scenario, seed, seed=seed)
+    assert len(before) == len(today) == punctual_alarms.KEYS
+    assert {key: (before[key], late) for key, late in today.items() if late > before[key] + 2} == {}
