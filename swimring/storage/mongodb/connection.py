@@ -106,6 +106,8 @@ class Connection:
             if error.timeout and deadline < trio.current_time() + 1.0:
                 await trio.sleep_until(deadline + 0.001)
             raise StorageError(self.name, explain(error)) from None
+        except RuntimeError as error:  # a lack of threads must not end the node
+            raise StorageError(self.name, str(error)) from None
 
     async def _refresh_clock(self) -> None:
         if not await self.run(Database.read_clock):
@@ -172,7 +174,7 @@ class Connection:
                 self._is_replaced |= not new.is_same(old)
                 self._database = new
                 self._nursery.start_soon(partial(_close, old, after=ANSWER_WITHIN))  # when its statements have ended
-        except (ConfigError, StorageError) as error:
+        except (ConfigError, StorageError, RuntimeError) as error:
             if str(error) != self._file_warning:
                 _log.warning("%s; the node keeps the URL that it has", error, extra={"event": "storage.file_changed"})
             self._file_warning = str(error)
