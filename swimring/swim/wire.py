@@ -41,6 +41,7 @@ from .messages import (
     RefusalAnswer,
     RefusalQuery,
     Refused,
+    Stalled,
     State,
     Unknown,
 )
@@ -58,6 +59,7 @@ FRAME_HEADER_SIZE: Final = 5
 _MAX_BUDGET_MS: Final = 60_000
 _MAX_LAG_MS: Final = 60_000
 _MAX_REASON: Final = 200
+_MAX_NAME: Final = 255  # of a service or command, as in the header of a call
 
 
 class BytesRefused(GossipRefused):
@@ -315,6 +317,8 @@ def _message_to_wire(message: Message) -> tuple[int, list[object]]:
             return 6, [target.name, target.generation]
         case RefusalAnswer(refused=refused):
             return 7, [refused]
+        case Stalled():
+            return 12, [message.service, message.command, message.key]
         case Unknown(kind=kind):
             return kind, []
         case _:
@@ -393,6 +397,21 @@ def _read_refusal_answer(body: list[object]) -> Message:
     return RefusalAnswer(refused=_flag(*array(body, 1, "refusal answer")))
 
 
+def _read_stalled(body: list[object]) -> Message:
+    service, command, key = array(body, 3, "stalled")
+    return Stalled(
+        service=_call_name(service),
+        command=None if command is None else _call_name(command),
+        key=None if key is None else number(key, 1 << 32, "checksum of a key"),
+    )
+
+
+def _call_name(wire: object) -> str:
+    if not isinstance(wire, str) or len(wire) > _MAX_NAME or not wire.isprintable():
+        raise RemoteProtocolError(f"stalled: a service or command is printable text of up to {_MAX_NAME} characters")
+    return wire
+
+
 def _read_state(body: list[object]) -> Message:
     more, digest, wanted, broadcast_digest, checksum, gone = array([*body, *[None] * 5] if body else body, 6, "state")
     return State(
@@ -463,5 +482,6 @@ _READERS: Final[Mapping[int, Callable[[list[object]], Message]]] = {
     9: _read_refused,
     10: _read_recall,
     11: _read_replay,
+    12: _read_stalled,
     20: lambda _body: KeyMissing(),
 }

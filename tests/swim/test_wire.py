@@ -35,6 +35,7 @@ from swimring.swim import (
     RefusalQuery,
     Refused,
     Rumour,
+    Stalled,
     State,
     Status,
     Summary,
@@ -71,6 +72,8 @@ MESSAGES: list[Message] = [
     Refused(reason="cluster"),
     BroadcastIds(floor=1, ids=(b"i" * 14, b"j" * 14)),
     MissedBroadcasts(more=True, wanted=(b"i" * 14,)),
+    Stalled(service="shop", command="pay", key=2**32 - 1),
+    Stalled(service="shop", command=None, key=None),
     Unknown(kind=77),
 ]
 SUSPECT = Rumour(
@@ -360,3 +363,10 @@ def test_the_space_for_rumours_is_what_a_datagram_has_left() -> None:
 def test_clusters_have_different_keys() -> None:
     assert tag_key("demo").hex() == "7aacc862bbd72c3beb97ae6272162e1f"
     assert tag_key("demo") != tag_key("demo2")
+
+
+@pytest.mark.parametrize("wrong", [{"service": "s" * 256}, {"service": None}, {"command": "a\nb"}, {"key": 2**32}])
+def test_a_report_of_a_call_that_cannot_exist_is_refused(wrong) -> None:
+    report = Stalled(**{"service": "shop", "command": "pay", "key": 1} | wrong)
+    with pytest.raises(BytesRefused):
+        decode_datagram(encode_datagram(envelope(report), key=KEY), key=KEY)

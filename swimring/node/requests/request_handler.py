@@ -1,6 +1,6 @@
 """The *request pipeline*: what an incoming call passes on its way to its handler, and in which order.
 
-    forward?  ->  owner?  ->  rates  ->  middleware  ->  turn of the key  ->  at_once  ->  handler
+    forward?  ->  owner?  ->  blocks others?  ->  rates  ->  middleware  ->  turn of the key  ->  at_once  ->  handler
 
 Each stage may refuse the call, and a caller repeats a refused call elsewhere. Invariant: every refusal comes before
 `IncomingCall.begin`, and the handler after it, so a call that is repeated has not run. And a call holds nothing scarce
@@ -48,6 +48,7 @@ from swimring.tracing import Trace, enter_trace
 
 from .promise_check import PromiseCheck
 from .service_limits import ServiceLimits
+from .stall_check import StallCheck
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
     from swimring.placement import Rebalancer
     from swimring.rpc import Forwarding, IncomingCall, LoadControl
     from swimring.service import KeyedStates, KeyState, Middleware, Request, Service, SessionStream
+    from swimring.swim import StallReports
 
 T = TypeVar("T")
 
@@ -82,6 +84,7 @@ class RequestHandler:
         ownership: Ownership,
         instruments: Instruments,
         load: LoadControl,
+        stalls: StallReports,
         middleware: Sequence[Middleware] = (),
     ) -> None:
         """Use the handlers of ``services``, with ``middleware`` around those of applications."""
@@ -98,7 +101,9 @@ class RequestHandler:
         self._limits: dict[Service, ServiceLimits] = {}
         self._promises = PromiseCheck()
         self._thread = trio.CapacityLimiter(1)  # the loop waits for each busy thread after each system call
+        self._stalls = StallCheck(stalls, rings, me=self._me)
         self.use(services)
+        stalls.subscribe(self._build_pipelines)
 
     def use(self, services: Sequence[Service]) -> None:
         """Use the handlers of ``services`` for calls that begin from here on."""
@@ -141,7 +146,10 @@ class RequestHandler:
         middleware = () if isinstance(service, InternalService) else (*self._middleware, *service.functions_around)
         limits = self._limits.get(service)
         limits = limits if limits is not None and limits.has_any else None
-        return _Pipeline(service.owned or None, middleware, limits) if service.owned or middleware or limits else None
+        stalls = self._stalls if self._stalls.reports.has_any and not isinstance(service, InternalService) else None
+        if not (service.owned or middleware or limits or stalls):
+            return None
+        return _Pipeline(service.owned or None, middleware, limits, stalls)
 
     def __call__(self, incoming: IncomingCall, *, here: bool = False) -> Awaitable[object]:
         """Answer one call when awaited. Refusals that need no waiting are raised at once.
@@ -165,8 +173,10 @@ class RequestHandler:
             hold_turns(incoming.turns)
         pipeline = self._pipelines.get(ns)
         if incoming.size > _LARGE and ns not in self._load.built_in and self._takes_thread(incoming):
-            return self._pass_heavy(incoming, pipeline or _Pipeline(None, (), None))
+            return self._pass_heavy(incoming, pipeline or _Pipeline(None, (), None, None))
         if pipeline is not None:
+            if pipeline.stalls is not None:
+                pipeline.stalls.admit(incoming)
             if pipeline.limits is not None:
                 pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
             if pipeline.middleware:
@@ -194,6 +204,8 @@ class RequestHandler:
 
     async def _pass_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
         """Answer a call with a heavy message. It waits before the turn of its key, as it may in middleware."""
+        if pipeline.stalls is not None:
+            pipeline.stalls.admit(incoming)
         message = await self._read_in_thread(lambda: incoming.message)
         if pipeline.limits is not None:
             pipeline.limits.admit(incoming, self.dispatcher.find(message))
@@ -341,6 +353,8 @@ class _Pipeline:
     """What runs around its handlers, the outermost function first."""
     limits: ServiceLimits | None
     """Its rates, bounds and breakers, if it has any."""
+    stalls: StallCheck | None
+    """The check for calls that block other nodes, while a member reports one."""
 
     def runs_reminder(self, cmd: str) -> bool:
         """Return whether ``cmd`` is a reminder of a key, which the node itself calls.

@@ -2,7 +2,8 @@
 
 A handler that computes or waits without ``await`` stops the whole node, also the answers to probes, so other members
 suspect it. Nothing on the event loop can report that. So a thread asks the loop for a sign of life twice a second, and
-looks at the stack of the loop's thread if there is none.
+looks at the stack of the loop's thread if there is none. While a call blocks, the thread also reports it to the
+members, so that they do not all begin it in turn (`swimring.swim.stall_reports`). No handler is ever interrupted.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import os
 import signal
 import sys
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -21,10 +22,13 @@ import trio
 from swimring._internal.platforms import library_folders
 from swimring.net import SystemHost
 from swimring.node.failure_log import PlaceLimit, is_framework
-from swimring.service import ChannelEndpoint, Endpoint, StreamingEndpoint
+from swimring.ownership import Activation
+from swimring.rpc import IncomingCall
+from swimring.service import REMINDER_COMMAND, ChannelEndpoint, Endpoint, StreamingEndpoint
+from swimring.swim import STALL_REPORT_INTERVAL, Stalled, checksum_of_key
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import AsyncIterator, Callable, Iterator
     from types import FrameType
 
     from swimring.net import Host
@@ -37,6 +41,8 @@ PATIENCE: Final = 0.5
 _STARVED: Final = "for most of that time the process got no processor. Give it more, or run less on this machine"
 _WAITING_FOR_IO: Final = ("trio._core._io", "selectors", "asyncio")
 _RUNS_HANDLER: Final = {kind.run.__code__ for kind in (Endpoint, StreamingEndpoint, ChannelEndpoint)}
+_OPENS_KEY: Final = {Activation.open.__code__, Activation.load.__code__}
+"""These run the upgrades of a state and ``initial``, in a task that belongs to no single call."""
 _LIBRARIES: Final = ("<frozen", *library_folders("stdlib", "platstdlib", "purelib", "platlib"))
 
 _log = logging.getLogger("swimring.node")
@@ -48,6 +54,8 @@ class LoopWatch:
     def __init__(self, host: Host) -> None:
         """Watch the event loop that runs this; `start` begins."""
         self.users = 0
+        self.reporters: Final[list[Callable[[Stalled], None]]] = []
+        """For each node of this loop, the function that reports a blocking call to its members."""
         self._host = host
         self._token = trio.lowlevel.current_trio_token()
         self._loop_thread = threading.get_ident()
@@ -107,7 +115,7 @@ class LoopWatch:
         self._answered = True
         self._wake.set()
 
-    def _wait(self, seconds: float | None) -> None:
+    def _wait(self, seconds: float) -> None:
         """Wait for the answer, or to be stopped."""
         if not (self._answered or self._stopping):
             self._wake.wait(seconds)
@@ -132,14 +140,37 @@ class LoopWatch:
         culprit, place, line, function = _describe(frame)
         del frame  # or it would live as long as this call
         if self._limit.admit((place, line), now=asked) is None:
+            self._report_to_members()
             return
         text = "%s has blocked the event loop for %.1f s, in %s, %s:%d: %s"
         advice = _STARVED if is_starved else "await instead, or use trio.to_thread.run_sync"
         _log.warning(text, culprit, waited, function, place, line, advice, extra={"event": "loop.blocked"})
-        self._wait(None)
+        self._report_to_members()
         if self._answered:
             took = self._host.boot_time() - asked
             _log.info("the event loop runs again, after %.1f s in %s", took, culprit, extra={"event": "loop.unblocked"})
+
+    def _report_to_members(self) -> None:
+        """Report the call that blocks the loop, again and again, until the loop answers."""
+        self._wait(STALL_REPORT_INTERVAL)
+        while not (self._answered or self._stopping):
+            call = _running_call(sys._current_frames().get(self._loop_thread))  # noqa: SLF001 - the documented way
+            if call is not None:
+                for report in tuple(self.reporters):
+                    report(call)
+            self._wait(STALL_REPORT_INTERVAL)
+
+
+def _running_call(innermost: FrameType | None) -> Stalled | None:
+    """Return the call for which these frames run. Reminders are left out: they count their attempts, and get parked."""
+    for frame in _walk(innermost):
+        if frame.f_code is IncomingCall.run.__code__ or frame.f_code in _OPENS_KEY:
+            match frame.f_locals.get("self"):  # missing if the loop has gone on, and the frame has ended
+                case IncomingCall() as call if not call.cmd.startswith(REMINDER_COMMAND):
+                    return Stalled(service=call.ns, command=call.cmd, key=checksum_of_key(call.key))
+                case Activation() as opening:
+                    return Stalled(service=opening.owned.service, command=None, key=checksum_of_key(opening.key))
+    return None
 
 
 def _processor_time() -> float:
@@ -195,6 +226,18 @@ def watched_loop(host: Host) -> Iterator[None]:
         if not watch.users:
             _running.discard(watch)
             watch.stop()
+
+
+@asynccontextmanager
+async def reporting_stalls(host: Host, report: Callable[[Stalled], None]) -> AsyncIterator[None]:
+    """Within `watched_loop`, let the thread call ``report`` while a call blocks the loop."""
+    watch = _watch.get() if isinstance(host, SystemHost) else None
+    reporters = [] if watch is None else watch.reporters
+    reporters.append(report)
+    try:
+        yield
+    finally:
+        reporters.remove(report)
 
 
 def _stop_before_fork() -> None:

@@ -35,7 +35,10 @@ class Cell(NamedTuple):
 FAILS, KEY_FAILS, HOLDS_KEY = Cell("work", "handler.failed"), Cell("key", "handler.failed"), Cell("key", "turn.slow")
 ONE_NODE, TWO_NODES, PARKED = Cell(1, "member.dead"), Cell(2, "call.deadly"), Cell(3, "reminder.parked")
 EVERY_NODE = Cell(3, "member.dead")
-"""A caller cannot tell a node that its call has stalled from one that has paused, so it goes on to the next owner."""
+"""A simulated node stalls without a report, as code does that holds the interpreter lock. So the call goes on and on.
+
+tests/integration/test_stalled_call.py has these cells with reports, on real processes.
+"""
 STUCK, FIVE_NODES = Cell("work", "run.stuck", "retry"), Cell(5, "run.stuck", "retry")
 JOB_FAILS = Cell("work", "job.failed", "start")
 TIMES_OUT = Cell("work", "swimring_requests_deadline_exceeded_total")

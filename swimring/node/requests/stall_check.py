@@ -1,0 +1,52 @@
+"""Refuses a call that blocks other nodes. `swimring.swim.stall_reports` has the rule."""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring.errors import Overloaded
+from swimring.node.failure_log import PlaceLimit
+from swimring.service import REMINDER_COMMAND
+
+if TYPE_CHECKING:
+    from swimring.placement import Rebalancer
+    from swimring.rpc import IncomingCall
+    from swimring.swim import StallReports
+
+_RETRY_AFTER: Final = 1.0
+_NAMED_NODES: Final = 5
+
+_log = logging.getLogger("swimring.node")
+
+
+class StallCheck:
+    """A stage of the request pipeline, which is there only while a member reports a stall."""
+
+    def __init__(self, reports: StallReports, rings: Rebalancer, *, me: str) -> None:
+        self.reports: Final = reports
+        self._rings = rings
+        self._me = me
+        self._log_limit = PlaceLimit()
+
+    def admit(self, call: IncomingCall) -> None:
+        """Check that ``call`` may begin.
+
+        Raises:
+            Overloaded: the same call blocks other nodes.
+        """
+        now = trio.current_time()
+        serving = len(self._rings.ring(call.ns))
+        blocked = self.reports.blocked_by(call.ns, call.cmd, call.key, serving=serving, now=now)
+        if not blocked or call.cmd.startswith(REMINDER_COMMAND):  # a deadly reminder is parked instead
+            return
+        names = ", ".join(blocked[:_NAMED_NODES])
+        reason = (
+            f"{call.ns}:{call.cmd} is refused while it blocks {len(blocked)} nodes, whose logs name the line: {names}"
+        )
+        if self._log_limit.admit(call.ns, now=now) is not None:
+            _log.error("%s", reason, extra={"event": "call.deadly", "peer": blocked[0]})
+        # The cause may pass, as a slow database does. Callers of all releases repeat this error until their deadline.
+        raise Overloaded(reason, key=call.key, owner=self._me, retry_after=_RETRY_AFTER)
