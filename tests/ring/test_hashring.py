@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from swimring.errors import ConfigError
 from swimring.ring import CIRCLE, DEFAULT_POINTS, MAX_WEIGHT, HashRing, ring_seed
-from swimring.ring.hashring import _points_of, _position, _sorted_points_of
+from swimring.ring.hashring import _points_of, _position
 
 if TYPE_CHECKING:
     import random
@@ -208,8 +208,7 @@ def test_a_shared_position_survives_joining_and_leaving(monkeypatch: pytest.Monk
     monkeypatch.setattr(
         "swimring.ring.hashring._points_of", lambda _name, indexes, _seed: [7 * (i // 2) for i in indexes]
     )
-    # The cache may have the true points of these names from an earlier test, and must not keep the false ones.
-    monkeypatch.setattr("swimring.ring.hashring._sorted_points_of", _sorted_points_of.__wrapped__)
+    # A ring of an earlier test may have the true points of these names, and no later one may get the false ones.
     monkeypatch.setattr("swimring.ring.hashring._in_use", {})
     both = ring_of({"a": 1}).with_node("b")
     assert both._owners == ring_of({"b": 1}).with_node("a")._owners == ring_of({"a": 1, "b": 1})._owners

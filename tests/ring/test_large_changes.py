@@ -30,7 +30,7 @@ def test_a_change_in_slices_gives_the_ring_that_a_sort_gives(before, after, size
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(hashring, "_SLICE", size)
         patch.setattr(hashring, "_in_use", {})
-        patch.setattr(hashring, "_sorted_points_of", hashring._sorted_points_of.__wrapped__)
+        patch.setattr(hashring, "_points_of", hashring._points_of.__wrapped__)
         if collide:  # 16 positions, with the first and the last of the circle
             position = hashring._position
             patch.setattr(hashring, "_position", lambda *given: position(*given) % 16 * 0x1111_1111_1111_1111)
@@ -75,6 +75,7 @@ async def hashed(monkeypatch):
             counts.append(0)
 
     monkeypatch.setattr(hashring, "_position", counted)
+    monkeypatch.setattr(hashring, "_points_of", hashring._points_of.__wrapped__)
     monkeypatch.setattr(hashring, "_in_use", {})
     trio.lowlevel.add_instrument(Iterations())
     return counts

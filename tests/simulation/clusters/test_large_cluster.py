@@ -1,0 +1,36 @@
+"""A cluster whose nodes compute their first ring in slices, and share it, repeats as a small one does."""
+
+import gc
+
+import pytest
+
+from swimring import Service
+from swimring.calls import rings
+from swimring.ring import hashring
+from swimring.testing import open_sim_cluster, run_simulation
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch):
+    sliced = []
+
+    def noted(ring, nodes):
+        sliced.append(len(nodes))
+        return hashring.changed_in_slices(ring, nodes)
+
+    async def scenario():
+        async with open_sim_cluster(rules=()) as cluster:
+            await cluster.start(66, Service("app"), points=16)
+            await cluster.settled()
+            return cluster.network.trace.digest, cluster.history.timeline()
+
+    monkeypatch.setattr(rings, "changed_in_slices", noted)
+    monkeypatch.setattr(hashring, "_in_use", {})  # so the second run finds every ring of the first
+    first = run_simulation(scenario, seed=seed)
+    assert sliced
+    gc.disable()
+    try:
+        assert run_simulation(scenario, seed=seed) == first
+    finally:
+        gc.enable()
