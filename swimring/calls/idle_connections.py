@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Callable, Coroutine, Sequence
 
     from .call_connection import CallConnection
     from .event_loop import EventLoop
@@ -30,7 +30,7 @@ class IdleConnections:
         self,
         dialled: Callable[[], Sequence[CallConnection]],
         event_loop: EventLoop,
-        start_soon: Callable[[Callable[[], Awaitable[None]]], object],
+        start_soon: Callable[[Callable[[], Coroutine[object, object, None]]], object],
     ) -> None:
         """``dialled`` returns the usable connections that this side has opened, the oldest first."""
         self._dialled = dialled
