@@ -23,7 +23,7 @@ _OF_CALLS: Final = {
     400: "The request is wrong, or the handler raised `ValueError`.",
     401: "The client is not signed in.",
     403: "The client or its site may not make this call, or the handler raised `PermissionError`.",
-    404: "The handler raised `FileNotFoundError`, or there is no such run of a workflow.",
+    404: "The handler raised `FileNotFoundError`, or there is no such key or run of a workflow.",
     409: "The handler raised an error that its service declares, or `FileExistsError`.",
     413: "The body, or the state that the call would store, is larger than its limit.",
     415: "The body is not JSON.",

@@ -91,7 +91,6 @@ async def wrong_calls(node: Caller) -> None:
     await node.call(greet, "k1", "World", loud=True)  # type: ignore[call-arg]
     await node.call(greet, "k1", "World", excited=1)  # type: ignore[arg-type]
     await node.call(find, "k1", Person("Ada"), most="3")  # type: ignore[arg-type]
-    await node.call(greet, name="World")
     await node.cast("greet")  # type: ignore[arg-type]
 
 

@@ -165,6 +165,8 @@ class _Trial:
     def _try_state(self, service: Service, owned: OwnedKeys[Any], entry: Entry, place: str) -> None:
         with self._trying(place):
             state, unknown = owned.load(entry.state)
+            if state is None and owned.form.missing:
+                return
             if (size := len(owned.dump(state, unknown))) > MAX_STATE_BYTES:
                 self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
             for pending in state.pending.values() if isinstance(state, RunState) else ():

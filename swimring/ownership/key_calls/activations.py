@@ -112,6 +112,8 @@ def _start(
     handling = handle(activation.own)
     if not (call and call.cmd.startswith(REMINDER_COMMAND)):  # a reminder gets a holder for each attempt
         handling = Holder(kept).run_in_steps(handling)
+        if check is not None and kept.feed is not None and turn != NO_TURN:
+            handling = check.after_writer(activation, handling)
     if activation.owned._starts:  # noqa: SLF001 - see `OwnedKeys._add_start`
         return activation.reminder_runs.starts.commit_after(handling)
     return handling

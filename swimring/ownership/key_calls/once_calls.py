@@ -253,6 +253,13 @@ class Change(OpenChange):
     def set_state(self, state: Any) -> None:
         """Replace the state."""
         self._kept.set_state(state)
+        if self._is_deleted and self._kept.owned.form.missing:  # the assignment creates the key anew
+            self._is_deleted = False
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether `get_state` returns a state that was deleted: see `KeyState.exists`."""
+        return (self._is_deleted and not self._is_over) or self._key.is_deleted
 
     def get_call_id(self) -> str:
         """Return the id of the call as text. A call without one is not repeated, and gets a new one."""

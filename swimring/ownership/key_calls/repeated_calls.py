@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 from swimring._internal.error_codes import ErrorCode, is_deadlock, with_code
 from swimring._internal.value_class import value_class
 from swimring.calls import FORGOTTEN, LEFT_UNCHANGED
-from swimring.errors import CallError, HandlerFailed, Overloaded
+from swimring.errors import CallError, HandlerFailed, NoSuchKey, Overloaded
 from swimring.mux import STORED_BEFORE, STORED_NOW, decode, decode_failure, encode_failure
 from swimring.state import STORED_ERROR, AnswerForgotten, NoRoomForName, ReceiptEnded
 
@@ -85,7 +85,10 @@ class OnceCall:
             return decode(answer)
         failed = decode_failure(answer[len(STORED_ERROR) :], key=key.key)
         self.report(STORED_BEFORE)
-        raise self.errors.rebuild(failed) if isinstance(failed, HandlerFailed) else failed
+        error = self.errors.rebuild(failed) if isinstance(failed, HandlerFailed) else failed
+        if isinstance(error, NoSuchKey):
+            raise error from None  # with its cause, it would count as the error of another call
+        raise error
 
     def has_to_store(self, error: Exception) -> bool:
         """Return whether an earlier attempt could contradict ``error``.
@@ -100,7 +103,8 @@ class OnceCall:
     async def store_error(self, key: Activation, error: Exception, *, passed_turn: int) -> None:
         """Commit the error of the handler as the answer of the call."""
         key.log.write_answers()
-        key.kept.answers.add(self.id, STORED_ERROR + encode_failure(error, executed=True, declare=self.errors.describe))
+        failure = encode_failure(error, executed=True, declare=self.errors._describe_raised)  # noqa: SLF001 - not public
+        key.kept.answers.add(self.id, STORED_ERROR + failure)
         await key.pass_turn_and_commit(passed_turn)
         self.report(STORED_NOW)
 

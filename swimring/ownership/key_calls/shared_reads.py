@@ -144,13 +144,37 @@ class _CheckedReader(_Reader):
 
 
 class ReaderCheck:
-    """Logs the shared handlers of one node that change their state, each once. It encodes each state twice."""
+    """Logs the shared handlers of one node that change their state or miss a change, each once. It encodes a lot."""
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, str]] = set()
+        self._with_stale_readers: set[OwnedKeys[Any]] = set()
+
+    async def after_writer(self, key: Activation, handling: Awaitable[T]) -> T:
+        """Await a handler that has the turn of a key with followers, and look for a change that they miss."""
+        turn = key.current_turn
+        writes = key.log.begun
+        value = await handling
+        if key.log.begun == writes and key.has_turn(turn):
+            self._look_for_unseen_change(key)
+        return value
+
+    def _look_for_unseen_change(self, key: Activation) -> None:
+        """Log a change without a checkpoint. No handler may be running that could still make one."""
+        owned = key.owned
+        if owned.options.durable or owned in self._with_stale_readers or key.log.is_pending or not key.log.is_usable:
+            return
+        if key.kept.differs_from(key.log.committed):
+            self._with_stale_readers.add(owned)
+            text = "key %r of %s has a change without a checkpoint, which handlers with shared=True and changes() do "
+            text += "not see: give the handler that writes once=True, or let it await own.checkpoint(). Ignore this "
+            text += "if the program deliberately makes checkpoints only now and then"
+            _log.warning(text, key.key, owned.service, extra={"event": "shared.stale"})
 
     async def run(self, key: Activation, handle: Callable[[KeyState[Any]], Awaitable[T]], name: str) -> T:
         """Run the shared handler ``name``, and look at its state when it has ended in any way."""
+        if key.callers == 1 and not key.streams:
+            self._look_for_unseen_change(key)
         reader, service = _CheckedReader(key, _view_of(key)), key.owned.service
         try:
             return await handle(KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=reader))

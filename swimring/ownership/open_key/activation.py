@@ -195,7 +195,7 @@ class Activation:
         # unless the key has moved meanwhile: those calls go to the next owner, which loads the state itself.
         while not self.log.has_state and opening.waiting and await self._wait_open():
             await self._make_state(opening)
-        if self.owned.limits.evict and self.log.is_usable and self.lease.is_blank:
+        if self.owned.limits.evict and self.log.is_usable and self.lease.is_blank and not self.kept.is_missing:
             # A cache: without a copy, the loaded state would not count as memory, and would be lost when the idle key
             # is closed. A lease that is not blank has a copy already. Without capacity, or if the key was lost
             # meanwhile, the next opening loads again.
@@ -647,6 +647,11 @@ class Activation:
         return kept.get_state()
 
     view_state = get_state
+
+    @property
+    def is_deleted(self) -> bool:
+        """Whether `get_state` returns a state that was deleted: see `KeyState.exists`."""
+        return self.kept.epoch.ending is not None
 
     def set_state(self, state: Any) -> None:
         """See `KeyState.state`."""

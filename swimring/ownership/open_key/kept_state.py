@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from swimring._internal.error_codes import ErrorCode, with_code
-from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost
+from swimring.errors import LocalProtocolError, NoSuchKey, Overloaded, OwnershipLost
 from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog, size_of_reminders
 
 from .answers import KeyAnswers
@@ -79,7 +79,7 @@ class KeptState(WorkingState):
         """Begin with the copy that the claim of ``lease`` has found."""
         super().__init__(owned, key)
         self.lease, self._now, self._ids = lease, now, 0
-        self.log = WriteLog(lease, lease.restored, self._restore_found(), owned._is_start)  # noqa: SLF001
+        self.log = WriteLog(lease, lease.restored, self._restore_found(), owned._is_start, owned.form.missing)  # noqa: SLF001
         if lease.records is not None:
             self.log.use_records(lease.records.log)
         self._answers: KeyAnswers | None = None
@@ -130,8 +130,11 @@ class KeptState(WorkingState):
 
         Raises:
             LocalProtocolError: it does not fit its type, or is too large.
+            NoSuchKey: the key has new reminders or records, but no state.
         """
         raw = raw or self.encoded()
+        if self._state is None and raw == self.owned.form.missing:
+            self._check_missing(reminders)
         beside = size_of_reminders(reminders + self.log.starts) if reminders or self.log.starts else 0
         if len(raw) + beside > MAX_STATE_BYTES:
             self.may_be_invalid = True
@@ -139,6 +142,23 @@ class KeptState(WorkingState):
             error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
             raise with_code(ErrorCode.TOO_LARGE, error)
         return raw
+
+    def _check_missing(self, reminders: Reminders) -> None:
+        """Refuse what only a state can have. Starts need none, as they also outlast a deletion."""
+        records = self.lease.records
+        has_edits = records is not None and records.log.has_changes and bool(records.log.last.life)
+        if has_edits and self.has_holders(beside=self.holder):
+            self.may_be_invalid = True  # `good_state` fails the other calls that may have made the edits
+        elif has_edits:
+            self.undo_edits()
+        added = tuple(one for one in reminders if one not in self.log.reminders)
+        if has_edits or added != self.log.only_starts(added):
+            raise NoSuchKey(self.owned.service, self.key)
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether the key has no working state, and gets none until a handler assigns one."""
+        return self._state is None and self.owned.form.missing is not None
 
     def good_state(self) -> bytes:
         """Return the working state as bytes, after going back to that of the last write if it cannot be stored.
@@ -151,7 +171,8 @@ class KeptState(WorkingState):
             raw = self.log.last or self.log.committed
             if raw and self.epoch.ending is None:
                 text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
-                _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
+                if not isinstance(error, NoSuchKey):  # any caller can name a missing key
+                    _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
                 self._replace(raw, unsaved=self.save_point)
                 self.undo_edits()
                 self.log.drop_starts()
@@ -202,12 +223,17 @@ class KeptState(WorkingState):
         if holder and self.is_disturbed:
             holder.check_assignment(state)
         if (ending := self.epoch.ending) is not None:
-            if holder and holder is not ending.deleter:  # this is the next state, which no first state may replace
+            # The deleter's own assignment counts only where an assignment is what creates a key.
+            if holder and (holder is not ending.deleter or self.owned.form.missing):
                 raw = self.checked(self.log.reminders, self.owned.dump(state))
-                self.undo_edits()
-                self.log.write(raw)
+                if holder is not ending.deleter:
+                    self.undo_edits()
+                self.log.write(raw)  # this is the next state, which no first state may replace
                 self._unknown = ()
-                self.epoch = UNREAD
+                if holder is ending.deleter and state is ending.state:
+                    self._revoke_deletion()
+                else:
+                    self.epoch = UNREAD
             elif state is not self._state:  # the key stays deleted, so other calls may only read this object too
                 self.epoch = Epoch()
                 self.epoch.ending = Ending(state, ending.deleter, None)
@@ -337,6 +363,9 @@ class KeptState(WorkingState):
         """Commit the working state: see `KeyState.checkpoint`."""
         if self.change is not None or self.is_disturbed:
             await self.wait_writable()
+        if self._state is None and self.is_missing:
+            await self.commit_with(self.log.reminders)
+            return
         self.log.write(self.checked(self.log.reminders))
         self._revoke_deletion()
         await self.wait_committed()
@@ -356,6 +385,10 @@ class KeptState(WorkingState):
     async def commit_with(self, reminders: Reminders) -> None:
         """Commit the working state with other reminders. If the state is invalid, the reminders stay as they are."""
         state = self.checked(reminders)
+        if self.is_missing and reminders == self.log.reminders:  # there is nothing else to store
+            await self.commit_starts()
+            await trio.lowlevel.checkpoint()
+            return
         self.log.set_reminders(reminders)  # before the write, which adds the starts to them
         self.log.write(state)
         self._revoke_deletion()
@@ -486,6 +519,8 @@ class KeptState(WorkingState):
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         # If the working state cannot be stored, a pending write still has to reach the next owner.
-        may_go_back = self.may_be_invalid or self.log.starts or (self.log.is_pending and self.log.last)
+        may_go_back = (
+            self.may_be_invalid or self.is_missing or self.log.starts or (self.log.is_pending and self.log.last)
+        )
         if (state := self.log.take_final(self.good_state if may_go_back else self.encoded)) is not None:
             self.lease.backend.hand_off(self.lease, self._content(state))

@@ -89,6 +89,12 @@ class WorkingState:
         except Exception:  # noqa: BLE001 - code of the application encodes the state
             return NO_STATE
 
+    def differs_from(self, raw: bytes) -> bool:
+        """Return whether the working state is valid, and another than ``raw``. Unlike `encoded`, it has no effect."""
+        with suppress(Exception):
+            return self.owned.form.dump(self.get_state(), self._unknown) != raw
+        return False
+
     def restore(self, raw: bytes) -> None:
         """Replace the working state by one that was encoded."""
         try:
