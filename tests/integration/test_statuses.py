@@ -19,7 +19,8 @@ from swimring.cli import main
 from swimring.client import connect
 from swimring.security import key_id
 from tests.access import test_identities
-from tests.cli import test_contract, test_state_check
+from tests.cli.data import test_state_check
+from tests.cli.project import test_contract
 from tests.support.system.command_table import COMMANDS
 from tests.support.system.processes import HELLO, Serving, environment, nodes_of
 
