@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:
     import random
+    from collections.abc import Awaitable, Callable
 
 
 class Machine(Protocol):
@@ -76,4 +77,21 @@ class Store(Protocol):
 
     async def names(self) -> tuple[str, ...]:
         """Return the names of all files, sorted."""
+        ...
+
+
+class Turn(Protocol):
+    """The turn of work that a recipe runs once for all calls of a key. The search for deadlocks sees it."""
+
+    @property
+    def current_turn(self) -> int:
+        """The number that the calls of the work have to carry: see `EventLoop.hold_turns`."""
+        ...
+
+    async def wait(self, held: tuple[int, ...], wait_for_work: Callable[[], Awaitable[object]], /) -> None:
+        """Wait for the end of the work, in a call that holds the turns ``held``.
+
+        Raises:
+            InvalidRequest: the work waits for one of these turns.
+        """
         ...

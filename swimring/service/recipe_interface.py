@@ -7,26 +7,32 @@ Only `_origin_behind` and `can_detach` look at a program's own caller.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring.calls import FollowedStream
 from swimring.errors import CallError, StorageError
 
+from .host_interfaces import Turn
 from .typed_caller import TypedCaller
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from .endpoint import Caller
+    from swimring.identity import Key
+
+    from .endpoint import Caller, NodeView
+    from .keyed_state import OwnedKeys
 
 __all__ = [
+    "Turn",
     "can_detach",
     "failover_within",
     "gaps_of",
     "is_deadlock",
     "is_lasting_refusal",
     "maybe_executed",
+    "new_turn",
     "origin_of",
     "rights_in",
 ]
@@ -64,6 +70,13 @@ def failover_within(caller: Caller) -> float:
     """Return `Node.failover_within`, or 0 for a caller that is no node."""
     origin = _origin_behind(caller)
     return 0.0 if origin is None else origin._failover_time()  # noqa: SLF001 - made for this file
+
+
+def new_turn(node: NodeView, owned: OwnedKeys[Any], key: Key) -> Turn:
+    """Return a turn for work of ``key``. ``node`` is that of a request or a resource."""
+    origin = _origin_behind(node)
+    assert origin is not None
+    return origin._new_turn(owned, key)  # noqa: SLF001 - made for this file
 
 
 def gaps_of(items: AsyncIterator[object]) -> int:

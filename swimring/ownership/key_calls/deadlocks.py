@@ -24,7 +24,7 @@ import logging
 import zlib
 from collections import defaultdict
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
@@ -38,8 +38,10 @@ if TYPE_CHECKING:
     import random
     from collections.abc import Awaitable, Callable, Iterable
 
+    from swimring.identity import Key
     from swimring.ownership.leases.context import Context
     from swimring.ownership.open_key.activation import Activation
+    from swimring.service import OwnedKeys
 
 T = TypeVar("T")
 
@@ -96,6 +98,23 @@ class _Wait:
         return True
 
 
+class LoadTurn:
+    """The turn of a cache's load. The calls of its key take no turns, but they all wait for that one load."""
+
+    def __init__(self, detector: DeadlockDetector, owned: OwnedKeys[Any], key: Key, number: int) -> None:
+        self._detector = detector
+        self.owned: Final = owned
+        self.key: Final = key
+        self.current_turn: Final = number
+
+    async def wait(self, held: tuple[int, ...], wait_for_load: Callable[[], Awaitable[object]]) -> None:
+        """See `recipe_interface.Turn.wait`."""
+        await (self._detector.wait(self, held, wait_for_load) if held else wait_for_load())
+
+
+_Awaited: TypeAlias = "Activation | LoadTurn"
+
+
 class DeadlockDetector:
     """The calls on one node that wait for a key while they hold the turn of another. Without any, no task runs."""
 
@@ -103,8 +122,8 @@ class DeadlockDetector:
         """``crowding_turns`` returns the turns of the reminders for whose end other due reminders wait."""
         self._context = context
         self._crowding_turns = crowding_turns
-        self._waits: dict[Activation, dict[_Wait, None]] = {}
-        self._awaited: dict[int, tuple[Activation, float]] = {}
+        self._waits: dict[_Awaited, dict[_Wait, None]] = {}
+        self._awaited: dict[int, tuple[_Awaited, float]] = {}
         """The turns for which calls waited when this round began, each with its key and the time of its first round."""
         self._passed: set[tuple[int, int]] = set()
         """The probes of this round: their first turn, and the turn that has passed them on."""
@@ -112,7 +131,7 @@ class DeadlockDetector:
         self.names_keys = False
         """Whether probes may show keys to any node, which an access file forbids."""
 
-    async def wait(self, key: Activation, held: tuple[int, ...], wait_for_key: Callable[[], Awaitable[T]]) -> T:
+    async def wait(self, key: _Awaited, held: tuple[int, ...], wait_for_key: Callable[[], Awaitable[T]]) -> T:
         """Await ``wait_for_key``, which cannot end before the current turn of ``key``, whichever that is.
 
         Raises:
@@ -199,7 +218,7 @@ class DeadlockDetector:
                 _log.warning(text, key.owned.service, key.key, count, extra={"event": "turn.deadlock"})
 
 
-def _end_cycle(wait: _Wait, key: Activation, path: Path) -> None:
+def _end_cycle(wait: _Wait, key: _Awaited, path: Path) -> None:
     # The error may reach any caller, so only the log has the keys.
     services = ", ".join(sorted({service for service, _ in path}))
     if wait.refuse(f"deadlock: keys of {services} wait for each other"):
