@@ -48,8 +48,8 @@ PlacedKey: TypeAlias = "tuple[StateKey, int, int]"
 class RestNote(NamedTuple):
     """The fields that a lease needs besides its copy to continue under the same fence: see `LeaseTable.rest`."""
 
-    epoch: int
-    """`LeaseTable.epoch` when the rest began."""
+    disruptions: int
+    """How often `LeaseTable.end_rests` had been called when the rest began."""
     base: int
     ids: int
     answers_at: float | None

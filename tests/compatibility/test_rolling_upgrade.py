@@ -67,11 +67,12 @@ async def start(
     example: str = "",
     program: Path = COUNTER,
     storage: Path | None = None,
+    options: tuple[str, ...] = (),
 ) -> Running:
     """Run a node with the code in ``version``, and wait until it serves: an example of its own, or ``program``."""
     if example or (version != ROOT and (version / "examples").exists()):
         program = version / f"examples/{example or 'counter'}.py"
-    arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join)
+    arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join, *options)
     arguments += () if storage is None else ("--storage", str(storage))
     environ = {**environment(), "PYTHONPATH": str(version)}
     node = await stack.enter_async_context(started("run", f"{program}:app", *arguments, environ=environ, cwd=version))

@@ -49,7 +49,6 @@ class RolloutBackend(DurableBackend):
         memory: ReplicatedBackend,
         rollout: Rollout,
         due_keys: DueKeys,
-        on_growth: Callable[[], None],
         salt: int,
     ) -> None:
         """``memory`` is the backend of keys in memory. The other arguments are those of `DurableBackend`."""
@@ -60,7 +59,6 @@ class RolloutBackend(DurableBackend):
             states=states,
             ask_to_close=memory.acquirer.ask_to_close,
             due_keys=due_keys,
-            on_growth=on_growth,
             salt=salt,
         )
         self._memory = memory

@@ -1,4 +1,4 @@
-"""Open keys that serve calls: the first call of a key opens it, and an idle key is closed.
+"""Open keys that serve calls: the first call of a key opens it, and `IdleKeys` closes it.
 
 No task waits on behalf of an open key. A closed key costs the memory of its copy.
 """
@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections import OrderedDict
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -21,10 +20,11 @@ from swimring.ownership.open_key.state_holders import Holder, HoldingReply
 from swimring.ownership.open_key.turns import NO_TURN, TurnWatch
 from swimring.rpc import hold_turns, refuse_unless_owner
 from swimring.service import REMINDER_COMMAND, UNDECLARED, Reply
-from swimring.state import delays_expiry, next_reminder, to_state_key
+from swimring.state import delays_expiry, to_state_key
 
 from .confirmed_calls import DeletedMeanwhile, run_confirmed
 from .deadlocks import DeadlockDetector, first_turn
+from .idle_keys import IdleKeys
 from .once_calls import ReminderChange, run_once
 from .repeated_calls import OnceCall
 from .row_reads import NEEDS_LEASE, RowReserved, read_row
@@ -54,8 +54,6 @@ MAX_CALLS: Final = 16_384
 WARM: Final = 30.0
 """Seconds since its last call for which a key counts as in use, so that its next owner opens it early."""
 
-_BATCH: Final = 256
-"""Keys that are closed without a checkpoint."""
 _MARGIN: Final = 0.001
 """Seconds by which a timer is late on purpose, so that it is not early by another clock."""
 _MOVING: Final = State.MOVING
@@ -157,6 +155,7 @@ class Activations(KeyTable):
         states: dict[str, KeyedStates],
         crowding_keys: Callable[[], Iterable[StateKey]],
         rng: random.Random,
+        memory: int,
     ) -> None:
         self.me, self.context, self.leases = context.me, context, leases
         self.turn_watch = TurnWatch(context.nursery)
@@ -169,10 +168,7 @@ class Activations(KeyTable):
         self._warm_up = WarmUpHints(context)
         self._activations: dict[StateKey, Activation] = {}
         self.turn_ages: Final = TurnAges(self._activations.values(), context.now)
-        self._idle: dict[OwnedKeys[Any], OrderedDict[StateKey, Activation]] = {}
-        self._spared: dict[OwnedKeys[Any], OrderedDict[StateKey, Activation]] = {}
-        """The keys that stay open beyond their idle time for their reminders. Only a lack of memory closes them."""
-        self._first_idle = trio.Event()
+        self.idle: Final = IdleKeys(context, leases, memory=memory)
         self._used: dict[OwnedKeys[Any], UsedKeys] = {}
 
     def __len__(self) -> int:
@@ -343,9 +339,10 @@ class Activations(KeyTable):
         if activation is not None and owned.limits.forget_after != math.inf and self._has_ended(activation):
             activation.finish()
         if activation is None or (activation.has_lease and activation.lease.is_closed):
-            if activation is not None:
-                self._unmark_idle(activation)
+            if state_key in self._activations:
+                self.idle.remove(self._activations[state_key])
             activation = self._activations[state_key] = Activation(self, self._backend_of(owned), owned, key, state_key)
+            self.idle.add(activation)
             self.context.nursery.start_soon(self._open, activation, released_by)
         elif activation.opening is None and not activation.log.has_state:
             activation.opening = Opening()  # the key was opened ahead of its first call, or deleted
@@ -359,7 +356,8 @@ class Activations(KeyTable):
             if lease is None:
                 assert activation.opening is not None
                 options, is_for_reads = activation.owned.options, activation.opening.is_for_reads
-                lease = await self.leases.wait_open_while_owner(
+                lease = self.leases.resume(activation.state_key, options, activation.backend)
+                lease = lease or await self.leases.wait_open_while_owner(
                     activation.state_key,
                     options,
                     activation.backend,
@@ -398,7 +396,7 @@ class Activations(KeyTable):
             del self._activations[activation.state_key]
             if activation.owned in self._used:
                 self._used[activation.owned].begun.pop(activation.state_key, None)
-            self._unmark_idle(activation)
+            self.idle.remove(activation)
         self._record_use(activation)
         activation.backend.forget_calls(activation.state_key)
 
@@ -504,71 +502,8 @@ class Activations(KeyTable):
                 self._end_use(activation)
         self._mark_idle(activation)
 
-    def _unmark_idle(self, activation: Activation) -> None:
-        for table in (self._idle, self._spared):
-            if activation.owned in table:
-                table[activation.owned].pop(activation.state_key, None)
-
     def _mark_idle(self, activation: Activation) -> None:
-        """Put a key without calls at the end of those with the same options, which are closed in this order."""
-        state_key = activation.state_key
-        if activation.callers or not activation.has_lease or self._activations.get(state_key) is not activation:
+        if activation.callers or not activation.has_lease:
             return
-        activation.idle_since = self.context.now()
-        idle = self._idle.get(activation.owned)
-        if not idle:
-            idle = self._idle.setdefault(activation.owned, OrderedDict())
-            self._first_idle.set()
-        idle[state_key] = activation
-        idle.move_to_end(state_key)
-
-    async def close_idle(self) -> None:
-        """Close keys that were not called for their idle time, until cancelled."""
-        while True:
-            self._first_idle = trio.Event()
-            with trio.CancelScope() as scope:
-                due = (self._close_time(idle) for idle in self._idle.values() if idle)
-                scope.deadline = min(due, default=scope.deadline)
-                await self._first_idle.wait()
-            for idle in list(self._idle.values()):
-                await self._close_due(idle)
-
-    async def _close_due(self, idle: OrderedDict[StateKey, Activation]) -> None:
-        for count in itertools.count():
-            if count % _BATCH == 0:
-                await trio.lowlevel.checkpoint()
-                await self.leases.wait_all_confirmed()
-            if not idle or self._close_time(idle) > trio.current_time():
-                return
-            first = next(iter(idle.values()))
-            if self._stays_open(first):
-                del idle[first.state_key]  # the end of its next call or reminder marks it again
-                self._spared.setdefault(first.owned, OrderedDict())[first.state_key] = first
-            else:
-                _close_first(idle)
-
-    def _stays_open(self, activation: Activation) -> bool:
-        """Return whether an idle key has a parked reminder, or a due one that would lose its place in the queue."""
-        # A reminder that a cancelled write has left pending is in no queue. Only the closing of its key stores it.
-        first = None if activation.log.copy is None else next_reminder(activation.log.copy.reminders)
-        if first is not None and first.due <= self.context.boot_time() and activation.owned.options.durable:
-            return True
-        return any(one.keeps_key_open for one in activation.log.reminders)
-
-    def close_longest_idle(self, declared: Iterable[OwnedKeys[Any]]) -> bool:
-        """Close the key of these declarations that was idle longest; return False if none is idle."""
-        orders = [idle for owned in declared for table in (self._idle, self._spared) if (idle := table.get(owned))]
-        if orders:
-            _close_first(min(orders, key=lambda idle: next(iter(idle.values())).idle_since))
-        return bool(orders)
-
-    def _close_time(self, idle: OrderedDict[StateKey, Activation]) -> float:
-        activation = next(iter(idle.values()))
-        return activation.idle_since + min(activation.owned.idle, activation.owned.limits.forget_after)
-
-
-def _close_first(idle: OrderedDict[StateKey, Activation]) -> None:
-    _state_key, activation = idle.popitem(last=False)
-    # A key stays in this order during its calls, which saves two steps for each. Their end marks it again.
-    if activation.is_open and not (activation.callers or activation.streams):
-        activation.finish()
+        if self._activations.get(activation.state_key) is activation:
+            self.idle.mark(activation)

@@ -159,6 +159,13 @@ class StateBackend(ABC):
     def hand_off(self, lease: Lease, content: Content) -> None:
         """Pass changes without a checkpoint on to the next owner, before the lease ends; raises as `commit`."""
 
+    def rest(self, lease: Lease, disruptions: int) -> None:  # noqa: B027
+        """Note what `resume` needs of a lease that is about to end, if that is possible: see `LeaseTable.rest`."""
+
+    def resume(self, state_key: StateKey, options: StateOptions, disruptions: int) -> Lease | None:  # noqa: ARG002
+        """Return a lease that continues one which began to `rest` at this number of ``disruptions``, if any."""
+        return None
+
     @abstractmethod
     def close(self, lease: Lease) -> bool:
         """Forget a lease that has ended, or whose claim was given up.
@@ -198,7 +205,7 @@ class StateBackend(ABC):
 
 
 class Lease:
-    """The right of this node to serve one key. Only `LeaseTable` and its `StateBackend` change it.
+    """The right of this node to serve one key. Only `LeaseTable` and its `StateBackend` change its state.
 
     A node may have 100,000 open keys, and every object of them costs time in each garbage collection. So the parts that
     only a claim or a waiting task needs exist only meanwhile.
@@ -206,7 +213,9 @@ class Lease:
 
     __slots__ = (
         "_closed",
+        "answers_at",
         "backend",
+        "base",
         "before_restart",
         "claim_scope",
         "deadline",
@@ -216,12 +225,14 @@ class Lease:
         "fence",
         "holder",
         "idle_before",
+        "ids",
         "is_admitted",
         "is_closed",
         "is_for_reads",
         "is_reclaim",
         "is_release_due",
         "is_restarted",
+        "is_resting",
         "is_write",
         "last_begun",
         "last_write",
@@ -268,7 +279,15 @@ class Lease:
         self.is_write = True
         """Whether the commit in flight counts as a write: see `Pending.ANSWERS`."""
         self.restored: StateCopy | None = None
-        """The copy that the claim found."""
+        """The copy that the claim found, or with which the key has rested."""
+        self.base = 0
+        """The sequence of the copy that the claim of this fence found."""
+        self.ids = 0
+        """The number of ids that `KeptState.new_id` has made under this fence."""
+        self.answers_at: float | None = None
+        """When `KeyAnswers` last encoded or first read the answers under this fence. Their ages count from then."""
+        self.is_resting = False
+        """Whether the lease ends with a note, by which the next one may have the same fence."""
         self.idle_before = 0.0
         """Seconds between the last save of a durable key and its opening, by the clock of the database."""
         self.records: OpenRecords | None = None

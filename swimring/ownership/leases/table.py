@@ -69,7 +69,9 @@ class LeaseTable:
         self._context = context
         self._pause_detector = PauseDetector(patience=patience, now=context.boot_time())
         self._is_recovering = False
-        self._is_stopped = False
+        self.is_stopped = False
+        """Whether `stop` was called: no task can be started any more."""
+        self._disruptions = 0
         self._unconfirmed = trio.lowlevel.ParkingLot()  # tasks that wait for a lease to be confirmed or closed
         self._leases = context.leases
         self._reserved: dict[StateKey, trio.Event] = {}
@@ -214,6 +216,35 @@ class LeaseTable:
         if self._pause_detector.count == pauses and lease.backend.open(lease, claimed):
             lease.apply(LeaseEvent.ACQUIRED)
 
+    # -------------------------------------------------------------------------------------------------------- resting
+
+    def rest(self, lease: Lease) -> None:
+        """End a lease under which nothing runs, so that `resume` can continue under its fence.
+
+        A claim would let one silent neighbour block a key that was closed only to save memory. A new fence without a
+        claim could overtake the promise to another owner. The old fence is safe as long as an open lease would have
+        kept it unquestioned: so each event at which open leases are examined calls `end_rests`.
+        """
+        if self.holds(lease) and lease.state is State.OPEN and self._context.is_owner(lease.state_key):
+            lease.backend.rest(lease, self._disruptions)
+        self.finish(lease)
+
+    def resume(self, state_key: StateKey, options: StateOptions, backend: StateBackend) -> Lease | None:
+        """Return an open lease for a key that rests here; None if the key needs a claim."""
+        self._check_pause()
+        if self.is_closed or state_key in self._leases or state_key in self._reserved:
+            return None
+        lease = backend.resume(state_key, options, self._disruptions)
+        if lease is not None:
+            self._leases[state_key] = lease
+            lease.apply(LeaseEvent.ASSIGNED)
+            lease.apply(LeaseEvent.ACQUIRED)
+        return lease
+
+    def end_rests(self) -> None:
+        """Let all resting keys be claimed anew: another node may have opened them, or may be about to."""
+        self._disruptions += 1
+
     # --------------------------------------------------------------------------------------------------------- ending
 
     async def follow(self, snapshot: RingSnapshot) -> None:
@@ -331,12 +362,13 @@ class LeaseTable:
         """Make open leases unconfirmed if this process has just paused. Call it before relying on a lease."""
         if not self._pause_detector.check(self._context.boot_time()):
             return
+        self.end_rests()
         for lease in self:
             if lease.state is State.OPEN:
                 lease.apply(LeaseEvent.PAUSED)
             elif lease.state is State.MOVING:  # its next owner was claiming already, and may have stopped waiting
                 self.end(lease, LeaseEvent.FROZEN)
-        if self._is_stopped:
+        if self.is_stopped:
             self._end_unconfirmed()
         elif not self._is_recovering:  # a recovery that runs sees the new count of pauses, and begins again
             self._is_recovering = True
@@ -347,7 +379,7 @@ class LeaseTable:
 
         Blocks of `Node.own` can outlive their node.
         """
-        self._is_stopped = True
+        self.is_stopped = True
         self._end_unconfirmed()
 
     def _end_unconfirmed(self) -> None:

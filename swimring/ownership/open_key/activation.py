@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import logging
 import math
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Coroutine
 from contextlib import asynccontextmanager, suppress
@@ -42,7 +43,7 @@ from swimring.errors import ConfigError, DeadlineExceeded, InvalidRequest, Overl
 from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turns_of
 from swimring.service import REMINDER_COMMAND, Reply
-from swimring.state import Pending, replace_reminder
+from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
 from .change_feed import Changes
 from .kept_state import KeptState
@@ -134,8 +135,8 @@ class Activation:
 
     __slots__ = (
         "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "_waiting_for_pipelined",
-        "backend", "callers", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log",
-        "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
+        "backend", "callers", "counted_size", "failure", "followers", "has_lease", "idle_since", "kept", "key",
+        "lease", "log", "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
 
     lease: Lease
@@ -156,6 +157,8 @@ class Activation:
         self.owned_in: int | None = None
         """The sequence of the rings in which this node was last found to be the owner."""
         self.callers = self.streams = 0
+        self.counted_size = 0
+        """The encoded size with which `IdleKeys` has counted the state."""
         self.idle_since = self.used_at = 0.0
         """When the last call ended, by the event loop and by the boot clock. Only keys with limits need the latter."""
         self._turns: Turns | None = None
@@ -806,6 +809,10 @@ class Activation:
 
         The lease ends even if the hand-off fails: the next owner is waiting, and goes on from the last commit.
         """
+        self._hand_off()
+        self._table.leases.finish(self.lease)
+
+    def _hand_off(self) -> None:
         try:
             self.kept.hand_off_changes()
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
@@ -815,4 +822,42 @@ class Activation:
                 repr(error),
                 extra={"event": "handoff.failed"},
             )
-        self._table.leases.finish(self.lease)
+
+    def rest(self) -> bool:
+        """Close an idle key in memory before its time; return False instead if its program could lose by that."""
+        kept = self.kept
+        log = self.log
+        if log.is_pending or log.starts or self._is_own_held():
+            return False
+        if not log.has_state or kept.is_missing:  # any caller can name such keys, and they have nothing to lose
+            self.finish()
+            return True
+        if kept.may_be_invalid or kept.is_held_elsewhere:
+            return False
+        if (state := kept.try_encoded()) != log.committed:
+            # Changes without a checkpoint count as a copy once they are stored, and must not crowd out new keys.
+            if not 0 < len(state) <= MAX_STATE_BYTES or not self._table.context.store.has_plenty(self.state_key, state):
+                return False
+            if self.owned.options.replicas:  # only a claim brings the state to the replicas before a call sees it
+                self.finish()
+                return True
+            self._hand_off()
+        elif not log.exists and self.owned._has_initial:  # noqa: SLF001 - no program needs it
+            return False  # a second call of ``initial`` could return another state, or be costly
+        self._table.leases.rest(self.lease)
+        return True
+
+    def _is_own_held(self) -> bool:
+        """Return whether the program has kept `own` beyond its calls, as `Locks` does for its timers."""
+        if self._own is not None:
+            own = weakref.ref(self._own)
+            self._own = None
+            self._own = own()
+        return self._own is not None
+
+    def dissolve(self) -> None:
+        """Break the reference cycles of a closed key, so that its memory is free before the next full collection."""
+        if self.lease.is_closed:
+            self.lease.holder = None
+            self._own = None
+            self._reminding = None

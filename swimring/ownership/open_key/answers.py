@@ -32,8 +32,10 @@ class KeyAnswers:
         """The table as bytes; None if it has changed since it was encoded."""
         self._attempts: dict[tuple[bytes, int], trio.Event] | None = None
         """By id, the calls that run without a turn, each with its end."""
+        if lease.answers_at is None:  # else the key has rested, and its answers have aged meanwhile
+            lease.answers_at = now()
         # A key in memory may have lost answers together with its copies.
-        self.table: Final = CallAnswers.read(record, now=now(), is_complete=lease.options.durable)
+        self.table: Final = CallAnswers.read(record, now=lease.answers_at, is_complete=lease.options.durable)
         # Only a storage with a table of records has receipts. A node of release 0.3 drops them when it deletes the
         # key, so ``exist`` matters: a missing receipt would else be taken for a call that has not run.
         self.table.use_receipts(
@@ -78,7 +80,8 @@ class KeyAnswers:
     def encoded(self) -> bytes:
         """Return the answers for a commit."""
         if self._record is None:
-            self._record = self.table.to_bytes(now=self._now())
+            now = self._lease.answers_at = self._now()
+            self._record = self.table.to_bytes(now=now)
         return self._record
 
     # ------------------------------------------------------------------------- attempts that run in a key without turns

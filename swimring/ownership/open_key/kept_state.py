@@ -71,14 +71,15 @@ class KeptState(WorkingState):
     """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
 
     __slots__ = (
-        "_answers", "_has_waited", "_ids", "_is_committing", "_now", "_times_seen_saved", "_waiting_for_change",
+        "_answers", "_has_waited", "_is_committing", "_now", "_times_seen_saved", "_waiting_for_change",
         "_waiting_writes", "_watch", "change", "deletions", "epoch", "feed", "is_disturbed", "lease", "log",
     )  # fmt: skip
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
         """Begin with the copy that the claim of ``lease`` has found."""
         super().__init__(owned, key)
-        self.lease, self._now, self._ids = lease, now, 0
+        self.lease = lease
+        self._now = now
         self.log = WriteLog(lease, lease.restored, self._restore_found(), owned._is_start, owned.form.missing)  # noqa: SLF001
         if lease.records is not None:
             self.log.use_records(lease.records.log)
@@ -190,8 +191,8 @@ class KeptState(WorkingState):
     def new_id(self) -> bytes:
         """Return 16 bytes that no other call of this method returns, for any key on any node."""
         fence = self.lease.fence
-        self._ids += 1
-        text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {self._ids}"  # keys can share a fence
+        count = self.lease.ids = self.lease.ids + 1
+        text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {count}"  # keys can share a fence
         return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
 
     # ---------------------------------------------------------------------- calls that overlap: see `state_holders.py`

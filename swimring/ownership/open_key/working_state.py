@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from contextlib import suppress
+from enum import Enum
+from numbers import Number
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 from swimring._internal.value_class import value_class
@@ -18,6 +22,16 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _CONTAINERS: Final[frozenset[type]] = frozenset({list, tuple, dict, set})
+_IMMUTABLE: Final = (Number, str, bytes, Enum, type(None))
+"""The interpreter shares such objects, and no task can change one."""
+
+
+def _count_references(owner: Any) -> int:
+    return sys.getrefcount(owner._state)  # noqa: SLF001 - the same bytecode has to measure the base value
+
+
+_OWN_REFERENCES: Final = _count_references(SimpleNamespace(_state=[]))
+"""The count for an object that only its owner has. It depends on the interpreter."""
 
 
 def detached(result: T) -> T:
@@ -53,6 +67,13 @@ class WorkingState:
     def state_object(self) -> object:
         """The working state, even if its type refuses it."""
         return self._state
+
+    @property
+    def is_held_elsewhere(self) -> bool:
+        """Whether other code refers to a state that it could change, as a task does that goes on after its call."""
+        if isinstance(self._state, _IMMUTABLE) or (type(self._state) is tuple and not self._state):
+            return False
+        return _count_references(self) > _OWN_REFERENCES
 
     def get_state(self) -> Any:
         """Return the working state: see `KeyState.state`."""

@@ -9,8 +9,8 @@ from swimring.mux import error_kinds
 from swimring.ownership.durable import storage_client
 from swimring.ownership.durable.due_keys import DueKeys
 from swimring.ownership.key_calls import deadlocks
-from swimring.ownership.key_calls.activations import Activations
 from swimring.ownership.key_calls.deadlocks import DeadlockDetector
+from swimring.ownership.key_calls.idle_keys import IdleKeys
 from swimring.ownership.key_calls.reminder_runner import ReminderRunner
 from swimring.ownership.key_calls.repeated_calls import OnceCall
 from swimring.rpc import attempt_calls
@@ -62,7 +62,7 @@ BUGS = {
         parking.test_the_gauge_counts_a_parked_reminder_without_a_gap_after_a_restart,
     ),
     "idleness closes a parked key": (
-        (Activations._stays_open, "one.keeps_key_open", "False"),
+        (IdleKeys._stays_open, "one.keeps_key_open", "False"),
         parking.test_the_gauge_counts_a_parked_reminder_without_a_gap_after_a_restart,
     ),
     "parked reminders come back together": (

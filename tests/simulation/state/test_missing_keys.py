@@ -375,7 +375,7 @@ def test_openapi_has_the_error_under_404():
     assert [status for status in ("404", "409") if "NoSuchKey" in str(responses[status])] == ["404"]
 
 
-@pytest.mark.parametrize("options", [DURABLE])
+@BACKENDS
 async def test_a_scan_of_unknown_keys_over_http_leaves_nothing_and_stays_within_the_memory(
     cluster, options, in_a_sweep
 ):

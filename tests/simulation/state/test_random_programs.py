@@ -8,6 +8,7 @@ from swimring.ownership.key_calls.once_calls import Change, ReminderChange
 from swimring.ownership.open_key.kept_state import KeptState
 from swimring.ownership.open_key.reminders import KeyReminders
 from swimring.ownership.open_key.state_holders import Holder
+from swimring.ownership.replicated.backend import ReplicatedBackend
 from swimring.state import RecordLog, WriteLog
 from tests.support.random_programs import programs
 from tests.support.random_programs.execution import execute
@@ -54,6 +55,18 @@ def test_no_handler_changes_a_first_state_that_a_pending_deletion_will_drop():
         faults=(Fault(at=12.6113, kind="slow storage", node=0, seconds=12),),
     )
     assert not execute(program).anomalies
+
+
+def test_keys_in_memory_rest_and_resume(monkeypatch):
+    def count(*arguments):
+        leases.append(resume(*arguments))
+        return leases[-1]
+
+    leases = []
+    resume = ReplicatedBackend.resume
+    monkeypatch.setattr(ReplicatedBackend, "resume", count)
+    execute(next(one for one in first_programs() if not any(options.durable for options in one.services[1:])))
+    assert sum(lease is not None for lease in leases) > 10
 
 
 def test_that_minute_has_every_step_fault_and_option():

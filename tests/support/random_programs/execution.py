@@ -1,5 +1,6 @@
 """Runs a program in a simulated cluster, and lets the model judge the history of each key."""
 
+import gc
 import json
 import logging
 import math
@@ -32,6 +33,7 @@ def execute(program, allowed=ALL):
     logger = logging.getLogger("swimring")
     before = logger.handlers, logger.propagate
     logger.handlers, logger.propagate = [_InternalErrors(application)], False
+    gc.disable()  # garbage that holds a state keeps its key open, so the moment of a collection would change the run
     try:
         with tempfile.TemporaryDirectory() as folder:
             run_simulation(_Scenario(application, Path(folder)).run, seed=program.seed)
@@ -40,6 +42,7 @@ def execute(program, allowed=ALL):
     else:
         _judge(application)
     finally:
+        gc.enable()
         logger.handlers, logger.propagate = before
     return application
 
@@ -111,7 +114,8 @@ class _Scenario:
     def __init__(self, application, folder):
         self.application = application
         self.program = application.program
-        self.settings = {"team": {}, "outside": {}}
+        memory = {"state_memory": self.program.state_memory} if self.program.state_memory else {}
+        self.settings = {"team": {**memory}, "outside": {**memory}}
         if self.program.has_access_file:
             self._write_access_file(folder)
 
@@ -146,7 +150,7 @@ class _Scenario:
         program, cluster, workflows = self.program, self.cluster, self.application.workflows
         apps = [one.app for one in self.application.services.values()]
         if program.nodes == 1 and not program.has_access_file:  # one node takes a third of the time
-            [self.outside] = self.nodes = await cluster.start(1, workflows, *apps)
+            [self.outside] = self.nodes = await cluster.start(1, workflows, *apps, **self.settings["team"])
         else:
             [self.outside] = await cluster.start(1, workflows, **self.settings["outside"])
             self.nodes = await cluster.start(program.nodes, *apps, **self.settings["team"])

@@ -188,6 +188,12 @@ class Attempt:
         return self.held if self.job.handler.holds else self.own.state
 
     async def run(self):
+        try:
+            return await self._run_steps()
+        finally:
+            self.request = self.own = self.held = None  # or the key could not rest
+
+    async def _run_steps(self):
         application, job = self.application, self.job
         self._log(f"begins {job.handler.kind} {job.name} on {self.request.node.name} with {self.held.items}")
         running = application.running[self.request.node.name]

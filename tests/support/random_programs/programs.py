@@ -112,6 +112,8 @@ class Program(_Source):
     exports: bool = False
     """Whether all keys are exported, lost and imported before the last reads."""
     has_access_file: bool = False
+    state_memory: int | None = None
+    """Enough for all copies and a few open keys, so that keys are closed early and resume all the time."""
 
     @property
     def is_undisturbed(self):
@@ -139,6 +141,7 @@ def draw(seed):
         nodes=nodes,
         exports=rng.random() < 0.15,
         has_access_file=has_access_file,
+        state_memory=rng.choice([20, 24, 32]) * 1024,
     )
 
 

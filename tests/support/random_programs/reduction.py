@@ -6,7 +6,10 @@ from .execution import execute
 from .programs import INNER
 
 _LISTS = "faults", "calls", "steps"
-_OPTIONAL = "exports", "has_access_file", "forget_after", "idle", "loads", "via", "within", "holds", "is_cancelled"
+_OPTIONAL = (
+    "state_memory", "exports", "has_access_file", "forget_after", "idle", "loads", "via", "within", "holds",
+    "is_cancelled",
+)  # fmt: skip
 _SCHEDULES = 10
 """Seeds under which the calls of one key are tried alone. Without the other keys, each delay is drawn differently."""
 

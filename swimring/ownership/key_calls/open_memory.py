@@ -1,0 +1,135 @@
+"""An estimate of the memory that the open keys of a node take, and the choice of the keys that have to free some.
+
+A decoded state takes 1 to 30 times its encoded size, depending on its type. To measure each state would cost more than
+its call, so that ratio is sampled for each `own_keys`. The estimate only closes idle keys: it never refuses a call.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from contextlib import suppress
+from enum import Enum
+from types import FunctionType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from swimring.service import OwnedKeys
+    from swimring.state import ReplicaStore
+
+OPEN_KEY_BYTES: Final = 3_072
+"""The memory of an open key besides its state."""
+LEAST_SHARE: Final = 1 / 4
+"""The part of ``state_memory`` that open keys may take even if the copies have used it up."""
+_MAX_RATIO: Final = 64.0
+"""A state may refer to a large object that it shares with others."""
+_SAMPLE_EVERY: Final = 256
+_DECAY: Final = 7 / 8
+"""The weight that the earlier samples keep at each new one."""
+_MAX_VISITED: Final = 2_048
+_ITEMS_VISITED: Final = 31
+_NESTED_ITEMS_VISITED: Final = 4
+"""Few, or the first containers in a large one would use up all visits, and the others count nothing."""
+_SHARED: Final = (type, ModuleType, FunctionType, MethodType, Enum, bool, type(None))
+
+
+def decoded_size(state: object) -> float:
+    """Return about how many bytes an object and its parts take. Some items of a large container stand for all."""
+    size = 0.0
+    seen: set[int] = set()
+    pending = [(state, 1.0, _ITEMS_VISITED)]  # an object, how many it stands for, and how many of its items to visit
+    while pending and len(seen) < _MAX_VISITED:
+        one, weight, wanted = pending.pop()
+        if id(one) in seen or issubclass(type(one), _SHARED):
+            continue
+        seen.add(id(one))
+        with suppress(Exception):  # `__sizeof__` may be code of the application
+            size += weight * sys.getsizeof(one)
+        parts = some = gc.get_referents(one)
+        if len(parts) > _ITEMS_VISITED:
+            some = parts[:: len(parts) // wanted | 1]  # an odd step meets both the keys and the values of a dict
+            wanted = _NESTED_ITEMS_VISITED
+        pending += [(part, weight * len(parts) / len(some), wanted) for part in some]
+    return size
+
+
+class _Share:
+    """The open keys of one `own_keys`."""
+
+    def __init__(self, *, is_durable: bool) -> None:
+        # A durable key has its state encoded as it was opened, as it was committed, and for comparison. A key in
+        # memory has it once besides its copy, which the store counts.
+        self._encodings = 3 if is_durable else 1
+        self.keys = 0
+        self._encoded = 0
+        self._ratio = 1.0
+        self._changes = 0
+        self._sampled_encoded = 0.0
+        self._sampled_decoded = 0.0
+        self.size = 0
+
+    def sample(self, state: object, encoded: int) -> None:
+        """Measure the ratio now and then, and at once for a state that is larger than the earlier samples together."""
+        self._changes += 1
+        if self._changes % _SAMPLE_EVERY == 0 or encoded > self._sampled_encoded:
+            self._sampled_encoded = self._sampled_encoded * _DECAY + encoded
+            self._sampled_decoded = self._sampled_decoded * _DECAY + decoded_size(state)
+            self._ratio = min(self._sampled_decoded / self._sampled_encoded, _MAX_RATIO)
+
+    def add(self, keys: int, encoded: int) -> int:
+        """Count further keys and encoded bytes, or fewer; return the growth of `size`."""
+        self.keys += keys
+        self._encoded += encoded
+        before = self.size
+        self.size = self.keys * OPEN_KEY_BYTES + int(self._encoded * (self._encodings + self._ratio))
+        return self.size - before
+
+
+class OpenMemory:
+    """The memory of the open keys of one node, in memory and durable."""
+
+    def __init__(self, bound: int, store: ReplicaStore) -> None:
+        """Open keys share ``bound`` with the copies in ``store``."""
+        self._bound = bound
+        self._store = store
+        self._shares: dict[OwnedKeys[Any], _Share] = {}
+        self.size = 0
+
+    @property
+    def capacity(self) -> float:
+        """The bytes that open keys may take at this moment."""
+        return max(self._bound - self._store.size, self._bound * LEAST_SHARE)
+
+    @property
+    def durable_size(self) -> int:
+        """The part of `size` that durable keys take."""
+        return sum(share.size for owned, share in self._shares.items() if owned.options.durable)
+
+    def add_key(self, owned: OwnedKeys[Any]) -> None:
+        """Count a key that has no state yet."""
+        if owned not in self._shares:
+            self._shares[owned] = _Share(is_durable=owned.options.durable)
+        self.size += self._shares[owned].add(1, 0)
+
+    def resize(self, owned: OwnedKeys[Any], state: object, *, before: int, after: int) -> None:
+        """Count a change of the encoded size of a ``state``."""
+        share = self._shares[owned]
+        if after:
+            share.sample(state, after)
+        self.size += share.add(0, after - before)
+
+    def remove_key(self, owned: OwnedKeys[Any], encoded: int) -> None:
+        """Stop counting a key whose state was last counted with this encoded size."""
+        self.size += self._shares[owned].add(-1, -encoded)
+
+    def crowding(self) -> list[OwnedKeys[Any]]:
+        """Return the declarations that take more than an equal share of an exceeded capacity, the largest first.
+
+        So a million sessions never close the ten keys of another service.
+        """
+        capacity = self.capacity
+        if self.size <= capacity:
+            return []
+        sizes = {owned: share.size for owned, share in self._shares.items() if share.keys}
+        above = [owned for owned, size in sizes.items() if size > capacity / len(sizes)]
+        return sorted(above, key=sizes.__getitem__, reverse=True)
