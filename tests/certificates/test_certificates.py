@@ -207,6 +207,18 @@ async def test_a_node_warns_of_the_earliest_end_in_its_chain(tmp_path, caplog, a
     assert caplog.messages == [text.format(name) for name in expiring]
 
 
+@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize("has_intermediate", [False, True])
+@pytest.mark.parametrize(("signer", "keeps_key", "days"), [(0, False, 10), (1, False, 900), (0, True, 900)])
+def test_of_two_authorities_of_one_name_the_signer_counts(tmp_path, order, has_intermediate, signer, keeps_key, days):
+    old = sign("root", None, days=10, is_authority=True)
+    roots = [old, sign("root", None, days=900, is_authority=True, key=old[1] if keeps_key else None)]
+    between = [sign("team", roots[signer], days=500, is_authority=True)] * has_intermediate
+    own = sign("node", between[0] if between else roots[signer], days=100)
+    chain = Certificates(store(tmp_path, [own, *between], roots[::order]))._chain()
+    assert [(one.ends - one.begins) / 86_400 for one in chain] == [100, *[500] * has_intermediate, days]
+
+
 def test_files_that_could_not_be_used_are_tried_again_without_a_change_or_a_further_warning(tmp_path, caplog):
     authority = Authority(tmp_path)
     certificates = Certificates(authority.issue())

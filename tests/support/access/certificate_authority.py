@@ -47,9 +47,9 @@ class Authority:
         return TlsSettings(cert=cert, key=key, ca=settings.pop("ca", self.file), **settings)
 
 
-def sign(name, issuer, *, days, is_authority=False):
+def sign(name, issuer, *, days, is_authority=False, key=None):
     """Return a certificate and its key. ``issuer`` is such a pair, or None. trustme cannot date an authority."""
-    key = ec.generate_private_key(ec.SECP256R1())
+    key = key or ec.generate_private_key(ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name}")
     signer, signing_key = (subject, key) if issuer is None else (issuer[0].subject, issuer[1])
     begins = datetime.now(UTC) - timedelta(minutes=1)
@@ -57,6 +57,9 @@ def sign(name, issuer, *, days, is_authority=False):
         signer, subject, key.public_key(), x509.random_serial_number(), begins, begins + timedelta(days)
     )
     builder = builder.add_extension(x509.BasicConstraints(is_authority, None), critical=True)
+    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
+    signed_by = x509.AuthorityKeyIdentifier.from_issuer_public_key(signing_key.public_key())
+    builder = builder.add_extension(signed_by, critical=False)
     return builder.sign(signing_key, SHA256()), key
 
 
