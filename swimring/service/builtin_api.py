@@ -125,6 +125,7 @@ class NodeReport(TypedDict, total=False):
     blocked: int
     calling: int
     handling: int
+    handlers_in_flight: int
     hand_off: KeysLeft
     gauges: dict[str, dict[str, int | float]]
     suspicions: list[dict[str, Any]]

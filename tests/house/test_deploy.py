@@ -120,6 +120,13 @@ def test_pods_find_each_other_before_they_are_ready() -> None:
     assert labels == HEADLESS["spec"]["selector"] == BUDGET["spec"]["selector"]["matchLabels"]
 
 
+def test_the_pod_monitor_scrapes_the_admin_port_of_the_pods() -> None:
+    monitor = yaml.safe_load((DEPLOY / "pod-monitor.yaml").read_text())["spec"]
+    (endpoint,) = monitor["podMetricsEndpoints"]
+    assert monitor["selector"] == PODS["spec"]["selector"]
+    assert endpoint["port"] == CONTAINER["livenessProbe"]["httpGet"]["port"]
+
+
 def test_both_protocols_have_their_port() -> None:
     both = {("TCP", 7979), ("UDP", 7979)}
     assert {(port["protocol"], port["port"]) for port in HEADLESS["spec"]["ports"]} == both

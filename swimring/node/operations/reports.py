@@ -45,6 +45,7 @@ def describe_node(name: str, now: NodeStatistics, hand_off: HandOff, *, wall_ms:
         "blocked": now.calls.blocked,
         "calling": now.calls.calling,
         "handling": now.calls.handling,
+        "handlers_in_flight": now.calls._for_services,  # noqa: SLF001 - no program needs it
         "hand_off": {"total": hand_off.total, "left": hand_off.left},
         "gauges": {service: dict(gauges) for service, gauges in now.gauges.items()},
         "suspicions": _describe_suspicions(now.gossip.suspicions),

@@ -14,7 +14,7 @@ from swimring import CallError, NodeView, Reminder, Request, Service, open_node
 from swimring.client import connect
 from swimring.recipes import Step, WorkflowRun, Workflows
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.monitoring.prometheus import RULES, Prometheus
+from tests.support.monitoring.prometheus import POD_MONITOR, RULES, Prometheus
 
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool: apt install prometheus")
 
@@ -156,6 +156,31 @@ async def cancellations(prometheus, tasks):
             call.cancel_scope.cancel()
 
 
+@situation("2.5 % of the calls of replicated keys time out", "CallsFail HandlersTimeOut")
+async def diluted_time_outs(prometheus, tasks):
+    carts = Carts(replicas=2)
+    node, *_ = await prometheus.start(3, carts.app)
+    for _ in range(9):
+        await carts.call(node, "fill", keys=39)
+        with trio.move_on_after(1):
+            await carts.call(node, "hang")
+        await trio.sleep(MINUTE)
+
+
+@situation("one key gets 120 calls a second", "LoadUneven", rates=[120, 0, 0])
+@situation("one key gets 80 calls a second", rates=[80, 0, 0])
+@situation("a node gets 2.5 times the calls of the median", rates=[200, 80, 20])
+async def uneven_load(prometheus, tasks, *, rates):
+    prometheus.call_weight = 1200
+    nodes = await prometheus.start(3, Shop().app)
+    await prometheus.cluster.settled()
+    for node, rate in zip(nodes, rates, strict=True):
+        key = next(key for key in map(str, itertools.count()) if node.node.ring("shop").lookup(key) == node.name)
+        if rate:
+            tasks.start_soon(keep_buying, node.node, prometheus.call_weight / rate, [key])
+    await trio.sleep(22 * MINUTE)
+
+
 @situation("a health check fails", "ServiceWithdrawn")
 async def failing_check(prometheus, tasks):
     app = Shop().app
@@ -183,6 +208,15 @@ async def crash(prometheus, tasks, *, crashes, is_idle=True, minutes=12):
     for node in nodes[:crashes]:
         node.crash()
     await trio.sleep(minutes * MINUTE)
+
+
+@situation("one of two services is gone", "ServiceWithoutNodes")
+async def lost_service(prometheus, tasks):
+    await prometheus.start(1, Service("other"))
+    [node] = await prometheus.start(1, Shop().app)
+    await trio.sleep(1.5 * MINUTE)
+    node.crash()
+    await trio.sleep(4 * MINUTE)
 
 
 @situation("a roll")
@@ -293,6 +327,34 @@ async def stuck_hand_off(prometheus, tasks):
     await trio.sleep(22 * MINUTE)
 
 
+@situation("a drain would take too long", "HandOverTooLong", keys=90)
+@situation("a drain would just end in time", keys=80)
+async def many_keys(prometheus, tasks, *, keys):
+    carts = Carts()
+    [node] = await prometheus.start(1, carts.app, hand_over_within=0.01)
+    await carts.call(node, "fill", keys=keys)
+    await trio.sleep(17 * MINUTE)
+
+
+@situation("reminders take 20 minutes", "RemindersLate", keys=60)
+@situation("reminders of durable keys take 20 minutes", "RemindersLate", keys=60, durable=True)
+@situation("reminders take 12 minutes", keys=36)
+async def late_reminders(prometheus, tasks, *, keys, durable=False):
+    carts = Carts(durable=durable, reminders_at_once=1)
+
+    @carts.app.on("plan", once=True)
+    async def plan(request: Request) -> None:
+        await carts.keys.of(request).remind("expire", after=1)
+
+    @carts.keys.on_reminder("expire")
+    async def expire(request: Request, reminder: Reminder) -> None:
+        await trio.sleep(20)
+
+    [node] = await prometheus.start(1, carts.app)
+    await carts.call(node, "plan", keys=keys)
+    await trio.sleep(18 * MINUTE)
+
+
 @situation("the database is away", "StorageDoesNotAnswer")
 async def storage_away(prometheus, tasks):
     await prometheus.start(1, Carts(durable=True).app)
@@ -352,10 +414,10 @@ async def stuck_run(prometheus, tasks):
 # --------------------------------------------------------------------------------------------------------- the tests
 
 
-def scraped(name):
+def scraped(name, monitor=POD_MONITOR):
     async def main():
         async with open_sim_cluster(rules=()) as cluster, trio.open_nursery() as tasks:
-            prometheus = Prometheus(cluster)
+            prometheus = Prometheus(cluster, monitor)
             tasks.start_soon(prometheus.scrape)
             await SITUATIONS[name][0](prometheus, tasks)
             tasks.cancel_scope.cancel()
@@ -377,3 +439,10 @@ def test_each_alert_has_an_incident():
 def test_a_sum_over_all_instances_would_miss_the_canary(tmp_path):
     planted = RULES.replace("(job, instance, service)", "(job, service)")
     assert scraped("a bug in a canary of 1 %").fired(tmp_path, planted) == set()
+
+
+@pytest.mark.parametrize(("honors", "alerts"), [(False, set()), (True, {"ServiceWithoutNodes"})])
+def test_a_service_monitor_hides_a_lost_service_unless_it_honors_labels(tmp_path, honors, alerts):
+    spec = {"endpoints": [{"port": "admin", "honorLabels": honors}]}
+    monitor = POD_MONITOR | {"kind": "ServiceMonitor", "spec": spec}
+    assert scraped("one of two services is gone", monitor).fired(tmp_path) == alerts

@@ -7,19 +7,38 @@ from collections import defaultdict
 from pathlib import Path
 
 import trio
+import yaml
 
 from swimring.observe.metrics import Metrics
 
-RULES = (Path(__file__).parents[3] / "examples" / "deploy" / "alerts.yml").read_text()
+DEPLOY = Path(__file__).parents[3] / "examples" / "deploy"
+RULES = (DEPLOY / "alerts.yml").read_text()
+POD_MONITOR = yaml.safe_load((DEPLOY / "pod-monitor.yaml").read_text())
 _USED = "|".join(set(re.findall(r"\bswimring_\w+", RULES)))
 _SAMPLE = re.compile(rf"^({_USED})(?:\{{(.*)\}})? (\S+)$", re.MULTILINE)
+
+
+def stored_labels(monitor, pod, exported):
+    """Return the labels of a sample, when the Prometheus operator scrapes ``pod`` by this monitor."""
+    name = monitor["metadata"]["name"]
+    [endpoint] = monitor["spec"]["podMetricsEndpoints" if monitor["kind"] == "PodMonitor" else "endpoints"]
+    target = {"job": f"default/{name}", "instance": f"{pod}:8079", "namespace": "default", "pod": pod}
+    target |= {"container": "node", "endpoint": endpoint["port"]}
+    if monitor["kind"] == "ServiceMonitor":
+        target |= {"job": name, "service": name}
+    if endpoint.get("honorLabels"):
+        return target | exported
+    return {f"exported_{label}" if label in target else label: value for label, value in exported.items()} | target
 
 
 class Prometheus:
     """The samples of each minute, from the nodes that `start` has started."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, monitor=POD_MONITOR):
         self.cluster = cluster
+        self.call_weight = 1
+        """Each handled call counts as so many, since 100 calls a second for a quarter of an hour cost too much."""
+        self._monitor = monitor
         self._targets = {}
         self._series = defaultdict(dict)
         self._minute = 0
@@ -40,7 +59,10 @@ class Prometheus:
             for node in self.cluster.awake:
                 text = self._targets[node.name].text().decode() if node.name in self._targets else ""
                 for name, labels, value in _SAMPLE.findall(text):
-                    self._series[f'{name}{{job="shop",instance="{node.name}",{labels}}}'][self._minute] = float(value)
+                    stored = stored_labels(self._monitor, node.name, dict(re.findall(r'(\w+)="(.*?)"', labels)))
+                    selector = ",".join(f'{label}="{text}"' for label, text in stored.items())
+                    weight = self.call_weight if name == "swimring_requests_total" else 1
+                    self._series[f"{name}{{{selector}}}"][self._minute] = weight * float(value)
             self._minute += 1
             await trio.sleep(60)
 

@@ -75,6 +75,7 @@ class NodeReport(typing.TypedDict):
     blocked: typing.NotRequired[int]
     calling: typing.NotRequired[int]
     handling: typing.NotRequired[int]
+    handlers_in_flight: typing.NotRequired[int]
     hand_off: typing.NotRequired[KeysLeft]
     gauges: typing.NotRequired[dict[str, dict[str, int | float]]]
     suspicions: typing.NotRequired[list[dict[str, typing.Any]]]
