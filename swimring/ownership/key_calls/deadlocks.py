@@ -16,6 +16,7 @@ happens if another call of the cycle leaves while a probe travels.
 
 A turn that hangs without a cycle does harm, too: reminders that wait for it could take all of `reminders_at_once`. So
 the answer to its probe names the turns of reminders that keep others from running, and their calls are refused.
+Each refusal makes a reminder run again, so a key that is only slow must not count as hung: see `_patience`.
 """
 
 from __future__ import annotations
@@ -48,6 +49,9 @@ T = TypeVar("T")
 PROBE_INTERVAL: Final = 1.0
 HUNG_AFTER: Final = 10.0
 """Seconds that a call waits before it may be refused. A shorter time limit of the program ends a cycle by itself."""
+LEAST_PATIENCE: Final = 60.0
+MOST_PATIENCE: Final = 600.0
+"""The bounds of the seconds after which a turn counts as hung."""
 _TAG_SHIFT: Final = 46
 """The bits of a turn's number below the hash of its node's name."""
 _MOST_TARGETS: Final = 128
@@ -67,7 +71,7 @@ class Probe(NamedTuple):
     path: Path
     targets: list[int]
     is_hung: bool
-    """Whether it comes directly from ``first``, which has kept calls waiting for `HUNG_AFTER` seconds."""
+    """Whether it comes directly from ``first``, which counts as hung."""
 
 
 def first_turn(node: str, rng: random.Random) -> int:
@@ -125,6 +129,8 @@ class DeadlockDetector:
         self._waits: dict[_Awaited, dict[_Wait, None]] = {}
         self._awaited: dict[int, tuple[_Awaited, float]] = {}
         """The turns for which calls waited when this round began, each with its key and the time of its first round."""
+        self._longest: dict[Activation, float] = {}
+        """Seconds of the longest turn that each key has finished, for as long as calls wait for that key."""
         self._passed: set[tuple[int, int]] = set()
         """The probes of this round: their first turn, and the turn that has passed them on."""
         self._is_running = False
@@ -158,11 +164,19 @@ class DeadlockDetector:
             before = self._awaited
             current = {key.current_turn: key for key in self._waits if key.current_turn > NO_TURN}
             self._awaited = {turn: before.get(turn, (key, now)) for turn, key in current.items()}
+            for key, since in (before[turn] for turn in before if turn not in current):
+                self._longest[key] = max(now - since, self._longest.get(key, 0.0))
+            self._longest = {key: seconds for key, seconds in self._longest.items() if key in self._waits}
             self._passed.clear()
             self._pass_on((turn, [], turn) for turn in current if turn in before)
             await trio.sleep(PROBE_INTERVAL)
         self._awaited = {}
+        self._longest = {}
         self._is_running = False
+
+    def _patience(self, key: Activation) -> float:
+        """Return the seconds after which a turn of ``key`` counts as hung, and not as slow."""
+        return min(max(LEAST_PATIENCE, 2 * self._longest.get(key, 0.0)), MOST_PATIENCE)
 
     async def probe_turns(self, _request: Request, probes: list[Probe]) -> list[int]:
         """Pass probes on. Return the turns of reminders that wait for a hung turn, and keep others from running."""
@@ -189,7 +203,7 @@ class DeadlockDetector:
             for wait in waits:
                 if first in wait.held:
                     _end_cycle(wait, key, path)
-            is_hung = turn == first and trio.current_time() >= since + HUNG_AFTER
+            is_hung = turn == first and trio.current_time() >= since + self._patience(key)
             for tag, targets in _targets_by_tag(wait for wait in waits if first not in wait.held).items():
                 outgoing[tag] += [Probe(first, path, some, is_hung) for some in _split(targets, _MOST_TARGETS)]
         for name in self._context.rings.snapshot.members if outgoing else ():

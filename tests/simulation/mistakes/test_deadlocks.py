@@ -15,6 +15,7 @@ from swimring.recipes.workflows.run_state import Pending
 from swimring.service import builtin_api
 from swimring.testing import sometimes
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
+from tests.support.suite.planted_source import plant
 
 # ruff: noqa: F811 - the fixture
 
@@ -349,7 +350,7 @@ async def test_a_reminder_runs_behind_many_that_call_a_hung_key(cluster, nodes, 
         nursery.start_soon(hang)
         await together((node.call, bank.pay, f"k{number}", ["shop"]) for number in range(waiters))
         await node.call(bank.pay, "eve", ["fay"], after=after)
-        await trio.sleep(after + 90)
+        await trio.sleep(after + 140)
         assert ("eve", "only") in bank.credited
         await node.call(builtin_api.restart_key, None, "bank", b"shop")
     await trio.sleep(30)
@@ -357,11 +358,60 @@ async def test_a_reminder_runs_behind_many_that_call_a_hung_key(cluster, nodes, 
     assert bank.most_running == at_once * nodes
 
 
-@pytest.mark.parametrize(("calls", "takes", "reminders"), [(10, 4, 6), (1, 40, 4)], ids=["advances", "none waits"])
+@pytest.mark.parametrize(("calls", "takes", "reminders"), [(10, 4, 6), (1, 70, 4)], ids=["advances", "none waits"])
 async def test_reminders_wait_on_for_a_key_that_advances_or_while_no_other_waits(cluster, calls, takes, reminders):
     bank = Bank(reminders_at_once=4)
     node = await start(cluster, 1, bank.app)
     await together((node.call, bank.pay, f"k{number}", ["shop"]) for number in range(reminders))
-    await together([(node.call, bank.add, "shop", 0, takes)] * calls, within=45)
+    await together([(node.call, bank.add, "shop", 0, takes)] * calls, within=75)
     await trio.sleep(1)
     assert (len(bank.credited), bank.errors) == (reminders, [])
+
+
+async def count_repeated_reminders(cluster, turns):
+    """Let more reminders than may run at once call one key, whose turns take these seconds."""
+    app = Service("shop")
+    keys = app.own_keys(int, reminders_at_once=3)
+    durations = [*turns, *[0] * 6]
+    runs = []
+
+    @app.on("book")
+    async def book(request: Request) -> None:
+        await trio.sleep(durations.pop(0))
+
+    @app.on("order")
+    async def order(request: Request) -> None:
+        await keys.of(request).remind("finish", after=1)
+
+    @keys.on_reminder("finish")
+    async def finish(request: Request, reminder: Reminder) -> None:
+        runs.append(request.key)
+        await request.node.call(book, "ledger")
+
+    node = await start(cluster, 1, app)
+    await together([(node.call, order, f"k{number}") for number in range(len(durations))])
+    await trio.sleep(sum(turns) + 60)
+    assert not durations
+    return len(runs) - len(set(runs))
+
+
+@pytest.mark.parametrize(
+    ("turns", "is_hung"),
+    [
+        ([12] * 5, False),
+        ([55], False),
+        ([65], True),
+        ([50, 5, 95], False),
+        ([50, 105], True),
+        ([50, 95, 180, 350, 590], False),
+        ([50, 95, 180, 350, 610], True),
+    ],
+    ids=str,
+)
+async def test_a_turn_is_hung_after_twice_the_longest_one_within_bounds(cluster, turns, is_hung):
+    assert bool(await count_repeated_reminders(cluster, turns)) == is_hung
+
+
+async def test_reminders_run_again_if_the_longest_turn_is_forgotten(cluster, monkeypatch):
+    plant(monkeypatch, deadlocks.DeadlockDetector._run, "self._longest.get(key, 0.0)", "0.0")
+    assert await count_repeated_reminders(cluster, [50, 5, 95])
