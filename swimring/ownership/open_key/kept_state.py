@@ -244,11 +244,11 @@ class KeptState(WorkingState):
 
     def go_back_to(self, raw: bytes, memento: Memento | None = None) -> None:
         """Undo a change. With a ``memento``, or if nothing has changed, the objects stay for their holders."""
-        if self.epoch.ending is not None:  # the holder has put back its change of the deleted state
-            return
         if memento is not None:
             memento.put_back()
             self._state = memento.state
+        if self.epoch.ending is not None:  # a decoded object would bring the deleted state back
+            return
         is_alone = self.owned.one_at_a_time and not self.epoch.holders
         if is_alone or self.try_encoded() != raw:
             self._replace(raw)
