@@ -6,6 +6,7 @@ import pytest
 
 from swimring.ownership.key_calls.once_calls import Change, ReminderChange
 from swimring.ownership.open_key.kept_state import KeptState
+from swimring.ownership.open_key.memento import Memento
 from swimring.ownership.open_key.reminders import KeyReminders
 from swimring.ownership.open_key.state_holders import Holder
 from swimring.ownership.replicated.backend import ReplicatedBackend
@@ -13,6 +14,7 @@ from swimring.state import RecordLog, WriteLog
 from tests.support.random_programs import programs
 from tests.support.random_programs.execution import execute
 from tests.support.random_programs.programs import Call, Fault, Handler, Options, Program, Step, draw
+from tests.support.random_programs.races import draw_races, find_anomalies
 from tests.support.random_programs.reduction import describe, reduce
 from tests.support.suite.planted_source import plant
 
@@ -38,6 +40,20 @@ def test_a_random_program_keeps_the_guarantees(seed):
 @pytest.mark.parametrize("seed", A_MINUTE)
 def test_a_minute_of_further_programs_keeps_them(seed):
     check(seed)
+
+
+def check_races(seed):
+    if anomalies := find_anomalies(draw_races(seed)):
+        pytest.fail(f"{anomalies[0].kind}: {anomalies[0].text}", pytrace=False)
+
+
+def test_random_races_conserve_their_items(seed):
+    check_races(seed)
+
+
+@pytest.mark.parametrize("seed", A_MINUTE)
+def test_further_races_conserve_them(seed):
+    check_races(seed)
 
 
 def test_no_handler_changes_a_first_state_that_a_pending_deletion_will_drop():
@@ -80,7 +96,6 @@ def test_that_minute_has_every_step_fault_and_option():
 BUGS = {
     "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
     "a change of a deleted object is acknowledged": (Holder._compare, "self.fail(ending.reason)", "pass"),
-    "a handler that reads anew stays with the deleted state": (Holder._catch_up, "self.epoch = None", "pass"),
     "a removed reminder begins": (KeyReminders._attempt, "if self._current(begun) is None:", "if False:"),
     "the reminder of a deleted key is stored": (Holder._notice_losses, "self.fail(_DELETED)", "pass"),
     "a reminder that was set anew deletes its key": (ReminderChange._write, "not self._is_set()", "False"),
@@ -129,3 +144,17 @@ def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
     assert len(pasted.calls) <= 3
     assert "holds=True" in describe(small)
     assert not execute(pasted).anomalies
+
+
+RACE_BUGS = {
+    "no memento": (KeptState.go_back_to, "memento is not None", "False"),
+    "a memento of the root only": (Memento.__init__, "for one in found:", "for one in [state]:"),
+    "earlier deleted objects are not checked": (Holder.check, "in self._earlier:", "in ():"),
+    "an undo erases the checkpoint of a follower": (KeptState.wait_writable, "self.change.add_rider(holder)", "pass"),
+}
+
+
+@pytest.mark.parametrize("bug", RACE_BUGS)
+def test_a_planted_bug_is_found_within_100_seeds_of_races(bug, monkeypatch):
+    plant(monkeypatch, *RACE_BUGS[bug])
+    assert any(find_anomalies(draw_races(seed)) for seed in range(100))

@@ -31,12 +31,13 @@ class Allowance(Enum):
         "state.md",
         "The handler can go on using `own.state` afterwards, but only `own.checkpoint()` gives the key a stored state",
     )
-    SEES_DELETED_STATE = "state.md", "handlers that are running already still see the deleted state."
-    HOLDS_OLD_OBJECT = "state.md", "Without a turn, read `own.state` anew after each `await`, because an undo"
+    SEES_DELETED_STATE = "state.md", "Handlers that are running already can [read the deleted state]"
+    HOLDS_OLD_OBJECT = "state.md", "a state that another call has deleted is read-only"
     CHANGED_OLD_OBJECT = (
         "state.md",
-        "changes an object which swimring has replaced fails with `OwnershipLost`, or runs again if it has `once=True`",
+        "If you change the deleted one, your call fails with `OwnershipLost`, or runs again if it has `once=True`",
     )
+    FOLLOWER_WITHOUT_TURN = "state.md", "A follower's change outside `own.turn()` can be lost to an undo"
     REMINDER_OF_DELETED_KEY = "state.md", "A running reminder whose key another call deletes stores nothing more."
     REMINDER_DELETES_TOO_LATE = (
         "state.md",

@@ -75,6 +75,8 @@ class Key:
 
     The items and records of a deleted key are those that running handlers still see.
     """
+    deleter: str = ""
+    """The attempt that has deleted these items first. Only that one may change them, or bring them back."""
     may_be_listed: bool = False
     used: float = 0
 
@@ -120,7 +122,8 @@ def _apply(key, part):
                 key.records = _with(key.records, id_)
             case "delete", tick:
                 reminding = key.reminding if key.reminding == part.attempt else ""
-                key = Key(key.items, reminding=reminding, deletion=(part.attempt, tick), used=key.used)
+                deleter = key.deleter if key.deletion else part.attempt
+                key = Key(key.items, reminding=reminding, deletion=(part.attempt, tick), deleter=deleter, used=key.used)
             case "remind" | "forget", slot, *data:
                 key.reminders = _with(key.reminders, slot, *data)
                 key.deletion = None
@@ -162,6 +165,8 @@ class Model:
         if reason not in self.allowed or part.attempt_tick > tick:
             return
         if not part.is_transaction:
+            if part.attempt != key.deleter and not all(step[0] in {*READS, "delete"} for step in part.steps):
+                return
             without_records = replace(key, records=frozenset(), last_id=0)  # they end with each write of the deletion
             yield _apply(key, part)
             yield _apply(without_records, part)
