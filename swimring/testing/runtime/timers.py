@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from swimring._internal.await_frames import await_frames
 from swimring._internal.upkeep import OnSkip, Upkeep
 
 from .killed_tasks import is_killed
@@ -116,7 +117,7 @@ def sleeper_of(task: Any) -> Sleeper | None:
 
 def end_of_sleep(task: trio.lowlevel.Task) -> float | None:
     """Return when the sleep of ``task`` ends; None if it waits for something else, or forever."""
-    if any(frame.f_code in _SLEEPS for frame, _ in task.iter_await_frames()):
+    if any(frame.f_code in _SLEEPS for frame, _ in await_frames(task)):
         return next((due for due, _ in timers_of(task) if due < math.inf), None)
     return None
 

@@ -14,9 +14,9 @@ from swimring.recipes import Workflows
 from swimring.state import WriteLog
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.trips import Trip, Trips
+from tests.support.suite.explorations import explore
 from tests.support.suite.planted_source import plant
 from tests.support.values.written_contracts import check, contract_of, routes_on
-from tests.testing.test_exploration import explore
 
 DURABLE = {"durable": True}
 BACKENDS = pytest.mark.parametrize("options", [DURABLE, {"replicas": 1}], ids=["durable", "memory"])
