@@ -47,7 +47,7 @@ def programs_in(page: str) -> dict[str, str]:
         ("docs/index.md", "examples/likes.py"),
         ("docs/guide/services.md", "examples/hello.py"),
         ("docs/guide/durable.md", "examples/counter.py"),
-        ("docs/guide/testing.md", "examples/test_counter.py"),
+        ("docs/reference/testing.md", "examples/test_counter.py"),
     ],
 )
 def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, program: str) -> None:

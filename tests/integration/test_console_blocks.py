@@ -34,6 +34,8 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "tutorial").glob("*.md")), *sorted(ROOT.glob("docs/guide/*.md"))]
 COMMAND_LINE = ROOT / "docs" / "reference" / "command-line.md"
 """Only its introduction can be followed. The later blocks are examples that need a cluster of the reader's own."""
+TESTING = ROOT / "docs" / "reference" / "testing.md"
+"""All but its introduction can be followed."""
 INSTALLS = ("python3 -m venv ", "pip install ", ". .venv/bin/activate", ". ../.venv/bin/activate")
 """Commands that make or enter the environment in which this test runs already. CI runs README's `nox` lines."""
 
@@ -161,10 +163,11 @@ class Reader:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [*PAGES, COMMAND_LINE], ids=lambda page: page.stem)
+@pytest.mark.parametrize("page", [*PAGES, COMMAND_LINE, TESTING], ids=lambda page: page.stem)
 async def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=shutil.ignore_patterns(".*", "__pycache__"))
     text = page.read_text().partition("\n## ")[0] if page == COMMAND_LINE else page.read_text()
+    text = text.partition("\n## ")[2] if page == TESTING else text
     with trio.fail_after(2 * HANGS):
         async with AsyncExitStack() as stack:
             reader = Reader(tmp_path, stack)

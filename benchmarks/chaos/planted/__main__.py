@@ -6,6 +6,8 @@ bugs. The run fails if both miss more than two bugs.
 The second table has the reduction: eight more bugs are found from seed 0 on and reduced, and their reports are pasted.
 The run fails if a bug needs more than 200 seeds, three steps or a minute of reduction, or if the pasted lines give
 another result. In both parts, no mended program may fail.
+
+The third table, which ``--only verdicts`` prints alone, is that of `power.verdict_table`.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -14,15 +16,16 @@ from __future__ import annotations
 import argparse
 import re
 import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 from timeit import default_timer
 
-from tests.support.suite.pytest_process import ROOT, run_pytest
+from tests.support.suite.pytest_process import ENVIRONMENT, ROOT, run_pytest
 from tests.support.suite.reduction_reports import Report
 
-from .power import BUGS
+from .power import BUGS, verdict_table
 from .power.measure import measure
 
 SEEDS, MOST_STEPS = 200, 3
@@ -72,7 +75,7 @@ def try_bug(name: str, folder: Path, *, first_seed: int, mended_seeds: int) -> l
 def main() -> int:
     """Try the chosen bugs; return 1 if one misses a target."""
     parser = argparse.ArgumentParser(prog="nox -s chaos -- planted", description=__doc__)
-    names = [*BUGS, *PROGRAMS, "carts"]
+    names = [*BUGS, *PROGRAMS, "carts", "verdicts"]
     parser.add_argument("--only", choices=names, default=names, nargs="+", help="the bugs to try, by default all")
     parser.add_argument("--no-twins", action="store_true", help="leave out the mended programs of the first table")
     parser.add_argument("--first-seed", type=int, default=0, help="the seed at which the search begins")
@@ -81,12 +84,16 @@ def main() -> int:
     wrong = []
     if measured := [name for name in given.only if name in BUGS]:
         wrong += [f"WRONG: {text}" for text in measure(measured, with_twins=not given.no_twins)]
-    if reduced := [name for name in given.only if name not in BUGS]:
+    if reduced := [name for name in given.only if name in {*PROGRAMS, "carts"}]:
         print(f"{'bug':18} seeds steps seconds  left")
     for name in reduced:
         with tempfile.TemporaryDirectory(prefix="swimring-bug-") as folder:
             found = try_bug(name, Path(folder), first_seed=given.first_seed, mended_seeds=given.mended_seeds)
         wrong += [f"WRONG: {name}: {text}" for text in found]
+    if "verdicts" in given.only:
+        command = [sys.executable, "-m", verdict_table.__name__]
+        if subprocess.run(command, cwd=ROOT, env={**ENVIRONMENT, "PYTHONHASHSEED": "0"}, check=False).returncode:
+            wrong.append("WRONG: the table of verdicts")
     print(*wrong or ["all targets are met"], sep="\n")
     return 1 if wrong else 0
 

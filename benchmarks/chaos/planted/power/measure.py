@@ -13,7 +13,7 @@ from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, ROOT
 LIMIT = 20
 """Seconds of processor time for each search, with the start of Python and pytest."""
 MOST_MISSED = 2
-SEARCHES = {"exploration": ("test_plain", "--swimring-explore"), "sweep": ("test_chaos", "--swimring-no-shrink")}
+SEARCHES = {"exploration": ("test_plain", "--swimring-explore-strict"), "sweep": ("test_chaos", "--swimring-no-shrink")}
 
 
 def search(name, kind, *, mended):
