@@ -230,12 +230,14 @@ def test_a_malformed_secret_is_a_config_error(tmp_path: Path) -> None:
         check(secret=KEY, seal="maybe")
 
 
-def test_metadata_may_use_all_of_its_bytes() -> None:
+def test_metadata_may_use_all_of_its_bytes(caplog: pytest.LogCaptureFixture) -> None:
     most = METADATA_LIMIT - len(encode(Metadata(services=("kv",), tags={"a": "x" * 256}).to_wire())) + 256
     largest = {"a": "x" * most}
     small = check(tags={"a": "b"})
     assert small.metadata.serving_state.level == STATE_LEVEL
+    assert not caplog.records
     assert check(tags=largest).metadata.serving_state.level == 0
+    assert [record.event for record in caplog.records] == ["node.no_level"]
     kept = {"weight": None, "zone": None, "version": None, "details": Details.of({})}
     changed = changed_metadata(small.metadata, tags=largest, **kept)
     assert changed.serving_state.level == 0

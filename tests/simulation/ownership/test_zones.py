@@ -153,4 +153,4 @@ def test_only_a_node_with_a_zone_and_space_announces_that_it_follows_zones(caplo
     assert announced("a").to_wire()[8] is True
     with caplog.at_level(logging.WARNING):
         assert not announced("z" * 495).zoned
-    assert [record.event for record in caplog.records] == ["node.unzoned"]
+    assert [record.event for record in caplog.records] == ["node.no_level", "node.unzoned"]
