@@ -10,6 +10,7 @@ import trio
 from swimring.builtin import NAMESPACE
 from swimring.errors import CallError, ConfigError, NodeClosed, Unreachable
 from swimring.placement import GradualJoin
+from swimring.ring import ranges_of
 from swimring.service import builtin_api
 from swimring.swim import FULL_SHARE, Phase
 
@@ -98,13 +99,18 @@ class Operations:
         return False
 
     async def _wait_transfers_done(self) -> None:
-        """Wait until the members with state on the rings of this node have no transfers left."""
+        """Wait until the members with state from which this node has taken keys have no transfers left."""
         me = self._gossiper.me
         mine = set(me.metadata.services)
+        rings = {self._rebalancer.ring(service) for service in mine}
+        followers = {name for ring in rings for at, _ in ranges_of(ring, me.name) for name in ring.owners_at(at, 2)}
         async with trio.open_nursery() as nursery:
             for member in self._rebalancer.snapshot.members.values():
-                has_state = member.name != me.name and member.metadata.serving_state.stateful
-                if has_state and not mine.isdisjoint(member.metadata.services):
+                serving_state = member.metadata.serving_state
+                has_state = member.name != me.name and serving_state.stateful
+                # A member that gives up its keys at the same time is on no ring.
+                may_bring = member.name in followers or serving_state.phase != Phase.SERVING
+                if has_state and may_bring and not mine.isdisjoint(member.metadata.services):
                     nursery.start_soon(self._wait_transfers_of, member.name)
 
     async def _wait_transfers_of(self, name: str) -> None:
