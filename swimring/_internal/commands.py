@@ -82,6 +82,7 @@ COMMANDS: Final = {
     "superseded": Command("0.2", Right.OWN, Bound("keys", 1_000), merges_members=True),
     "fences": Command("0.2", Right.OWN, Bound("keys", 1_000), merges_members=True),
     "settled": Command("0.2", Right.RUNNERS, merges_members=True),
+    "all_settled": Command("0.7", Right.OWN),
     "forget": Command("0.2", Right.OWN, Bound("copies", 200), merges_members=True),
     "touched": Command("0.2", Right.OWN, Bound("uses", 1_024)),
     # Between the nodes whose keys call each other

@@ -363,6 +363,7 @@ class LeaseTable:
         if not self._pause_detector.check(self._context.boot_time()):
             return
         self.end_rests()
+        self._context.history.doubt(now=self._context.now())  # rings may have come and gone meanwhile
         for lease in self:
             if lease.state is State.OPEN:
                 lease.apply(LeaseEvent.PAUSED)

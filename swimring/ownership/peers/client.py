@@ -30,7 +30,7 @@ from swimring.errors import (
 )
 from swimring.ownership.fencing import CLOCK_SHIFT
 from swimring.rpc import OutgoingCall
-from swimring.swim import ANSWERS_LEVEL, Member, Status, may_hold_states
+from swimring.swim import ANSWERS_LEVEL, STATE_LEVEL, Member, Status, may_hold_states
 
 from .refused_members import RefusedMembers, is_refusal
 
@@ -51,6 +51,8 @@ R = TypeVar("R")
 _log = logging.getLogger("swimring.ownership")
 
 MAX_RECORDS: Final = 64
+AT_ONCE: Final = 64
+"""Members that `ask_each` asks at once. The handshakes with a thousand would stall this process."""
 _MAX_CACHED: Final = 4_096
 FIRST_PAUSE: Final = 0.02
 MAX_PAUSE: Final = 1.0
@@ -63,8 +65,20 @@ class _Members:
 
     offering: tuple[str, ...]
     overdue: tuple[str, ...]
-    without_last_writes: str | None
-    """The first that does not carry the versions of last writes."""
+    least_level: int
+
+
+async def ask_each(names: Collection[str], ask: Callable[[str], Awaitable[None]]) -> None:
+    """Ask all these members, `AT_ONCE` at a time."""
+    waiting = iter(sorted(names))
+
+    async def ask_next() -> None:
+        for name in waiting:
+            await ask(name)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(AT_ONCE, len(names))):
+            nursery.start_soon(ask_next)
 
 
 async def ask_any(names: Sequence[str], ask: Callable[[str], Awaitable[R]]) -> R:
@@ -201,7 +215,11 @@ class PeerClient:
 
     def have_last_writes(self, service: str) -> bool:
         """Return whether all members that offer ``service`` carry the versions of last writes, and tombstones."""
-        return self._members(service).without_last_writes is None
+        return self._members(service).least_level >= ANSWERS_LEVEL
+
+    def least_level(self, service: str) -> int:
+        """Return the lowest state level of the members that offer ``service``."""
+        return self._members(service).least_level
 
     def _members(self, service: str) -> _Members:
         sequence, found = self._members_cache
@@ -217,9 +235,7 @@ class PeerClient:
             found[service] = _Members(
                 offering=tuple(offering),
                 overdue=tuple(name for name, serving_state in offering.items() if serving_state.overdue),
-                without_last_writes=next(
-                    (name for name, serving_state in offering.items() if serving_state.level < ANSWERS_LEVEL), None
-                ),
+                least_level=min((serving_state.level for serving_state in offering.values()), default=STATE_LEVEL),
             )
         return found[service]
 
@@ -282,8 +298,8 @@ class PeerClient:
 
     def records(self, names: Iterable[str]) -> list[list[object]]:
         """Return the records of those members, dead ones included, in wire form."""
-        wanted = set(names)
-        return [_to_wire(member) for member in self._membership.members if member.name in wanted][:MAX_RECORDS]
+        found = map(self._membership.member, sorted(set(names)))
+        return [_to_wire(member) for member in found if member is not None][:MAX_RECORDS]
 
     def merge_records(self, records: Iterable[object]) -> set[str]:
         """Merge records from another node and return the names in them; malformed records are skipped."""

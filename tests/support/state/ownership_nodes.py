@@ -50,6 +50,9 @@ class Stubborn:
             known = {one.name for one in self.members}
             self.members += tuple(one for one in members if one.name not in known)
 
+    def member(self, name: str) -> Member | None:
+        return next((one for one in self.members if one.name == name), None)
+
     def gone_since(self, _name: str) -> float:
         return math.inf
 

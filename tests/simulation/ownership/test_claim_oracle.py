@@ -1,0 +1,62 @@
+"""No key opens without the newest copy, or beside another lease. `nox -s claims` runs the long sweep.
+
+tests/support/claims has the oracle, the scenarios and the planted bugs.
+"""
+
+import pytest
+
+from swimring.testing import InvariantBroken
+from tests.support.claims.drawn import draw, drawn
+from tests.support.claims.planted import BUGS
+from tests.support.claims.scenarios import SCENARIOS
+from tests.support.claims.stage import play
+
+pytestmark = pytest.mark.slow
+
+FIXED = [name for name in SCENARIOS if name != "drawn"]
+IN_EVERY_RUN = {"hold", "blind", "rezone", "stages", "deaf", "deaf_young", "merge"}
+WITH_UNNOTICED_FAULTS = {"split", "pause", "meet", "merge", "blind", "dozed", "deaf", "deaf_young", "stages"}
+"""Here an owner's view is out of date for a while, so that its search alone need not lead to every copy."""
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("name", FIXED)
+def test_no_claim_misses_a_copy_or_a_lease(name, seed, in_a_sweep):
+    if name not in IN_EVERY_RUN and not in_a_sweep:
+        pytest.skip("runs with --seeds 3 or more")
+    counts = play(SCENARIOS[name], seed)
+    assert counts["claimed"] >= 10
+    assert counts["unnamed"] == 0 or name in WITH_UNNOTICED_FAULTS
+
+
+def test_no_claim_misses_anything_under_drawn_events(seed):
+    print(draw(seed))  # noqa: T201 - pytest shows it after a failure
+    assert play(drawn, seed)["claimed"] >= 10
+
+
+@pytest.mark.parametrize(
+    ("bug", "name", "seed"),
+    [
+        ("held copies unannounced", "hold", 0),
+        ("partition ignored", "merge", 0),
+        ("table outlasts pause", "blind", 0),
+        ("round outlasts pause", "dozed", 0),
+        ("new zone ignored", "rezone", 0),
+        ("return ignored", "stages", 0),
+        ("zones ignored", "zoned", 0),
+        ("answers forget", "deaf", 0),
+        ("fence ignored", "deaf_young", 0),
+        ("settled at once", "cold", 0),
+        ("held copies unannounced", "drawn", 296),
+        ("table outlasts pause", "drawn", 260),
+        ("round outlasts pause", "drawn", 136),
+        ("new zone ignored", "drawn", 101),
+    ],
+)
+def test_the_oracle_finds_a_planted_bug(monkeypatch, bug, name, seed, in_a_sweep):
+    if name not in {"hold", "merge"} and not in_a_sweep:
+        pytest.skip("runs with --seeds 3 or more")
+    BUGS[bug](monkeypatch)
+    with pytest.raises((InvariantBroken, ExceptionGroup)) as raised:
+        play(SCENARIOS[name], seed)
+    assert raised.type is InvariantBroken or raised.group_contains(InvariantBroken)

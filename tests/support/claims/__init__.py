@@ -1,0 +1,1 @@
+"""The oracle that judges claims, and the scenarios in which it does."""
