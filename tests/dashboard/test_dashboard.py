@@ -225,9 +225,13 @@ async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> Non
             await browser.show(width=1400)
             await browser.go((await node.wait_said("can be watched at")).split()[-1])
             await swimring_json("call", "counter", "add", "--key", "k1", "--join", await node.wait_address())
-            await browser.until(f"return {cell.format('Keys a save')} === '1.0'")
+            await browser.until(f"return {cell.format('Keys per write')} === '1.0'")
             assert (await browser.run(f"return {cell.format('Database')}")).startswith("sqlite ")
             assert await browser.run(f"return {cell.format('Status')}") == "answers"
+            assert await browser.run(f"return {cell.format('Open durable keys')}") == "1"
+            assert await browser.run("return document.querySelector('#gauges td').textContent") == "1 open durable keys"
+            assert "0 B" not in await browser.run("return document.getElementById('held').textContent")
+            await browser.until("return document.getElementById('tile-rate-more').textContent === '0 in flight'")
             assert await browser.complaints() == []
 
 

@@ -126,7 +126,8 @@ async def test_top_shows_the_keys_with_state_and_the_memory_of_the_fullest_node(
             state = (await swimring_json("top", "--once", *via))["state"]["a"]
             assert (state["open"], state["copies"], state["memory"][0]["bound"]) == (1, 1, 2000)
             _, out, _ = await swimring("top", "--once", *via)
-            assert out.splitlines()[-1].split() == ["counter", "1", "copies"]
+            assert out.splitlines()[-2].split() == ["counter", "1", "copies"]
+            assert out.endswith("1 copies, 19% of the state memory of a\n")
             async with in_terminal("top", "--every", "0.05", *via) as top:
                 await top.wait_said("1 copies, 19% of the state memory of a")
                 await top.press("\x03")

@@ -26,7 +26,7 @@ from swimring.cli.common.output import (
     print_text,
 )
 from swimring.errors import CallError, ConfigError, NoSuchHandler
-from swimring.service import builtin_api
+from swimring.service import COPIES_GAUGE, builtin_api
 from swimring.swim import withdrawn_services
 
 from .member_diff import diff_members
@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 SORTS: Final = {"rate": "rate", "p99": "p99", "errors": "failed"}
 _PIPED_WIDTH: Final = 78
 _TOP: Final = ("handler", "calls/s", "p50", "p99", "failed", "cancelled", "retried", "nodes")
-_LOAD: Final = ("service", "calls", "were", "because of", "about", "by")
-_GAUGES: Final = ("service", "has on all nodes")
+_LOAD: Final = ("service", "calls", "action", "reason", "subject", "nodes")
+_GAUGES: Final = ("service", "gauges of all nodes")
 
 
 def ring(service: ServiceOption = None, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
@@ -124,6 +124,8 @@ def top(
                 if reports.gauges:
                     tables.append(TableView(_GAUGES, _gauge_rows(reports.gauges), ""))
                 update(tables, document)
+                if not as_json and not Console().is_terminal:  # there, tables have no titles
+                    print_text(escape_line(reports.title))
                 if once:
                     return
                 await anyio.sleep(every)
@@ -202,7 +204,13 @@ class _HandlerReports:
 def _describe_state(state: Mapping[str, Mapping[str, Any]]) -> str:
     """Return the number of keys with state, and the node with the least memory left for them."""
     counts = {what: sum(each[what] for each in state.values()) for what in ("open", "copies")}
-    text = f"keys: {counts['open']:,} open, {counts['copies']:,} copies"
+    storages = [each["storage"] for each in state.values() if each.get("storage")]
+    durable = sum(one["open_keys"] for one in storages)
+    text = f"keys: {counts['open']:,} open"
+    if durable:
+        text += f" ({durable:,} durable, in {sum(one['open_bytes'] for one in storages) / 1024:,.0f} KiB)"
+    if counts["copies"] or not durable:
+        text += f", {counts['copies']:,} copies"
     # A node of an earlier release does not report its memory.
     shares = {
         name: each["memory"][0]["size"] / each["memory"][0]["bound"] for name, each in state.items() if each["memory"]
@@ -251,10 +259,13 @@ def _describe_storage(storages: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def _gauge_rows(gauges: Mapping[str, Mapping[str, Mapping[str, float]]]) -> list[tuple[str, ...]]:
-    return [
-        (service, ", ".join(f"{sum(on.values()):,.15g} {name.replace('_', ' ')}" for name, on in values.items()))
-        for service, values in gauges.items()
-    ]
+    rows: list[tuple[str, ...]] = []
+    for service, values in gauges.items():
+        sums = {name: sum(on.values()) for name, on in values.items()}
+        if "open_durable_keys" in sums and sums.get(COPIES_GAUGE) == 0:
+            del sums[COPIES_GAUGE]  # it would suggest that the states are gone
+        rows.append((service, ", ".join(f"{total:,.15g} {name.replace('_', ' ')}" for name, total in sums.items())))
+    return rows
 
 
 def _top_rows(handlers: Sequence[dict[str, Any]]) -> list[tuple[str, ...]]:

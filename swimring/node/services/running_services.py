@@ -184,13 +184,16 @@ class RunningServices:
         return bool(calls)
 
     def read_gauges(self, node: NodeView) -> dict[str, dict[str, float]]:
-        """Return the numbers of each service: its copies of states if it has any, and its own gauges."""
+        """Return the numbers of each service: its copies of states and open durable keys if it has any, and its own gauges."""
         found = dict[str, dict[str, float]]()
+        open_durable = self._ownership.count_open_durable()
         for service in self._services:
-            copies = {COPIES_GAUGE: self._ownership.store.count_states(service.name)} if len(service.owned) else {}
+            keys = {COPIES_GAUGE: self._ownership.store.count_states(service.name)} if len(service.owned) else {}
+            if any(owned.options.durable for owned in service.owned):
+                keys["open_durable_keys"] = open_durable[service.name]
             context = copy_context()
             context.run(enter_service, self._resources, service.name)
-            found[service.name] = {**copies, **context.run(service.gauges.read, node)}
+            found[service.name] = {**keys, **context.run(service.gauges.read, node)}
         return found
 
     def report_schema(self, of: Mapping[str, Any]) -> str | None:

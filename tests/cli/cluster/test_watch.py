@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+from examples import counter
+from swimring.admin.http import gauges_of
 from swimring.cli.cluster.watch import _describe_state, _gauge_rows
 
 
@@ -28,3 +32,13 @@ def test_the_title_names_the_node_whose_reminders_are_late() -> None:
 def test_a_large_gauge_has_all_its_digits() -> None:
     gauges = {"shop": {"kept_bytes": {"a": 12_345_678_900, "b": 1}, "load": {"a": 0.1, "b": 0.2}}}
     assert _gauge_rows(gauges) == [("shop", "12,345,678,901 kept bytes, 0.3 load")]
+
+
+async def test_durable_keys_are_shown_as_open_keys_and_not_as_no_copies(cluster) -> None:
+    [one] = await cluster.start(1, counter.app)
+    for number in range(40):
+        await one.node.call(counter.add, f"k{number}")
+    report = one.node.report(["ownership"], {})
+    assert _gauge_rows(gauges_of([report])) == [("counter", "40 open durable keys")]
+    title = _describe_state({"a": report["ownership"] | {"open": 40}})
+    assert re.fullmatch(r"keys: 40 open \(40 durable, in [1-9]\d+ KiB\), 0% of the state memory of a", title)
