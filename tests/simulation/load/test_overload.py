@@ -67,6 +67,18 @@ def test_goodput_stays_near_the_capacity(seed, fields, key, limit, load, leaves)
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.parametrize(
+    ("capacity", "bound", "is_protected"), [(50, {}, True), (10, {}, False), (10, {"at_once": 1}, True)]
+)
+def test_a_slow_pool_of_one_connection_needs_at_once(seed, capacity, bound, is_protected):
+    async def scenario():
+        async with serving(Work(places=1, handler=bound)) as (_, _, caller):  # it checks that no handler begins late
+            offered = await offer(caller, {"wait": 1 / capacity, "pooled": True}, 3 * capacity)
+            assert (offered.goodput(capacity) > 0.85) == is_protected
+
+    run_simulation(scenario, seed=seed)
+
+
 def test_the_owner_bounds_the_queue_of_a_handler_for_calls_that_may_be_forwarded(seed, monkeypatch):
     async def scenario():
         async with serving(Work(places=4)) as (seen, _, caller):
