@@ -15,6 +15,10 @@ MONITORING: Final = "monitoring"
 """The other built-in namespace, for monitors. A service of this name replaces it."""
 MOST_REPORTED: Final = 100
 """The most calls, parked reminders or suspicions in one answer to ``statistics``."""
+TOP_KEYS: Final = 20
+"""The keys in each list of an answer to ``top_keys``."""
+BUSIEST_KEYS: Final = "swimring.busiest_keys"
+"""The part of a node's report from which that answer takes the rates. The admin port adds it."""
 
 
 class Right(enum.Enum):
@@ -99,6 +103,7 @@ COMMANDS: Final = {
     "plan_search": Command("0.4", Right.SEARCH),
     "find_states": Command("0.4", Right.SEARCH),
     "find_keys": Command("0.5", Right.SEARCH),
+    "top_keys": Command("0.7", Right.SEARCH),
     # The work of an operator on the keys of a service
     "read_state": Command("0.3", Right.OWN),
     "write_state": Command("0.3", Right.OWN, later_fields=(("staged", "0.4"),)),

@@ -256,6 +256,17 @@ class KeyPage(NamedTuple):
     """Why the page may be out of date."""
 
 
+class TopKeys(NamedTuple):
+    """The busiest and the largest keys of one service on one node."""
+
+    busiest: list[tuple[float, bytes]] | None
+    """Calls per second and key; None if the node counts no calls, because it has no admin port."""
+    largest: list[tuple[int, bytes]]
+    """Bytes of the encoded state, and key."""
+    is_durable: bool
+    """Whether the service has durable keys, of which only the open ones were measured."""
+
+
 class FoundKey(NamedTuple):
     """A key with its encoded state, which is empty if it was not asked for or cannot be read."""
 
@@ -283,6 +294,12 @@ async def collect_keys(
     request: Request, service: str, after: bytes, prefix: bytes, *, may_lag: bool = False, with_starts: bool = False
 ) -> KeyPage:
     """Return the next keys of a service."""
+    raise NotImplementedError
+
+
+@api.on("top_keys", idempotent=True)
+async def top_keys(request: Request, service: str) -> TopKeys:
+    """Return the busiest and the largest keys of a service on this node."""
     raise NotImplementedError
 
 

@@ -37,8 +37,9 @@ _PACKED_AT_ONCE: Final = 64
 _MAX_READS: Final = 4_096
 _LARGE: Final = 1_024
 """Bytes from which a state and its answers stay outside the packed form, or each read would duplicate them."""
-_PLACE: Final = struct.Struct(">QB")
-"""The position and the number of replicas. They follow the CBOR of the other fields, so that a scan decodes nothing."""
+_TRAILER: Final = struct.Struct(">QBH")
+"""The position, the number of replicas, and the size of the state or `_LARGE` if that is outside. They follow the CBOR
+of the other fields, so that a scan decodes nothing."""
 _IS_OBJECT: Final = b""
 
 PlacedKey: TypeAlias = "tuple[StateKey, int, int]"
@@ -114,7 +115,8 @@ class CopyTable:
             None if is_outside else copy.answers,
             note and list(note),
         ]
-        self._enter(copy.state_key, encode(fields) + _PLACE.pack(self.position(copy), copy.replicas))
+        size = _LARGE if is_outside else len(copy.state)
+        self._enter(copy.state_key, encode(fields) + _TRAILER.pack(self.position(copy), copy.replicas, size))
         self.objects.pop(copy.state_key, None)
         if is_outside:
             self._outside[copy.state_key] = copy.state, copy.answers, copy.reminders
@@ -150,11 +152,23 @@ class CopyTable:
                 state_key = name[1], key
                 entry = part.get(key)
                 if entry:
-                    position, replicas = _PLACE.unpack_from(entry, -_PLACE.size)
+                    position, replicas, _ = _TRAILER.unpack_from(entry, -_TRAILER.size)
                     yield state_key, position, replicas
                 elif entry is not None:
                     copy = self.objects[state_key]
                     yield state_key, self.position(copy), copy.replicas
+
+    def sizes(self, service: str) -> Iterator[tuple[int, bytes]]:
+        """Yield the bytes of each state of a service, with its key. The table may change meanwhile, as in `scan`."""
+        for number in range(PARTS):
+            part = self._parts.get((number, service), {})
+            for key in list(part):
+                entry = part.get(key)
+                if entry:
+                    _, _, size = _TRAILER.unpack_from(entry, -_TRAILER.size)
+                    yield size if size < _LARGE else len(self._outside[service, key][0]), key
+                elif entry is not None:
+                    yield len(self.objects[service, key].state), key
 
     def _enter(self, state_key: StateKey, entry: bytes) -> None:
         part = self._parts.setdefault(_part_of(state_key), {})
@@ -175,9 +189,9 @@ class CopyTable:
         entry = None if part is None else part.get(state_key[1])
         if not entry:
             return None
-        fields: list[Any] = decode(entry[: -_PLACE.size])
+        fields: list[Any] = decode(entry[: -_TRAILER.size])
         number, owner, sequence, written, flags, used_at, base, state, answers, note = fields
-        position, replicas = _PLACE.unpack_from(entry, -_PLACE.size)
+        position, replicas, _ = _TRAILER.unpack_from(entry, -_TRAILER.size)
         reminders: Reminders = ()
         if state is None:
             state, answers, reminders = self._outside[state_key]

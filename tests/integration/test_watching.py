@@ -118,17 +118,19 @@ async def test_top_shows_why_calls_are_refused(cluster: str) -> None:
 
 
 async def test_top_shows_the_keys_with_state_and_the_memory_of_the_fullest_node(cluster: str) -> None:
-    options = ("--cluster", cluster, "--name", "a", "--join", "127.0.0.1:1", "--state-memory", "2000")
+    options = ("--cluster", cluster, "--name", "a", "--join", "127.0.0.1:1", "--state-memory", "20000")
     with trio.fail_after(HANGS):
         async with running("tests.support.releases.memory_counter:app", *options) as a:
             via = ("--join", await a.wait_address())
             assert (await swimring("call", "counter", "add", "--key", "k1", *via))[0] == 0
             state = (await swimring_json("top", "--once", *via))["state"]["a"]
-            assert (state["open"], state["copies"], state["memory"][0]["bound"]) == (1, 1, 2000)
+            assert (state["open"], state["copies"], state["memory"][0]["bound"]) == (1, 1, 20000)
             _, out, _ = await swimring("top", "--once", *via)
             assert out.splitlines()[-2].split() == ["counter", "1", "copies"]
-            assert out.endswith("1 copies, 19% of the state memory of a\n")
+            assert out.endswith("1 copies, 2% of the state memory of a\n")
+            keys = await swimring_json("top", "--keys", *via)
+            assert [(row["key"], row["owner"]) for row in keys["busiest"] + keys["largest"]] == [("k1", "a")] * 2
             async with in_terminal("top", "--every", "0.05", *via) as top:
-                await top.wait_said("1 copies, 19% of the state memory of a")
+                await top.wait_said("1 copies, 2% of the state memory of a")
                 await top.press("\x03")
                 await top.wait_ended()

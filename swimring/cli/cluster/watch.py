@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import anyio
@@ -31,6 +32,7 @@ from swimring.swim import withdrawn_services
 
 from .member_diff import diff_members
 from .ring_chart import COLOURS, circle_strip, colour_strip, describe_ring, node_letters, share_rows
+from .top_keys import show_top_keys
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -97,6 +99,7 @@ def top(
     sort: Annotated[str, Parameter(help="Sort by rate, p99 or errors.")] = "rate",
     every: Annotated[Duration[float], Parameter(help="Time between two updates.")] = 2.0,
     once: Annotated[bool, Parameter(negative="", help="Print the table once.")] = False,
+    keys: Annotated[bool, Parameter(negative="", help="Print the busiest and the largest keys instead, once.")] = False,
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,
 ) -> None:
@@ -109,6 +112,9 @@ def top(
     if sort not in SORTS:
         raise ConfigError("sort", sort, f"use one of: {', '.join(SORTS)}")
     check_above_zero(every, setting="every")
+    if keys:
+        run_with_client(partial(show_top_keys, within=client.within, as_json=as_json), client, endless=True)
+        return
 
     async def show(mesh: Mesh) -> None:
         reports = _HandlerReports(mesh, client)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from swimring._internal.commands import BUSIEST_KEYS
 from swimring.builtin import NAMESPACE, describe
 from swimring.codec.unknown_fields import ExtendedDict, attach_unknown
 from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, Unreachable
@@ -63,6 +64,17 @@ def builtin_service(facts: Node, keys: Keys | None = None, operations: Node | No
                 access.refuse(f"{caller} may not read the part {part} of {NAMESPACE}/statistics")
         status = {"enforced": access.file.enforce, "unusable": access.is_unusable, "has_secret": keys is not None}
         return _to_answer(report | {"access": status}, parts)
+
+    @service.on("top_keys", idempotent=True)
+    async def top_keys(request: Request, service: str) -> builtin_api.TopKeys:
+        """Return the busiest and the largest keys of a service on this node."""
+        ownership = wiring_of(facts).drainer.ownership
+        running = facts.service(service)
+        return builtin_api.TopKeys(
+            busiest=facts.report([BUSIEST_KEYS], {"service": service}).get(BUSIEST_KEYS),
+            largest=[] if ownership is None else await ownership.largest_keys.scan(service),
+            is_durable=running is not None and any(owned.options.durable for owned in running.owned),
+        )
 
     _add_key_handlers(service, keys)
     _add_operations(service, facts, operations)

@@ -184,7 +184,7 @@ class RunningServices:
         return bool(calls)
 
     def read_gauges(self, node: NodeView) -> dict[str, dict[str, float]]:
-        """Return the numbers of each service: its copies of states and open durable keys if it has any, and its own gauges."""
+        """Return the numbers of each service: its copies of states, its open durable keys, and its own gauges."""
         found = dict[str, dict[str, float]]()
         open_durable = self._ownership.count_open_durable()
         for service in self._services:

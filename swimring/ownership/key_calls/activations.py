@@ -174,6 +174,10 @@ class Activations(KeyTable):
     def __len__(self) -> int:
         return len(self._activations)
 
+    def snapshot(self) -> list[Activation]:
+        """Return the keys that are open or are being opened."""
+        return list(self._activations.values())
+
     def _reminder_turns(self, state_keys: Iterable[StateKey]) -> list[int]:
         """Return the turns that reminders have in these keys."""
         found = map(self._activations.get, state_keys)

@@ -88,6 +88,11 @@ class WorkingState:
         """Replace the working state: see `KeyState.state`."""
         self._state = state
 
+    def encoded_size(self) -> int:
+        """Return the length of `encoded`. It raises the same, but no later call goes back to a checkpoint for that."""
+        state = self._state
+        return len(state.raw if type(state) is _Unreadable else self.owned.form.dump(state, self._unknown))
+
     def encoded(self) -> bytes:
         """Return the working state as bytes.
 

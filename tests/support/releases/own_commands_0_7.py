@@ -106,6 +106,14 @@ class KeyPage(typing.NamedTuple):
     warning: str | None = None
 
 
+class TopKeys(typing.NamedTuple):
+    """The busiest and the largest keys of one service on one node."""
+
+    busiest: list[tuple[float, bytes]] | None
+    largest: list[tuple[int, bytes]]
+    is_durable: bool
+
+
 class SearchPlan(typing.NamedTuple):
     """A range of the index ``name``."""
 
@@ -302,6 +310,12 @@ async def collect_keys(
     with_starts: bool = False,
 ) -> KeyPage:
     """Return the next keys of a service."""
+    raise NotImplementedError
+
+
+@api.on("top_keys", idempotent=True)
+async def top_keys(request: swimring.Request, service: str) -> TopKeys:
+    """Return the busiest and the largest keys of a service on this node."""
     raise NotImplementedError
 
 
