@@ -10,6 +10,7 @@ import trio
 
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.page_files import WAY, project_before
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import started, swimring
 from tests.support.web.web_shop import news, prices
@@ -110,3 +111,16 @@ async def test_the_page_of_a_new_project_counts_a_vote_that_outlasts_its_node(tm
                     await browser.until("return document.querySelector('output').textContent === arguments[0]", votes)
                     (tmp_path / "page.png").write_bytes(await browser.picture())
                     os.kill(node, signal.SIGKILL)
+
+
+async def test_the_page_of_the_guide_votes_over_a_websocket(tmp_path):
+    port = free_port()
+    command = "dev", "app:services", "--nodes", "1", "--http", str(port)
+    with trio.fail_after(HANGS):
+        project = await project_before(WAY[-2], tmp_path)
+        async with open_browser() as browser, started(*command, cwd=project) as dev:
+            await dev.wait_said(" serves at ")
+            await browser.go(f"http://127.0.0.1:{port}/booth")
+            await browser.until("return !document.querySelector('button').disabled")
+            await browser.run("document.querySelector('button').click()")
+            await browser.until("return document.querySelector('output').textContent === '1'")

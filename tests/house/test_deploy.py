@@ -187,7 +187,7 @@ def test_nginx_passes_on_to_an_admin_port_that_takes_its_name() -> None:
 
 
 def howto() -> str:
-    return (ROOT / "docs" / "howto" / "ship-it.md").read_text()
+    return (ROOT / "docs" / "howto" / "compose-kubernetes-systemd.md").read_text()
 
 
 def test_the_page_names_every_file() -> None:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import re
 import tomllib
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
+
+from tests.support.suite.page_files import WAY
 
 pytestmark = pytest.mark.quick
 
@@ -26,3 +29,11 @@ def test_the_table_of_extras_has_each_extra_with_its_packages() -> None:
     assert rows.keys() == extras.keys()
     for name in extras.keys() - {"examples", "test"}:
         assert set(rows[name].split(", ")) == {re.match(r"[\w-]+", one)[0] for one in extras[name]} - {"swimring"}
+
+
+def test_the_way_has_eight_short_pages_and_each_leads_to_the_next() -> None:
+    assert len(WAY) == 8
+    assert sum(len(page.read_text().split()) for page in WAY) <= 9_000
+    for page, following in pairwise(WAY):
+        link = re.search(r"\nNext: \[.*?\]\((.*?)\)", page.read_text())[1]
+        assert (page.parent / link).resolve() == following

@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import functools
 import re
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-import trio
 
 import swimring
-from examples.hello import app as hello
-from examples.hello import greet
 from tests.support.suite.pytest_process import run_pytest
 
 ROOT = Path(__file__).parents[2]
@@ -45,8 +39,6 @@ def programs_in(page: str) -> dict[str, str]:
     [
         ("README.md", "examples/likes.py"),
         ("docs/index.md", "examples/likes.py"),
-        ("docs/guide/services.md", "examples/hello.py"),
-        ("docs/guide/durable.md", "examples/counter.py"),
         ("docs/reference/testing.md", "examples/test_counter.py"),
     ],
 )
@@ -79,17 +71,6 @@ async def test_a_tap_is_a_like(cluster):
 """)
     status, output = run_pytest(tmp_path, "-W", "error")
     assert status == 0, output
-
-
-async def test_the_call_in_the_guide_is_answered() -> None:
-    page = (ROOT / "docs" / "guide" / "calls.md").read_text()
-    block = re.search(r"```python\n(async with swimring\.open_node.*?)```", page, re.DOTALL)
-    assert block is not None
-    # Join no other node that runs on this machine.
-    alone = functools.partial(swimring.open_node, name="alone", listen="127.0.0.1:0", join=["127.0.0.1:1"])
-    names = {"swimring": SimpleNamespace(open_node=alone), "trio": trio, "app": hello, "greet": greet}
-    exec(f"async def program():\n{textwrap.indent(block[1], '    ')}\n    return text", names)
-    assert await names["program"]() == "hello World! from alone"  # type: ignore[operator]
 
 
 def test_a_service_is_declared_without_loading_trio() -> None:

@@ -48,8 +48,8 @@ async def seen(request: fastapi.Request):
 """
 
 
-def file_of_guide(name):
-    return re.search(rf"```\w+\n(# {name}\n.*?)```", GUIDE.read_text(), re.DOTALL)[1]
+def file_of_guide(name, page=GUIDE):
+    return re.search(rf"```\w+\n(# {name}\n.*?)```", page.read_text(), re.DOTALL)[1]
 
 
 @asynccontextmanager
@@ -65,7 +65,8 @@ async def chat_behind_nginx(folder, cluster):
     options += "--web", "chat:web"
     async with running("chat:chat", *options, cwd=folder) as node:
         address = re.search(r"127\.0\.0\.1:\d+", await node.wait_said("answers HTTP"))[0]
-        site = file_of_guide("shop.conf").replace("127.0.0.1:8000", address).replace("/etc/nginx", str(folder))
+        site = file_of_guide("poll.conf", GUIDE.with_name("ship-it.md")).replace("poll", "shop")
+        site = re.sub(r"10\.0\.0\.\d:8000", address, site).replace("/etc/nginx", str(folder))
         (folder / "shop.conf").write_text(site.replace("listen 443", f"listen 127.0.0.1:{port}"))
         (folder / "nginx.conf").write_text(AROUND.format(user=getpass.getuser()))
         async with started(command=(NGINX, "-p", str(folder), "-c", "nginx.conf", "-e", "stderr")) as nginx:

@@ -25,13 +25,15 @@ import trio
 from swimring.builtin import describe
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.page_files import DOCS, WAY, blocks_of, edit, project_before
 from tests.support.system.processes import environment, started
 
 if TYPE_CHECKING:
     from swimring.identity import Address
 
 ROOT = Path(__file__).parents[2]
-PAGES = [ROOT / "README.md", *sorted((ROOT / "docs" / "tutorial").glob("*.md")), *sorted(ROOT.glob("docs/guide/*.md"))]
+PAGES = [ROOT / "README.md", DOCS / "index.md", *WAY[:6], DOCS / "guide/memory.md", DOCS / "guide/contracts.md"]
+"""test_the_way_to_production.py follows the last two pages of the way."""
 COMMAND_LINE = ROOT / "docs" / "reference" / "command-line.md"
 """Only its introduction can be followed. The later blocks are examples that need a cluster of the reader's own."""
 TESTING = ROOT / "docs" / "reference" / "testing.md"
@@ -58,24 +60,6 @@ class Reader:
         self._nodes = 0
         """How many nodes `swimring dev` runs."""
         self.compared = 0
-
-    def save(self, code: str) -> None:
-        title, _, body = code.partition("\n")
-        match title.split():
-            case ["#", name] if name.endswith((".py", ".toml")):
-                (self.folder / name).write_text(body)
-            case ["#", "from", name]:
-                assert body in (self.folder / name).read_text()
-            case ["#", "at", "the", "end", "of", name]:
-                (self.folder / name).write_text(f"{(self.folder / name).read_text()}\n\n{body}")
-
-    def apply(self, diff: str) -> None:
-        parts = re.findall(r"@@ (\S+) @@\n((?:[-+ ].*\n)+)", diff) or [("app.py", diff)]
-        for name, part in parts:
-            old, new = ("".join(one[1:] for one in part.splitlines(keepends=True) if one[0] == sign) for sign in "-+")
-            text = (self.folder / name).read_text()
-            assert text.count(old) == 1
-            (self.folder / name).write_text(text.replace(old, new))
 
     async def follow(self, block: str) -> None:
         before, *commands = re.split(r"(?m)^\$ ", block)
@@ -168,17 +152,15 @@ async def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
     shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=shutil.ignore_patterns(".*", "__pycache__"))
     text = page.read_text().partition("\n## ")[0] if page == COMMAND_LINE else page.read_text()
     text = text.partition("\n## ")[2] if page == TESTING else text
+    if page.stem == "contracts":  # the canary is one of its service
+        text += (DOCS / "reference/load.md").read_text().partition("## Deploy a canary")[2].partition("\n## ")[0]
     with trio.fail_after(2 * HANGS):
         async with AsyncExitStack() as stack:
-            reader = Reader(tmp_path, stack)
-            for kind, block in re.findall(r"(?ms)^```(\w+)\n(.*?)^```$", text):
-                match kind:
-                    case "python" | "toml":
-                        reader.save(block)
-                    case "diff":
-                        reader.apply(block)
-                    case "console":
-                        await reader.follow(block)
+            reader = Reader(await project_before(page, tmp_path) if page in WAY[1:] else tmp_path, stack)
+            for kind, block in blocks_of(text):
+                edit(reader.folder, kind, block)
+                if kind == "console":
+                    await reader.follow(block)
     assert reader.compared
 
 

@@ -37,7 +37,7 @@ def on_loopback(address, everyone):
 
 async def test_the_curl_of_the_compose_file_gets_a_price():
     (curl,) = [command for command in commands_in("compose.yaml") if command.startswith("curl")]
-    assert f"$ {curl}\n" in (ROOT / "docs/howto/ship-it.md").read_text()
+    assert f"$ {curl}\n" in (ROOT / "docs/howto/compose-kubernetes-systemd.md").read_text()
     addresses = {name: f"127.0.0.1:{free_port()}" for name in ("n1", "n2", "n3")}
     arguments = json.loads(re.search(r"(?m)^CMD (.*)", DOCKERFILE)[1])
     ours = environment() | {"SWIMRING_SECRET": SECRET, "TICKER_NODES": " ".join(addresses.values())}

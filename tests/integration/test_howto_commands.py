@@ -10,7 +10,6 @@ import os
 import re
 import shutil
 import sys
-from contextlib import AsyncExitStack
 from pathlib import Path
 from textwrap import dedent
 from typing import TYPE_CHECKING
@@ -31,15 +30,16 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs" / "howto"
 RUN = {
-    "change-a-class", "roll-without-downtime", "secrets-and-tls",
-    "ship-it", "watch-and-alert", "when-something-is-stuck",
+    "change-a-class", "compose-kubernetes-systemd", "secrets-and-tls",
+    "watch-and-alert", "when-something-is-stuck",
 }  # fmt: skip
-WITH_OTHER_PROGRAMS = {"open-it-to-browsers"}
-"""Pages that need dig and packages of npm: tests/dashboard/test_other_programs.py runs their commands."""
+WITH_OTHER_PROGRAMS = {"open-it-to-browsers", "roll-without-downtime", "ship-it"}
+"""tests/dashboard/test_other_programs.py and test_the_way_to_production.py run their commands."""
 NOT_RUN = {
     "erase-a-persons-data": "tests/simulation/workflows/test_erasure.py follows it",
     "grow-the-database": "tests/storage/test_partitions.py runs its statements",
     "guard-and-audit-calls": "test_howto.py runs its tests",
+    "make-a-busy-key-faster": "it has no commands",
     "replay-a-failure": "it shows the report of a test that fails, of examples/carts; tests/testing runs that example",
     "run-blocking-work": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",
@@ -130,30 +130,6 @@ def test_each_page_is_run_or_has_a_reason() -> None:
         assert not [line for line in commands_of(page) if line.startswith("swimring ")]
 
 
-async def test_run_on_three_machines(machines: list[Machine], typed: list[str]) -> None:
-    page = "ship-it#Three machines"
-    settings = file_of("ship-it", "toml")
-    with trio.fail_after(HANGS):
-        await machines[0].type(commands_of(page)[0])
-        async with AsyncExitStack() as stack:
-            nodes = []
-            for number, (machine, name) in enumerate(zip(machines, ("one", "two", "three"), strict=True), start=1):
-                if number > 1:
-                    shutil.copy(machines[0].folder / "ring.secret", machine.folder)
-                changed = re.sub(r'^name = "one".*', f'name = "{name}"', settings, flags=re.M)
-                changed = re.sub(r"^listen = .*", f'listen = "10.0.0.{number}:7979"', changed, flags=re.M)
-                (machine.folder / "swimring.toml").write_text(changed)
-                await machine.type("swimring config check hello:app")
-                nodes.append(await stack.enter_async_context(machine.go_on("swimring run hello:app")))
-            for node in nodes:
-                await node.wait_said(" in cluster ")
-            rows = [line.split()[:3] for line in (await machines[2].type("swimring members")).splitlines()[1:]]
-            hosts = {"one": "10.0.0.1:7979", "three": "10.0.0.3:7979", "two": "10.0.0.2:7979"}
-            assert rows == [[name, host, "alive"] for name, host in hosts.items()]
-            assert "bad" not in await machines[1].type("swimring doctor")
-    assert set(typed) >= set(commands_of(page))
-
-
 async def test_secrets_and_tls(machines: list[Machine], typed: list[str]) -> None:
     machine, page = machines[0], "secrets-and-tls"
     make, serve, members, certify, serve_tls, call = commands_of(page)
@@ -199,24 +175,6 @@ async def test_watch_and_alert(machines: list[Machine], typed: list[str]) -> Non
     assert serve in typed
 
 
-async def test_roll_without_downtime(machines: list[Machine], typed: list[str]) -> None:
-    machine, page = machines[0], "roll-without-downtime"
-    drain, serve, members = commands_of(page)
-    with trio.fail_after(HANGS):
-        async with AsyncExitStack() as stack:
-            nodes = {}
-            for name in ("one", "two", "three"):
-                nodes[name] = await stack.enter_async_context(machine.go_on(serve.replace(" one", f" {name}")))
-                await nodes[name].wait_address()
-            await machine.type(drain)
-            assert await nodes["one"].wait_ended() == 0
-            again = await stack.enter_async_context(machine.go_on(serve))
-            await again.wait_address()
-            rows = {row[0]: row for row in map(str.split, (await machine.type(members)).splitlines()[1:])}
-            assert (rows["one"][2], rows["one"][5]) == ("alive", "all")
-    assert set(typed) >= set(commands_of(page))
-
-
 async def test_find_a_slow_handler(machines: list[Machine], typed: list[str]) -> None:
     machine, page = machines[0], "watch-and-alert#Find a slow handler"
     top, members, trace = commands_of(page)
@@ -250,9 +208,9 @@ async def test_change_a_class(machines: list[Machine], typed: list[str]) -> None
     assert set(typed) >= set(commands_of(page))
 
 
-async def test_ship_it(machines: list[Machine], typed: list[str]) -> None:
+async def test_compose_kubernetes_systemd(machines: list[Machine], typed: list[str]) -> None:
     """Its other commands need Docker, Kubernetes or systemd; tests/house/test_deploy.py holds its files."""
-    machine, (run,) = machines[0], commands_of("ship-it#The dashboard behind nginx")
+    machine, (run,) = machines[0], commands_of("compose-kubernetes-systemd#The dashboard behind nginx")
     shutil.copy(ROOT / "examples" / "ticker.py", machine.folder)
     ask = (
         "from urllib.request import Request, urlopen;"
@@ -262,7 +220,7 @@ async def test_ship_it(machines: list[Machine], typed: list[str]) -> None:
         async with machine.go_on(run) as node:
             await node.wait_address()
             assert await machine.type(f'python -c "{ask}"') == "200\n"
-    assert set(typed) >= set(commands_of("ship-it")) - set(commands_of("ship-it#Three machines"))
+    assert set(typed) >= set(commands_of("compose-kubernetes-systemd"))
 
 
 SHOP_WITHOUT_MAIL = """
