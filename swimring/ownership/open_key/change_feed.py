@@ -170,4 +170,7 @@ def is_immutable(value: object) -> bool:
     options = getattr(kind, "__dataclass_params__", None)
     if options is None or not options.frozen:
         return False
-    return all(is_immutable(getattr(value, field.name)) for field in fields(value))  # type: ignore[arg-type]
+    try:
+        return all(is_immutable(getattr(value, field.name)) for field in fields(value))  # type: ignore[arg-type]
+    except (AttributeError, RecursionError):  # a field with ``init=False`` is not set, or leads back to its object
+        return False

@@ -223,6 +223,21 @@ async def test_a_planted_bug_changes_the_outcome(cluster, name, monkeypatch):
     assert await run(cluster, RACES[name]) != RACES[name]
 
 
+@dataclass(frozen=True)
+class Tree:
+    has_parent: bool = False
+    parent: object = field(init=False, repr=False, compare=False)
+
+    def __post_init__(self):
+        if self.has_parent:
+            object.__setattr__(self, "parent", self)
+
+
+@pytest.mark.parametrize("has_parent", [True, False])
+def test_a_frozen_state_with_a_cycle_or_an_unset_field_is_watched_after_its_end(has_parent):
+    assert Ending(tree := Tree(has_parent), None, None).state is tree
+
+
 class Room:
     """A key with followers that read ``own.state`` for each item. It counts how often the state is looked at."""
 
