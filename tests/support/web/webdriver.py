@@ -87,9 +87,10 @@ class Browser:
         ]
         await self._chrome("Emulation.setEmulatedMedia", {"features": liked})
 
-    async def picture(self) -> bytes:
-        """The whole page as a PNG."""
-        told = await self._chrome("Page.captureScreenshot", {"captureBeyondViewport": True})
+    async def picture(self, area: dict[str, float] | None = None) -> bytes:
+        """The whole page as a PNG, or the area with this x, y, width and height."""
+        clip = {} if area is None else {"clip": {**area, "scale": 1}}
+        told = await self._chrome("Page.captureScreenshot", {"captureBeyondViewport": True, **clip})
         return base64.b64decode(told["data"])
 
     async def complaints(self) -> list[str]:
