@@ -116,16 +116,23 @@ class Cluster:
                 answers = await self.ask_all(service.is_quiet, members=len(self.running), keys_left=self.unsettled)
                 quiet = quiet + 1 if all(answers.values()) else 0
 
-    async def call_keys(self, action, numbers):
-        """Let the owners call these keys; return the last answer of each."""
+    async def for_keys(self, handler, numbers, **arguments):
+        """Give all nodes these keys in portions; return the last answer for each key."""
         found = {}
         for begin in range(0, len(numbers), PORTION):
-            answers = await self.ask_all(
-                service.call_own, action=action, numbers=list(numbers[begin : begin + PORTION])
-            )
+            answers = await self.ask_all(handler, numbers=list(numbers[begin : begin + PORTION]), **arguments)
             for pairs in answers.values():
-                found.update(pairs)
+                found.update(pairs or ())
         return found
+
+    async def call_keys(self, action, numbers):
+        return await self.for_keys(service.call_own, numbers, action=action)
+
+    async def make_keys(self, keys, called):
+        """Make keys with the state 1: so many by calls, or all of them."""
+        called = min(keys, called or keys)
+        await self.call_keys("add", range(called))
+        await self.for_keys(service.plant, range(called, keys))
 
 
 @asynccontextmanager
@@ -152,9 +159,7 @@ def report(event, figures):
 
 async def fill(cluster, keys, called):
     empty = (await cluster.ask_all(service.figures))["n1"]
-    await cluster.call_keys("add", range(called))
-    for begin in range(called, keys, PORTION):
-        await cluster.ask_all(service.plant, numbers=list(range(begin, min(begin + PORTION, keys))))
+    await cluster.make_keys(keys, called)
     full = await cluster.ask_all(service.figures, collect=True)
     report("fill", full)
     print(f"{(full['n1']['memory'] - empty['memory']) / keys:10.0f} bytes for a key on n1")
@@ -164,7 +169,7 @@ async def measure(keys, options, source):
     settings = ["--profile", "lan", "--state-memory", f"{options.state_memory}MiB", "--hand-over-within", "1h"]
     environment = {"MANY_KEYS_REPLICAS": str(options.replicas), "PYTHONPATH": source}
     async with open_cluster(1 + options.replicas, settings, environment) as cluster:
-        await fill(cluster, keys, min(keys, options.called or keys))
+        await fill(cluster, keys, options.called)
         sample = random.Random(1).sample(range(keys), min(keys, CALLS))
         expected = Counter(sample)
         for which, numbers in ("100 keys", sample[:100] * (CALLS // 100)), ("any key", sample):

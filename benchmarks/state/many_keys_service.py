@@ -16,6 +16,7 @@ from pathlib import Path
 import trio
 
 from swimring import Request, Service
+from swimring.codec import decode
 
 AT_ONCE = 100
 
@@ -108,17 +109,26 @@ async def call_own(request: Request, action: str, numbers: list[int]) -> list[tu
     return answers
 
 
+@app.on("stored")
+async def stored(request: Request, numbers: list[int]) -> list[tuple[int, int]]:
+    """Return the numbers of those keys that this node owns and stores, with their states, without opening them."""
+    store = request.node.ownership.store
+    copies = {number: store.get((app.name, key_of(number).encode())) for number in numbers}
+    owned = [number for number, copy in copies.items() if copy and request.node.owns(key_of(number), app)]
+    return [(number, decode(copies[number].state)) for number in owned]
+
+
 @app.on("plant")
 async def plant(request: Request, numbers: list[int]) -> None:
-    """Store copies like that of the first key, which is ten times as quick as calls. Each has objects of its own."""
+    """Store copies like that of a called key, which is much quicker than calls. Each has objects of its own."""
     store = request.node.ownership.store
-    model = store.get((app.name, key_of(0).encode()))
-    for number in numbers:
+    model = store.get((app.name, key_of(0).encode())) or next(iter(store))
+    for count, number in enumerate(one for one in numbers if model.replicas or request.node.owns(key_of(one), app)):
         fence = replace(model.fence, number=model.fence.number - 1)
         state_key = app.name, key_of(number).encode()
         answers = bytes(bytearray(model.answers))
         store.put(replace(model, state_key=state_key, fence=fence, written=None, answers=answers, position=None))
-        if number % 256 == 0:
+        if count % 256 == 0:
             await trio.lowlevel.checkpoint()
 
 

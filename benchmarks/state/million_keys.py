@@ -1,7 +1,8 @@
 """Roll four nodes with the default settings and a million keys without replicas, under calls: ``nox -s million``.
 
-Calls make all keys, and read all of them at the end. The run fails if a key is lost, a call fails, a node is declared
-dead, or a process grows by more than 1.5 times its ``state_memory``. It needs Linux and 2 GiB of memory.
+Calls make the keys. At the end, the state of each is looked up at its owner, and calls read a sample. The run fails if
+a key is lost, a call fails, a node is declared dead, or a process grows by more than 1.5 times its ``state_memory``.
+It needs Linux and 2 GiB of memory.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -53,7 +54,7 @@ class Load:
             await trio.sleep(PAUSE)
 
 
-async def roll(keys, state_memory, options):
+async def roll(keys, called, state_memory, options):  # noqa: PLR0915 - one story
     """Return whether all checks hold."""
     growths = []
 
@@ -62,7 +63,7 @@ async def roll(keys, state_memory, options):
         growths.extend(one["peak"] - cluster.empty_memory[name] for name, one in figures.items())
 
     async with open_cluster(4, ["--state-memory", str(state_memory), *options], {}) as cluster:
-        await cluster.call_keys("add", range(keys))
+        await cluster.make_keys(keys, called)
         note("fill", await cluster.ask_all(service.figures))
         cluster.unsettled = round(2 * CALLERS / PAUSE)
         load = Load(cluster.mesh, keys)
@@ -76,7 +77,10 @@ async def roll(keys, state_memory, options):
                 await cluster.start(name)
                 print(f"{name} left in {left - began:.0f} s, and was ready {trio.current_time() - left:.0f} s later")
             load.goes_on = False
-        found = await cluster.call_keys("read", range(keys))
+        cluster.unsettled = 0
+        await cluster.wait_quiet()
+        found = await cluster.for_keys(service.stored, range(keys))
+        found |= await cluster.call_keys("read", range(0, keys, 100))
         note("read", await cluster.ask_all(service.figures))
         events = cluster.events.copy()
     wrong = sum(found.get(number) != 1 + load.added[number] for number in range(keys))
@@ -92,9 +96,10 @@ async def roll(keys, state_memory, options):
 def main():
     parser = argparse.ArgumentParser(description=__doc__, epilog="Further options go to `swimring run`.")
     parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--called", type=int, help="make only so many of the keys by calls, at least 100")
     parser.add_argument("--state-memory", type=int, default=DEFAULT_CAPACITY // MIB, help="MiB")
     given, options = parser.parse_known_args()
-    sys.exit(0 if trio.run(roll, given.keys, given.state_memory * MIB, options) else "FAILED")
+    sys.exit(0 if trio.run(roll, given.keys, given.called, given.state_memory * MIB, options) else "FAILED")
 
 
 if __name__ == "__main__":
