@@ -67,7 +67,7 @@ table: Accounts
 @app.on("deposit")
 async def deposit(request: Request, amount: int) -> int:
     own: KeyState[Account] = open_accounts.of(request)
-    key, fence, account = str(request.key), own.fence.number, own.state
+    key, fence, account = request.key_text, own.fence.number, own.state
     if account.stamped != fence:  # first call since this node became the owner
         account.balance = await trio.to_thread.run_sync(table.stamp, key, fence)
         account.stamped = fence

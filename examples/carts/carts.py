@@ -35,7 +35,7 @@ _shelves: WeakKeyDictionary[NodeView, dict[str, set[str]]] = WeakKeyDictionary()
 @app.on("add", idempotent=True)
 async def add(request: Request, item: str) -> int:
     """Put `item` into the cart that is the key."""
-    name = str(request.key)
+    name = request.key_text
     cart = _shelf_of(request.node)[name]
     cart.add(item)
     for member in request.node.replicas(name, len(request.node.members)):
@@ -47,7 +47,7 @@ async def add(request: Request, item: str) -> int:
 @app.on("items", idempotent=True)
 async def items(request: Request) -> list[str]:
     """Return the items of the cart that is the key, merged from all nodes that answer within a second."""
-    name = str(request.key)
+    name = request.key_text
     found = set(_shelf_of(request.node)[name])
     with trio.move_on_after(1):
         async with request.node.query("show", {"cart": name}) as answers:

@@ -30,7 +30,7 @@ _shelves: WeakKeyDictionary[NodeView, dict[str, set[str]]] = WeakKeyDictionary()
 @app.on("add", idempotent=True)
 async def add(request: Request, item: str) -> int:
     """Put `item` into the cart that is the key."""
-    name = str(request.key)
+    name = request.key_text
     cart = await _fetched(request.node, name)
     cart.add(item)
     await _copy(request.node, name, item)
@@ -40,7 +40,7 @@ async def add(request: Request, item: str) -> int:
 @app.on("items", idempotent=True)
 async def items(request: Request) -> list[str]:
     """Return the items of the cart that is the key."""
-    return sorted(await _fetched(request.node, str(request.key)))
+    return sorted(await _fetched(request.node, request.key_text))
 
 
 @app.on("take", idempotent=True)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import swimring
-from tests.support.suite.pytest_process import run_pytest
+from tests.support.suite.pytest_process import AS_MODEL, run_pytest
 
 ROOT = Path(__file__).parents[2]
 
@@ -53,7 +53,7 @@ def test_the_first_program_in_readme_has_fifteen_lines() -> None:
 
 
 def test_the_tests_of_the_first_examples_pass() -> None:
-    status, output = run_pytest(ROOT, "-W", "error", "examples/test_likes.py", "examples/test_counter.py")
+    status, output = run_pytest(ROOT, *AS_MODEL, "examples/test_likes.py", "examples/test_counter.py")
     assert status == 0, output
 
 

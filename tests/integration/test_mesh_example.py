@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
-from tests.support.suite.pytest_process import run_pytest
+from tests.support.suite.pytest_process import AS_MODEL, run_pytest
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment, started
 
@@ -55,7 +55,7 @@ def test_one_command_starts_the_services_and_makes_an_order():
 
 @pytest.mark.parametrize("team", TEAMS)
 def test_the_tests_of_each_package_pass(team):
-    status, output = run_pytest(MESH / team, "-W", "error")
+    status, output = run_pytest(MESH / team, *AS_MODEL)
     assert status == 0, output
 
 

@@ -23,7 +23,7 @@ from tests.support.recipes import workflow_service
 from tests.support.recipes.workflow_service import add, fragile, noted, orders, pay, read_tries, services, transfer
 from tests.support.recipes.workflow_shop import wait_stuck
 from tests.support.suite.hanging import HANGS
-from tests.support.suite.pytest_process import run_pytest
+from tests.support.suite.pytest_process import AS_MODEL, run_pytest
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import EXAMPLES, running, started, swimring, swimring_json
 
@@ -230,5 +230,5 @@ async def test_the_example_starts_its_bank_and_sells_a_ticket(cluster, tmp_path)
 
 
 def test_the_chaos_test_of_the_example_passes():
-    status, output = run_pytest(EXAMPLES.parent, "-W", "error", "examples/shop")
+    status, output = run_pytest(EXAMPLES.parent, *AS_MODEL, "examples/shop")
     assert status == 0, output

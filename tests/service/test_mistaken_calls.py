@@ -11,6 +11,7 @@ import pytest
 
 from swimring import ConfigError, InvalidRequest, LocalProtocolError, Node, NodeView, Request, Serializer, Service
 from swimring.codec import ShapeError, compile_validator
+from swimring.recipes import Cache
 from swimring.recipes.workflows.operations import HandlerCall
 
 app = Service("s")
@@ -49,6 +50,15 @@ async def test_a_key_is_text_however_it_was_sent(cluster):
         await one.node.call(show, b"\xff")
     with pytest.raises(ConfigError, match="needs a key"):
         _ = Request(node=one.node).key_text
+
+
+async def test_a_cache_loads_the_text_of_a_key_that_is_given_as_bytes(cluster):
+    async def load(key: str) -> str:
+        return key
+
+    cache = Cache("texts", str, load=load, fresh_for=60)
+    [one] = await cluster.start(1, cache)
+    assert await cache.get(one.node, b"k1") == await cache.get(one.node, "k1") == "k1"
 
 
 @pytest.fixture

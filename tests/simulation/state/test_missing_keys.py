@@ -327,6 +327,24 @@ async def test_a_refused_first_write_leaves_the_key_missing(cluster, then):
     assert await node.call(trips.peek, "t") == Trip("ada")
 
 
+async def test_a_creation_behind_the_commit_of_an_undone_one_is_kept(cluster):
+    trips = Trips(memory=100_000, replicas=1, one_at_a_time=False)
+
+    @trips.app.on("begin_late", once=True)
+    async def begin_late(request: Request) -> None:
+        await trio.sleep(2)
+        trips.keys.of(request).state = Trip("ada")
+
+    node = await start(cluster, trips.app, count=2)
+    with pytest.raises(Overloaded), trio.fail_after(60):
+        await node.call(trips.begin, "t", "a" * 200_000)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.call, begin_late, "t")
+        await trio.sleep(1)
+        assert not await node.call(trips.ask, "t")
+    assert await node.call(trips.peek, "t") == Trip("ada")
+
+
 async def test_the_error_means_the_called_key_also_when_it_is_a_stored_answer(cluster):
     trips = Trips()
     outer = Trips("outer")

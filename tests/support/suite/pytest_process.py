@@ -12,6 +12,8 @@ ROOT = Path(__file__).parents[3]
 PLUGIN = [] if "swimring" in entry_points(group="pytest11").names else ["-p", "swimring.testing.plugin"]
 """The options that load the plugin if swimring is not installed."""
 PYTEST = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", *PLUGIN]
+AS_MODEL = ["-W", "error", "-p", "tests.support.suite.model_programs"]
+"""The options for the tests of a program that users copy."""
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join([str(ROOT), os.environ.get("PYTHONPATH", "")])}
 
 
