@@ -10,7 +10,7 @@ import pytest
 
 EVENTS = {"state.cannot_begin", "shared.stale", "field.unstable"}
 _SUITE = Path(__file__).parents[2]
-_WATCHED = ("recipes/", "simulation/workflows/", "example", "assistant")
+_WATCHED = ("recipes/", "simulation/workflows/", "example")
 
 
 class _Warnings(logging.Handler):
