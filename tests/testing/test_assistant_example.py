@@ -2,10 +2,10 @@
 
 import pytest
 
-from tests.support.suite.pytest_process import ROOT, run_pytest
+from tests.support.suite.pytest_process import AS_MODEL, ROOT, run_pytest
 
 
 @pytest.mark.slow
 def test_the_assistant_loses_no_token():
-    _, output = run_pytest(ROOT, "examples/assistant", "--swimring-seeds", "1")
+    _, output = run_pytest(ROOT, *AS_MODEL, "examples/assistant", "--swimring-seeds", "1")
     assert "1 passed" in output
