@@ -52,6 +52,7 @@ def make_service(kind):
     async def add(request: Request) -> None:
         if kind != "plain":
             counters.of(request).state += 1
+            await counters.of(request).checkpoint()
         if kind == "durable":
             await counters.of(request).remind("tick", after=3600)
 
