@@ -3,6 +3,7 @@
 By default each shard has one member, which comes back. In `nox -s mongodb`, a shard has three and elects new primaries.
 """
 
+# ruff: noqa: T201 - the progress of long runs
 import random
 from collections import Counter
 
@@ -102,16 +103,18 @@ async def test_histories_are_linearizable_under_each_fault(servers, seed):
 
     async with open_real_cluster(storage=servers.url(), seed=seed) as cluster:
         await cluster.start(3, app)
+        began = trio.current_time()
         faults = Faults(cluster, servers, rng)
         async with cluster.load(call_at_random, rate=15, patience=30) as load:
             for fault in rng.sample(Faults.ALL, len(Faults.ALL)):
                 await wait_for_searches()
+                print(f"{trio.current_time() - began:.0f} s, {answered.total()} answers: {fault.__name__}", flush=True)
                 await fault(faults)
             await wait_for_searches()
             await cluster.settled()
             for key in KEYS:
                 await call(cluster.askers[0].node, "records", key)
-    print(f"seed {seed}: {dict(answered)} of {len(load.records)} calls")  # noqa: T201 - for long runs
+    print(f"seed {seed}: {dict(answered)} of {len(load.records)} calls")
     load.check_linearizable(CounterModel)
     assert not [record.error for record in load.records if record.outcome is Outcome.UNEXPLAINED]
     assert len(answered) == 4

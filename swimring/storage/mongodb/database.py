@@ -23,7 +23,7 @@ import pymongo
 from bson.raw_bson import RawBSONDocument
 from pymongo.errors import ConfigurationError, InvalidURI, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
-from pymongo.uri_parser import split_options  # type: ignore[attr-defined] # documented, but not declared as exported
+from pymongo.uri_parser import split_options
 from pymongo.write_concern import WriteConcern
 
 from swimring.errors import ConfigError, StorageError
