@@ -50,7 +50,7 @@ class Production:
     async def install(self, project):
         secret = await self.first.type(command("python -c"))
         settings = blocks("ini")[0].replace("=SECRET\n", f"={secret}")
-        settings = re.sub("postgresql://.*", repr(self._postgres.url("poll", user="poll")), settings)
+        settings = re.sub("postgresql://.*", repr(self._postgres.url("poll", user="poll:PASSWORD")), settings)
         for number, machine in enumerate(self.machines):
             shutil.copytree(project, machine.folder, dirs_exist_ok=True)
             own = settings.replace("=one", f"={NAMES[number]}").replace("=10.0.0.1", f"=10.0.0.{number + 1}", 2)
