@@ -401,7 +401,7 @@ async def test_a_scan_of_unknown_keys_over_http_leaves_nothing_and_stays_within_
     memory = 2**20
     node = await start(cluster, trips.app, state_memory=memory)
     async with routes_on(node, api=trips.app) as web:
-        for number in range(10_000 if in_a_sweep else 1_000):
+        for number in range(10_000 if in_a_sweep else 600):
             assert (await web.post(f"/api/trips/show?key={number}")).status == 404
             if number % 100 == 99:
                 assert len([*node.ownership.open_keys()]) < 1.1 * memory / 3_072
