@@ -28,7 +28,7 @@ def anchors_of(page: Path) -> set[str]:
 @pytest.mark.parametrize("page", PAGES, ids=page_name)
 def test_links_of_a_page_lead_to_a_file_and_a_heading(page: Path) -> None:
     broken = []
-    for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text()):
+    for link in re.findall(r'\]\((?!https?:)([^)\s]+)(?: ".*?")?\)', page.read_text()):
         path, _, anchor = link.partition("#")
         target = page.parent / path if path else page
         if not target.exists() or (anchor and anchor not in anchors_of(target)):
