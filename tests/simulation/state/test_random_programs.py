@@ -142,7 +142,7 @@ def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
         assert small.anomalies[0] in execute(pasted).anomalies
     assert len(failed.program.calls) > 100
     assert len(pasted.calls) <= 3
-    assert "holds=True" in describe(small)
+    assert "'delete'" in describe(small)
     assert not execute(pasted).anomalies
 
 
