@@ -232,6 +232,8 @@ async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> Non
             assert await browser.run("return document.querySelector('#gauges td').textContent") == "1 open durable keys"
             assert "0 B" not in await browser.run("return document.getElementById('held').textContent")
             await browser.until("return document.getElementById('tile-rate-more').textContent === '0 in flight'")
+            await browser.show(width=768)
+            assert await browser.run(AUDIT) == []
             assert await browser.complaints() == []
 
 
