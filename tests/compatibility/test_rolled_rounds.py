@@ -25,8 +25,9 @@ async def test_no_write_is_lost_and_rounds_begin_when_the_release_has_left(each_
     has_led = trio.Event()
 
     async def listen(process):
-        async for _ in process.stdout:
-            has_led.set()
+        async for output in process.stdout:
+            if b"round" in output:
+                has_led.set()
 
     async def start(name, version):
         command = [sys.executable, PROGRAM, name, addresses[-1]]

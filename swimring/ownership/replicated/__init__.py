@@ -1,6 +1,7 @@
 """Keys in memory: the nodes of a service keep copies for each other.
 
 - **Open.** `LeaseAcquirer` claims a key from all nodes that may hold it, which yields a fence and the latest copy.
+  `FurtherSearch` and `SettledRounds` keep these nodes few in a large cluster.
   `Reclaimer` repairs keys after abandoned claims.
 - **Commit.** `Replication` sends each checkpoint to the nodes that `Context.keepers` names.
 - **Confirm.** After a pause of this process, `find_taken` asks whether other nodes have opened its keys. After a

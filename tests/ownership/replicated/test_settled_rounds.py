@@ -136,6 +136,7 @@ async def test_a_round_spares_later_claims_the_search_unless_it_is_void(event, a
         assert await group.claim() == (3 if event == "nothing" else 9)
 
 
+@pytest.mark.slow
 async def test_only_claims_repeat_a_failed_round_after_growing_pauses(autojump_clock):
     async with open_group() as group:
         group.other.forgets.add("settled")

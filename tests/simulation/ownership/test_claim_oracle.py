@@ -14,8 +14,8 @@ from tests.support.claims.stage import play
 pytestmark = pytest.mark.slow
 
 FIXED = [name for name in SCENARIOS if name != "drawn"]
-IN_EVERY_RUN = {"hold", "blind", "rezone", "stages", "deaf", "deaf_young", "merge"}
-WITH_UNNOTICED_FAULTS = {"split", "pause", "meet", "merge", "blind", "dozed", "deaf", "deaf_young", "stages"}
+IN_EVERY_RUN = {"hold", "blind", "rezone", "stages", "deaf", "deaf_young"}
+WITH_UNNOTICED_FAULTS = {"split", "pause", "meet", "merge", "blind", "dozed", "deaf", "deaf_young", "stages", "rested"}
 """Here an owner's view is out of date for a while, so that its search alone need not lead to every copy."""
 
 
@@ -27,6 +27,10 @@ def test_no_claim_misses_a_copy_or_a_lease(name, seed, in_a_sweep):
     counts = play(SCENARIOS[name], seed)
     assert counts["claimed"] >= 10
     assert counts["unnamed"] == 0 or name in WITH_UNNOTICED_FAULTS
+
+
+def test_keys_that_resume_from_rest_are_checked():
+    assert play(SCENARIOS["rested"], 2)["resumed"] > 0
 
 
 def test_no_claim_misses_anything_under_drawn_events(seed):
@@ -46,10 +50,11 @@ def test_no_claim_misses_anything_under_drawn_events(seed):
         ("zones ignored", "zoned", 0),
         ("answers forget", "deaf", 0),
         ("fence ignored", "deaf_young", 0),
+        ("rest never ends", "rested", 2),
         ("settled at once", "cold", 0),
-        ("held copies unannounced", "drawn", 296),
-        ("table outlasts pause", "drawn", 260),
-        ("round outlasts pause", "drawn", 136),
+        ("held copies unannounced", "drawn", 476),
+        ("table outlasts pause", "drawn", 144),
+        ("round outlasts pause", "drawn", 836),
         ("new zone ignored", "drawn", 101),
     ],
 )

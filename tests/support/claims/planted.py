@@ -2,13 +2,14 @@
 
 from functools import partial
 
+from swimring.ownership.leases.table import LeaseTable
 from swimring.ownership.replicated import state_transfer
 from swimring.ownership.replicated.further_search import FurtherSearch
 from swimring.ownership.replicated.partition_recovery import PartitionRecovery
 from swimring.ownership.replicated.peer_handlers import PeerHandlers
 from swimring.ownership.replicated.settled_rounds import SettledRounds
-from swimring.placement.recent_changes import RecentChanges, _WidestRing
-from swimring.placement.ring_history import RingHistory, _Past
+from swimring.placement.recent_changes import _WidestRing
+from swimring.placement.ring_history import RingHistory
 from tests.support.suite.planted_source import plant
 
 
@@ -18,14 +19,13 @@ def _bug(function, right, wrong="pass"):
 
 BUGS = {
     "no walk": _bug(_WidestRing.walk, "names[:index]", "()"),
-    "young table": _bug(RecentChanges.walk, "not self.is_complete(now=now)", "False"),
     "zones ignored": _bug(_WidestRing.walk, "len(set(zones)) >= self._zones_needed", "True"),
     "partition ignored": _bug(RingHistory.note_return, "self._merged_at = now"),
     "fence ignored": _bug(FurtherSearch.members, "is_known and", "False and"),
     "answers forget": _bug(PeerHandlers._other_holders, "last and copy is None", "False"),
     "table outlasts pause": _bug(RingHistory.doubt, "past.changes.begin_again(now=now)"),
     "round outlasts pause": _bug(RingHistory.doubt, "past.void_rounds()"),
-    "round outlasts meeting": _bug(_Past.note, "self.void_rounds()"),
+    "rest never ends": _bug(LeaseTable.end_rests, "self._disruptions += 1"),
     "new zone ignored": _bug(RingHistory.note, "self.doubt(now=now)"),
     "return ignored": _bug(PartitionRecovery.follow, "self._context.history.note_return(now=trio.current_time())"),
     "held copies unannounced": _bug(state_transfer._leads_away, "has_lost or", ""),

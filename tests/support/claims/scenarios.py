@@ -4,7 +4,7 @@ import trio
 
 from swimring import Service
 from swimring.identity import DEFAULT_PORT
-from tests.support.claims.stage import FAST, KEYS
+from tests.support.claims.stage import FAST, KEYS, rest
 
 SCENARIOS = {}
 
@@ -173,7 +173,7 @@ async def _two_groups(stage, *, age):
     await trio.sleep(1)
     stage.store(KEYS[::2], ours[-1])
     stage.store(KEYS[1::2], theirs[-1])
-    await stage.rest(age)
+    await rest(age)
     await stage.request_rounds(ours + theirs)
     await trio.sleep(2)
     stage.watch()
@@ -234,6 +234,24 @@ async def dozed(stage):
     await stage.request_rounds(nodes[-1:])
     await trio.sleep(2)
     await _sleep_through(stage, taker, nodes)
+
+
+@scenario(bandwidths=[150], may_lose=True)
+async def rested(stage):
+    """Keys rest on a node, if its memory is tiny. Other nodes write to them while it is paused."""
+    *others, sleeper = await stage.begin(10)
+    keys = [key for key in KEYS if sleeper.node.lookup(key).name == sleeper.name]
+    for key in 2 * keys:
+        await stage.add(key)
+    await trio.sleep(1)
+    sleeper.pause()
+    for one in others:
+        await one.node.wait_ring("app", nodes=len(others))
+    for key in keys:
+        await stage.add(key)
+    sleeper.resume()
+    for key in keys:
+        stage.after(0, stage.add, key, sleeper)
 
 
 async def _miss_a_ring(stage, *, age):

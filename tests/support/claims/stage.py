@@ -17,6 +17,7 @@ from swimring.codec import encode
 from swimring.errors import NodeClosed
 from swimring.node import settings
 from swimring.ownership.fencing import next_fence
+from swimring.ownership.key_calls import open_memory
 from swimring.placement import ring_history
 from swimring.state import DEFAULT_CAPACITY, StateCopy
 from swimring.swim import REMINDER_DATA_LEVEL, STATE_LEVEL
@@ -30,6 +31,16 @@ NEW_KEYS = [f"new{number}" for number in range(60)]
 TINY_MEMORY = 100_000
 FAST = 1e6
 """Bytes a second with which transfers take no time."""
+
+
+async def rest(seconds):
+    """Let time pass. After two seconds the clock skips the gossip, which is most of the cost of a seed."""
+    await trio.sleep(2)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time_skipper, "QUIET_FOR", 1.0)
+        patch.setattr(time_skipper.TimeSkipper, "_early_timer_of_test", lambda _: None)
+        patch.setattr(time_skipper.TimeSkipper, "_hindrance", lambda *_: "")  # such as a cordon, or two groups
+        await trio.sleep(seconds - 2)
 
 
 class Stage:
@@ -50,6 +61,8 @@ class Stage:
         self._monkeypatch = monkeypatch
         self._acknowledged = Counter()
         self.remember(rings)
+        # A tiny memory then holds all copies, but no open key. A still smaller one would refuse the transfers.
+        monkeypatch.setattr(open_memory, "OPEN_KEY_BYTES", TINY_MEMORY)
         state_keys = [("app", key.encode()) for key in KEYS + NEW_KEYS]
         self.oracle = ClaimOracle(cluster, monkeypatch, state_keys, replicas=self.replicas)
         self.app = Service("app")
@@ -104,23 +117,14 @@ class Stage:
         nodes = await self.start(count, **given)
         await trio.sleep(1)
         self.store(KEYS, nodes[-1])
-        await self.rest(age)
+        await rest(age)
         self.watch()
         return nodes
-
-    async def rest(self, seconds):
-        """Let time pass. After two seconds the clock skips the gossip, which is most of the cost of a seed."""
-        await trio.sleep(2)
-        with self._monkeypatch.context() as patch:
-            patch.setattr(time_skipper, "QUIET_FOR", 1.0)
-            patch.setattr(time_skipper.TimeSkipper, "_early_timer_of_test", lambda _: None)
-            patch.setattr(time_skipper.TimeSkipper, "_hindrance", lambda *_: "")  # such as a cordon, or two groups
-            await trio.sleep(seconds - 2)
 
     async def outlast_history(self):
         """Let a minute pass, in steps between which the announcements of overdue transfers spread."""
         for seconds in (22, 22, 18):
-            await self.rest(seconds)
+            await rest(seconds)
         await self._read_unnamed()
 
     async def tell(self, one, method, *args, **fields):
@@ -174,8 +178,8 @@ class Stage:
                     return [await one.node.call(handler, key)]
         return []
 
-    async def add(self, key):
-        if await self._call(self.rng.choice(self.cluster.awake), self._add, key):
+    async def add(self, key, caller=None):
+        if await self._call(caller or self.rng.choice(self.cluster.awake), self._add, key):
             self._acknowledged[key] += 1
 
     async def _check(self, one, key):
@@ -189,7 +193,7 @@ class Stage:
         """Write to three keys a second. A third of them were called before, so they may rest."""
         called = []
         for count in range(3 * seconds):
-            called.append(self.rng.choice(called if count % 3 == 2 else KEYS + NEW_KEYS))
+            called.append(self.rng.choice(called[-4:] if count % 3 == 2 else KEYS + NEW_KEYS))
             self.after(count / 3, self.add, called[-1])
 
     async def request_rounds(self, nodes):
