@@ -23,7 +23,7 @@ import trio
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.errors import LocalProtocolError, NoSuchKey, Overloaded, OwnershipLost
-from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog, size_of_reminders
+from swimring.state import MAX_STATE_BYTES, NO_STATE, MissingKeyLog, WriteLog, size_of_reminders
 
 from .answers import KeyAnswers
 from .change_feed import ChangeFeed
@@ -80,7 +80,8 @@ class KeptState(WorkingState):
         super().__init__(owned, key)
         self.lease = lease
         self._now = now
-        self.log = WriteLog(lease, lease.restored, self._restore_found(), owned._is_start, owned.form.missing)  # noqa: SLF001
+        make_log = MissingKeyLog if owned.form.missing else WriteLog
+        self.log = make_log(lease, lease.restored, self._restore_found(), owned._is_start)  # noqa: SLF001
         if lease.records is not None:
             self.log.use_records(lease.records.log)
         self._answers: KeyAnswers | None = None

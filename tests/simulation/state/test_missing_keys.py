@@ -11,11 +11,10 @@ from fastapi import FastAPI
 from swimring import ConfigError, HandlerFailed, NoSuchKey, Overloaded, Request, Service, asgi, upgrade
 from swimring.codec import encode
 from swimring.recipes import Workflows
-from swimring.state import WriteLog
+from swimring.state import MissingKeyLog
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.trips import Trip, Trips
 from tests.support.suite.explorations import explore
-from tests.support.suite.planted_source import plant
 from tests.support.values.written_contracts import check, contract_of, routes_on
 
 DURABLE = {"durable": True}
@@ -302,12 +301,9 @@ def test_later_calls_of_a_missing_key_lose_against_the_side_of_a_partition_that_
     assert run_simulation(ask_on_the_other_side, seed=seed) == (True, ["t"])
 
 
-@pytest.mark.parametrize(
-    ("function", "right"),
-    [(WriteLog.write, "state == self._missing"), (WriteLog.confirm_repetition, "self.last == self._missing")],
-)
-def test_a_missing_state_that_is_written_as_a_deletion_is_found(monkeypatch, function, right):
-    plant(monkeypatch, function, right, "False")
+@pytest.mark.parametrize("method", ["write", "confirm_repetition"])
+def test_a_missing_state_that_is_written_as_a_deletion_is_found(monkeypatch, method):
+    monkeypatch.delattr(MissingKeyLog, method)
     assert run_simulation(ask_on_the_other_side, seed=0) == (False, [])
 
 
