@@ -46,10 +46,10 @@ from swimring.service import REMINDER_COMMAND, Reply
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
 from .change_feed import Changes
+from .epochs import current_holder
 from .kept_state import KeptState
 from .opening import Opening
 from .reminders import KeyReminders
-from .state_holders import current_holder
 from .turns import NO_TURN, Turns
 
 if TYPE_CHECKING:

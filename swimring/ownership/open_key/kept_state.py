@@ -27,7 +27,7 @@ from swimring.state import MAX_STATE_BYTES, NO_STATE, MissingKeyLog, WriteLog, s
 
 from .answers import KeyAnswers
 from .change_feed import ChangeFeed
-from .state_holders import UNDONE, UNREAD, Ending, Epoch, Holder, current_holder
+from .epochs import UNDONE, UNREAD, Ending, Epoch, StateUser, current_holder
 from .waiting_writes import WaitingWrites
 from .working_state import WorkingState
 
@@ -54,10 +54,10 @@ class OpenChange:
     """The state that an error of the handler restores."""
     refusal: Overloaded | None
     """Why the writes were undone on which the change builds."""
-    riders: tuple[Holder, ...]
+    riders: tuple[StateUser, ...]
     """The followers that have changed the state meanwhile, outside of a turn. An undo erases their changes too."""
 
-    def add_rider(self, follower: Holder) -> None:
+    def add_rider(self, follower: StateUser) -> None:
         """Let an undo fail ``follower``. Its answer does not wait for that: this handler may be waiting for it."""
         if follower not in self.riders:
             self.riders += (follower,)
@@ -199,7 +199,7 @@ class KeptState(WorkingState):
     # ---------------------------------------------------------------------- calls that overlap: see `state_holders.py`
 
     @property
-    def holder(self) -> Holder | None:
+    def holder(self) -> StateUser | None:
         """The holder of the current call. Code outside of the handlers of this key has none, and is not restricted."""
         holder = current_holder.get()
         return holder if holder is not None and holder.kept is self else None
@@ -266,7 +266,7 @@ class KeptState(WorkingState):
             self.epoch = UNREAD
         self.restore(raw)
 
-    def _end_epoch(self, deleter: Holder | None, unsaved: object = None) -> None:
+    def _end_epoch(self, deleter: StateUser | None, unsaved: object = None) -> None:
         self.is_disturbed = True
         if self.epoch is UNREAD:
             self.epoch = Epoch()
@@ -274,11 +274,11 @@ class KeptState(WorkingState):
         if self.has_holders(beside=deleter):
             self.epoch.ending.protect(self.owned.dump)
 
-    def has_holders(self, *, beside: Holder | None) -> bool:
+    def has_holders(self, *, beside: StateUser | None) -> bool:
         """Return whether another running call has read the state."""
         return self.epoch.holders > (beside is not None and beside.epoch is self.epoch)
 
-    def note_deletion(self, deleter: Holder, *, is_final: bool = True) -> None:
+    def note_deletion(self, deleter: StateUser, *, is_final: bool = True) -> None:
         """End the reminder that runs. End the epoch too, unless the same write brings the state back."""
         self.is_disturbed = True
         self.deletions += 1
@@ -375,11 +375,8 @@ class KeptState(WorkingState):
     async def delete(self) -> None:
         """Delete the state: see `KeyState.delete`."""
         await self.wait_change_ended()
-        if (holder := self.holder) is None:  # code outside of a handler counts as a call that has ended
-            holder = Holder(self)
-            holder.release()
-        else:
-            holder.check_write(overwrites=True)  # a call that is going to fail must not delete first
+        holder = self.holder or StateUser()
+        holder.check_write(overwrites=True)  # a call that is going to fail must not delete first
         self.note_deletion(holder)
         self.log.delete()
         await self.wait_committed()

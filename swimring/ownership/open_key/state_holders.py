@@ -19,8 +19,6 @@ compares around each *step*, which is the handler's code between two waits, and 
 from __future__ import annotations
 
 import types
-from contextlib import suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
@@ -28,8 +26,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from swimring.errors import OwnershipLost
 from swimring.service import Reply
 
-from .change_feed import is_immutable
-from .memento import Memento
+from .epochs import DELETED, UNDONE, Baseline, Ending, StateUser, current_holder
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Generator
@@ -41,88 +38,7 @@ T = TypeVar("T")
 MAX_ENDED: Final = 64
 """Ended objects that one call keeps beside the last one. With more, it can send items, but neither write nor answer."""
 
-UNDONE: Final = "the key went back to an earlier state while the handler ran"
-_DELETED: Final = "the key was deleted while the handler ran"
 _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were deleted or replaced while it ran"
-
-current_holder: Final[ContextVar[Holder | None]] = ContextVar("swimring holder", default=None)
-"""The holder, in all tasks and threads of its handler."""
-
-
-class _Baseline:
-    """The contents that an object should keep."""
-
-    def __init__(self, state: object, dump: Callable[[Any], bytes]) -> None:
-        self._memento = Memento(state)
-        self._dump = dump
-        self._content = self._read()
-
-    def _read(self) -> object:
-        for show in self._dump, repr:  # the object may have been replaced because it cannot be encoded
-            with suppress(Exception):
-                return show(self._memento.state)
-        return object()
-
-    def find_change(self, *, puts_back: bool) -> bool:
-        """Return whether the object has changed since the last look."""
-        if self._read() == self._content:
-            return False
-        if puts_back:
-            self._memento.put_back()
-        self._memento = Memento(self._memento.state)
-        self._content = self._read()
-        return True
-
-
-class Ending:
-    """The end of an epoch, with the object that was the state then."""
-
-    def __init__(self, state: object, deleter: Holder | None, unsaved: object) -> None:
-        self.state = None if is_immutable(state) else state
-        self.deleter: Final = deleter
-        """None if the key has gone back to an earlier state."""
-        self.unsaved: Final = unsaved
-        """For an invalid state, the `KeptState.save_point` behind which all changes were dropped."""
-        self.reason: Final = UNDONE if deleter is None else _DELETED
-        self.blames_all = False
-        """Whether the object was changed outside of a watched step, so by any of the calls that have read it."""
-        self._baseline: _Baseline | None = None
-
-    @property
-    def deleter_runs(self) -> bool:
-        """Whether the deleting call can still use the object."""
-        return self.deleter is not None and self.deleter.is_running
-
-    def protect(self, dump: Callable[[Any], bytes]) -> None:
-        """Make the object read-only, because a call other than its deleter has it. Until then, nothing is encoded."""
-        if self._baseline is None and self.state is not None:
-            self._baseline = _Baseline(self.state, dump)
-
-    def revoke(self) -> None:
-        """Let all calls change the object again, because it is the live state."""
-        self.state = self._baseline = None
-        self.blames_all = False
-
-    def find_change(self, *, by: Holder | None) -> bool:
-        """Return whether the object was changed against the rule. Only ``by`` has run since the last look, if given."""
-        is_allowed = by is not None and by is self.deleter
-        if self._baseline is None or not self._baseline.find_change(puts_back=by is not None and not is_allowed):
-            return False
-        if by is None:  # the change stays, since a task of the deleter may have made it
-            self.blames_all = True
-        return not is_allowed
-
-
-class Epoch:
-    """The life of a state until a deletion, or until a decoded object replaces it. `KeptState` keeps this record."""
-
-    holders: int = 0
-    """The running calls that have read the state. They are counted only in the current epoch."""
-    ending: Ending | None = None
-
-
-UNREAD: Final = Epoch()
-"""Stands for each epoch without holders and without an ending, so that an idle key needs no object for it."""
 
 
 @dataclass
@@ -133,11 +49,11 @@ class _Streams:
     running: int = 0
 
 
-class Holder:
+class Holder(StateUser):
     """The record of what one call has read: one run of a handler, together with the streams of its reply."""
 
     # Nearly all calls keep most of these values, and assigning them would cost each call time.
-    kept = cast("KeptState", None)
+    kept: KeptState
     """None after the end of the call."""
     is_transaction = False
     _streams: _Streams | None = None
@@ -145,8 +61,6 @@ class Holder:
     """For a reminder, the `KeptState.deletions` that do not end it."""
     _failure = ""
     """Why the call may store nothing more; empty while it may."""
-    epoch: Epoch | None = None
-    """The epoch in which it has read the state last."""
     _earlier: tuple[Ending, ...] = ()
     _watched: tuple[Ending, ...] = ()
     """The deleted objects that are compared around each step."""
@@ -306,7 +220,7 @@ class Holder:
 
     def _notice_losses(self) -> None:
         if self._deletions not in (None, self.kept.deletions):
-            self.fail(_DELETED)
+            self.fail(DELETED)
         # An invalid state cannot be compared, so each call that has run since it was saved may have changed it.
         if self.epoch is not None and self.epoch.ending is not None and self.epoch.ending.unsaved == self._save_point:
             self.fail(UNDONE)
@@ -332,7 +246,7 @@ class Holder:
             for ending in endings:
                 self._watch(ending)
             if self._failure and self.epoch.ending is None:  # it holds the live state, but may store nothing
-                self._after_step = partial(_Baseline(kept.state_object, kept.owned.dump).find_change, puts_back=True)
+                self._after_step = partial(Baseline(kept.state_object, kept.owned.dump).find_change, puts_back=True)
 
     def _watch(self, ending: Ending | None) -> None:
         """Compare an ended object at the end of this step, if its deleter or ``own.state`` could show a change."""

@@ -12,8 +12,9 @@ import trio
 from swimring import CallError, OwnershipLost, Request, Service
 from swimring.ownership.open_key import memento
 from swimring.ownership.open_key.activation import Activation
+from swimring.ownership.open_key.epochs import Ending
 from swimring.ownership.open_key.kept_state import KeptState
-from swimring.ownership.open_key.state_holders import MAX_ENDED, Ending, Holder
+from swimring.ownership.open_key.state_holders import MAX_ENDED, Holder
 from tests.support.suite.planted_source import plant
 
 LOST = "OwnershipLost"

@@ -1,0 +1,131 @@
+"""The lives of a key's state, and the read-only objects that they leave. `state_holders.py` has the rules."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final
+
+from .change_feed import is_immutable
+from .memento import Memento
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+UNDONE: Final = "the key went back to an earlier state while the handler ran"
+DELETED: Final = "the key was deleted while the handler ran"
+
+current_holder: Final[ContextVar[StateUser | None]] = ContextVar("swimring holder", default=None)
+"""The holder, in all tasks and threads of its handler."""
+
+
+class Baseline:
+    """The contents that an object should keep."""
+
+    def __init__(self, state: object, dump: Callable[[Any], bytes]) -> None:
+        self._memento = Memento(state)
+        self._dump = dump
+        self._content = self._read()
+
+    def _read(self) -> object:
+        for show in self._dump, repr:  # the object may have been replaced because it cannot be encoded
+            with suppress(Exception):
+                return show(self._memento.state)
+        return object()
+
+    def find_change(self, *, puts_back: bool) -> bool:
+        """Return whether the object has changed since the last look."""
+        if self._read() == self._content:
+            return False
+        if puts_back:
+            self._memento.put_back()
+        self._memento = Memento(self._memento.state)
+        self._content = self._read()
+        return True
+
+
+class Ending:
+    """The end of an epoch, with the object that was the state then."""
+
+    def __init__(self, state: object, deleter: StateUser | None, unsaved: object) -> None:
+        self.state = None if is_immutable(state) else state
+        self.deleter: Final = deleter
+        """None if the key has gone back to an earlier state."""
+        self.unsaved: Final = unsaved
+        """For an invalid state, the `KeptState.save_point` behind which all changes were dropped."""
+        self.reason: Final = UNDONE if deleter is None else DELETED
+        self.blames_all = False
+        """Whether the object was changed outside of a watched step, so by any of the calls that have read it."""
+        self._baseline: Baseline | None = None
+
+    @property
+    def deleter_runs(self) -> bool:
+        """Whether the deleting call can still use the object."""
+        return self.deleter is not None and self.deleter.is_running
+
+    def protect(self, dump: Callable[[Any], bytes]) -> None:
+        """Make the object read-only, because a call other than its deleter has it. Until then, nothing is encoded."""
+        if self._baseline is None and self.state is not None:
+            self._baseline = Baseline(self.state, dump)
+
+    def revoke(self) -> None:
+        """Let all calls change the object again, because it is the live state."""
+        self.state = self._baseline = None
+        self.blames_all = False
+
+    def find_change(self, *, by: StateUser | None) -> bool:
+        """Return whether the object was changed against the rule. Only ``by`` has run since the last look, if given."""
+        is_allowed = by is not None and by is self.deleter
+        if self._baseline is None or not self._baseline.find_change(puts_back=by is not None and not is_allowed):
+            return False
+        if by is None:  # the change stays, since a task of the deleter may have made it
+            self.blames_all = True
+        return not is_allowed
+
+
+class Epoch:
+    """The life of a state until a deletion, or until a decoded object replaces it. `KeptState` keeps this record."""
+
+    holders: int = 0
+    """The running calls that have read the state. They are counted only in the current epoch."""
+    ending: Ending | None = None
+
+
+UNREAD: Final = Epoch()
+"""Stands for each epoch without holders and without an ending, so that an idle key needs no object for it."""
+
+
+class StateUser:
+    """Code that uses the state. Outside of a handler it is unrestricted and counts as ended; a call is a `Holder`."""
+
+    kept: object = None
+    epoch: Epoch | None = None
+    """The epoch in which it has read the state last."""
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it can still use what it has read."""
+        return False
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether it may go on from a deleted state to the next."""
+        return False
+
+    def hold(self) -> None:
+        """Record that it gets the state."""
+
+    def note_deletion(self) -> None:
+        """Record that it has deleted the key."""
+
+    def fail(self, reason: str) -> None:
+        """Report that its change is lost."""
+
+    def check(self, *, is_item: bool = False) -> None:
+        """Raise if it may not answer."""
+
+    def check_write(self, *, overwrites: bool = False) -> None:
+        """Raise if it may not write."""
+
+    def check_assignment(self, state: object) -> None:
+        """Raise if it may not assign ``state``."""
