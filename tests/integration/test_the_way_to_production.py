@@ -5,7 +5,6 @@ import json
 import re
 import shutil
 import signal
-from contextlib import AsyncExitStack
 
 import pytest
 import trio
@@ -34,14 +33,20 @@ async def type_with_settings(machine, beginning):
     return await machine.type(f"{command('chmod')} && {command(beginning)}")
 
 
+async def keep_running(process, task_status):
+    async with process as running:
+        task_status.started(running)
+        await trio.sleep_forever()
+
+
 class Production:
-    def __init__(self, machines, postgres, stack):  # noqa: F811 - the fixture
+    def __init__(self, machines, postgres, nursery):  # noqa: F811 - the fixture
         self.machines = machines
         self.first = machines[0]
         self.nodes = {}
         self.drinks = 0
         self._postgres = postgres
-        self._stack = stack
+        self._nursery = nursery
 
     def administer(self, statements):
         for statement in statements.splitlines():
@@ -60,7 +65,7 @@ class Production:
     async def start(self, *some):
         for machine in some:
             node = machine.go_on(f"sh -c '{command('chmod')} && exec {command('swimring run')}'")
-            self.nodes[machine] = await self._stack.enter_async_context(node)
+            self.nodes[machine] = await self._nursery.start(keep_running, node)
         for machine in some:
             await self.nodes[machine].wait_said("answers HTTP")
         while len(re.findall(r" alive .* all\b", await type_with_settings(some[0], "swimring members"))) < 3:
@@ -75,7 +80,9 @@ class Production:
             certificate.private_key_and_cert_chain_pem.write_to_path(folder / name)
         (folder / "shop.conf").write_text(blocks("nginx")[0].replace("/etc/nginx", str(folder)))
         (folder / "nginx.conf").write_text(AROUND.format(user=getpass.getuser()))
-        nginx = await self._stack.enter_async_context(self.first.go_on(f"{NGINX} -p {folder} -c nginx.conf -e stderr"))
+        nginx = await self._nursery.start(
+            keep_running, self.first.go_on(f"{NGINX} -p {folder} -c nginx.conf -e stderr")
+        )
         await nginx.wait_said("using the")
 
     async def curl(self, line):
@@ -90,6 +97,8 @@ class Production:
         while not until.is_set():
             self.drinks += 1
             assert await self.call("add", drink="tea") == self.drinks
+            with trio.move_on_after(0.1):
+                await until.wait()
 
     async def deploy(self, diff):
         for machine in self.machines:
@@ -109,8 +118,8 @@ class Production:
 async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored(machines, postgres, tmp_path):  # noqa: F811
     create_database, replace_database = blocks("sql")
     with trio.fail_after(HANGS):
-        async with AsyncExitStack() as stack:
-            site = Production(machines, postgres, stack)
+        async with trio.open_nursery() as nursery:
+            site = Production(machines, postgres, nursery)
             site.administer(create_database)
             await site.install(await project_before(SHIP, tmp_path))
             await site.start(*machines)
@@ -131,3 +140,4 @@ async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored
             await type_with_settings(site.first, "psql")
             await site.start(*machines)
             assert await site.call("show") == {"name": "ada", "drinks": []}
+            nursery.cancel_scope.cancel()
