@@ -211,7 +211,7 @@ def test_an_idempotent_call_of_the_test_is_repeated_after_an_injected_error():
 
 
 def test_a_plain_call_of_the_test_is_not_repeated_and_its_error_does_not_count_against_a_pass():
-    search = explore(with_shop(gives_up, expects_one), only=(f"lose {REPLY}", "refuse", "roll"))
+    search = explore(with_shop(gives_up, expects_one), only=(f"lose {REPLY}", "refuse", f"delay {CALL}"))
     assert search.summary()[0] == "1 of 3 faults survived"
     assert search.summary()[1].startswith("2 undecided, because the test ends with HandlerFailed")
 
@@ -373,6 +373,45 @@ def test_an_answer_that_no_order_gives_is_undecided_if_the_rest_is_as_without_th
     assert verdict in verdict_of(with_shop(body, check), OVERLAP)
 
 
+def test_a_saga_that_is_refused_because_of_a_step_that_another_undoes_is_undecided():
+    async def test(cluster):
+        results = {}
+
+        async def body(shop, request):
+            if request.key not in results:
+                results[request.key] = "sold out" if shop.stored else "booked"
+                shop.stored.append(request.key)
+                await trio.sleep(0.01)
+                if request.key == "ada":
+                    results["ada"] = "declined"
+                    shop.stored.remove("ada")
+            return results[request.key]
+
+        async def check(act, stored):
+            assert [await act(key) for key in ("ada", "bob", "bob")] == ["declined", "booked", "booked"]
+
+        await with_shop(body, check)(cluster)
+
+    assert "is refused" in verdict_of(test, "overlap at act+2 > body+4 #1 with call 2")
+
+
+def test_an_overlap_survives_if_its_calls_give_its_answers_with_a_second_between_them():
+    lock = trio.Lock()
+
+    async def body(shop, request):
+        async with lock:
+            shop.stored.append(trio.current_time())
+            await trio.sleep(0.01)
+
+    async def check(act, stored):
+        await act("ada")
+        await act("bob")
+        is_one_batch = stored[1] - stored[0] < 0.3
+        assert is_one_batch
+
+    assert verdict_of(with_shop(body, check), "overlap at act+2 > body+3 #1 with call 2") == "survived"
+
+
 def test_a_call_overlaps_with_itself_only_if_the_test_passes_when_it_is_made_twice():
     async def check(act, stored):
         await act("a")
@@ -446,6 +485,22 @@ def test_a_stall_outlasts_the_lease_of_a_lock(lease, seconds):
 
     replay(test, "stall at program+2 #1")
     assert times[-1] == seconds
+
+
+def test_a_test_that_fails_before_a_stall_has_ended_is_undecided():
+    async def program(is_done):
+        await trio.sleep(0.01)
+        await trio.sleep(0.01)
+        is_done.set()
+
+    async def test(cluster):
+        is_done = trio.Event()
+        await cluster.run("a", program, is_done)
+        with trio.move_on_after(20):
+            await is_done.wait()
+        assert is_done.is_set()
+
+    assert "has not waited for the end of the fault" in verdict_of(test, "stall at program+2 #1")
 
 
 def test_a_roll_shows_data_that_only_a_process_has():
@@ -617,6 +672,10 @@ PLANTED = {
     "no run without the refused call": (
         SerialOrders.give_the_rest, " *without", "",
         partial(test_an_answer_that_no_order_gives_is_undecided_if_the_rest_is_as_without_that_call, "busy", "refused"),
+    ),
+    "no gap between the two calls": (
+        SerialOrders.__init__, "(_GAPS,", "(_GAPS[:1],",
+        test_an_overlap_survives_if_its_calls_give_its_answers_with_a_second_between_them,
     ),
     "a deadlock counts as a refusal": (
         verdicts.Judge._judge_overlap, "is_deadlock(answer.error)", "False", test_keys_that_wait_for_each_other_fail,

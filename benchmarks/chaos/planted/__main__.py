@@ -7,7 +7,7 @@ The second table has the reduction: eight more bugs are found from seed 0 on and
 The run fails if a bug needs more than 200 seeds, three steps or a minute of reduction, or if the pasted lines give
 another result. In both parts, no mended program may fail.
 
-The third table, which ``--only verdicts`` prints alone, is that of `power.verdict_table`.
+The third table, which ``--only verdicts`` prints alone, is that of `verdict_table`.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -25,7 +25,8 @@ from timeit import default_timer
 from tests.support.suite.pytest_process import ENVIRONMENT, ROOT, run_pytest
 from tests.support.suite.reduction_reports import Report
 
-from .power import BUGS, verdict_table
+from . import verdict_table
+from .power import BUGS
 from .power.measure import measure
 
 SEEDS, MOST_STEPS = 200, 3

@@ -44,6 +44,8 @@ class SerialOrders:
 
     def __init__(self, run: Callable[[Trial], TrialRun], trial: Trial, calls: Serial) -> None:
         """Let these runs wait as long after ``calls`` as ``trial`` does."""
+        assert trial.script is not None
+        self._steps = trial.script.steps.values()
         self._run = run
         self._trial = replace(trial, faults=(), is_prompted=True)
         self._calls = calls
@@ -58,7 +60,11 @@ class SerialOrders:
         """Return whether only answers such as "busy", which the two calls get in no order, are left unexplained."""
         first, partner, *_ = self._calls
         roles = {"first": first.id, "partner": COPY if partner is first else partner.id}
-        novel = set(roles.values()).intersection(*(self._differences(order, found) for order in self._orders))
+        unexplained = set(found).intersection(*(self._differences(order, found) for order in self._orders))
+        novel = unexplained & {*roles.values()}
+        if first.target != partner.target:  # the own key of a refused call may record that, as a cancelled order does
+            refused = {step.target for step in (first, partner) if step.id in novel}
+            novel |= unexplained & {step.id for step in self._steps if step.target in refused}
         without = [
             self._calls._replace(order=order)
             for order in (("first",), ("partner",), ())

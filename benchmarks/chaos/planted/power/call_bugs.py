@@ -353,15 +353,17 @@ async def test_a_timer_that_stays_on_its_node(cluster, mended):
         await node.call(switch, room, on=False)
 
     @app.on("switch", once=True)
-    async def switch(request: Request, on: bool) -> bool:
+    async def switch(request: Request, on: bool) -> None:
         own = lights.of(request)
-        was_on = own.state
         own.state = on
         if on and mended:
             await own.remind("off", after=20)
         elif on:
             timers.of(request).start_soon(switch_off_later, request.node, request.key)
-        return was_on
+
+    @app.on("is_on", idempotent=True)
+    async def is_on(request: Request) -> bool:
+        return lights.of(request).state
 
     @lights.on_reminder("off")
     async def switch_off(request: Request, reminder: Reminder) -> None:
@@ -370,4 +372,4 @@ async def test_a_timer_that_stays_on_its_node(cluster, mended):
     node = await serve(cluster, app, nodes=2)
     await node.call(switch, "stairs", on=True)
     await trio.sleep(21)
-    assert not await node.call(switch, "stairs", on=False)
+    assert not await node.call(is_on, "stairs")

@@ -19,6 +19,8 @@ SEARCHES = {"exploration": ("test_plain", "--swimring-explore-strict"), "sweep":
 def search(name, kind, *, mended):
     """Return the seconds after which the check of a program has failed; None if it has not."""
     test, option = SEARCHES[kind]
+    if mended:  # a warning is no false alarm
+        option = option.removesuffix("-strict")
     before = os.times()
     done = subprocess.run(
         [*PYTEST, f"{Path(__file__).with_name('test_program.py')}::{test}", option, "-xq", "--tb=short"],

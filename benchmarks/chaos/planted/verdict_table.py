@@ -1,4 +1,4 @@
-"""Explore the tests of `call_bugs` and `sound_programs`: ``python -m benchmarks.chaos.planted.power.verdict_table``.
+"""Explore the tests of `call_bugs` and `sound_programs`: ``python -m benchmarks.chaos.planted.verdict_table``.
 
 It prints for each whether it fails, warns or passes. Further arguments go to pytest, as ``-k planted`` does. The status
 is 1 if a bug goes unnoticed, or if a sound program fails by an overlap, a stall or a restart.
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from swimring.testing.exploration.faults import BASIC, FAILED_OR_LATE
+ALARMS = {"overlap", "stall", "drain", "roll"}
 
 
 class VerdictTable:
@@ -34,15 +34,15 @@ class VerdictTable:
         seconds = sum(os.times()[:2]) - self._began
         os.write(self._output, f"\n{name:56} {verdict:10} {seconds:5.1f} s  {', '.join(kinds)} ".encode())
         # A test that asserts more than its program promises can fail by a crash, or in a strict exploration.
-        is_alarm = report.failed and not {*BASIC, *FAILED_OR_LATE}.intersection(kinds[:1])
+        is_alarm = report.failed and ALARMS.issuperset(kinds[:1])
         if not kinds if name.endswith("[planted]") else is_alarm:
             self.wrong.append(name)
 
 
 def main():
     table = VerdictTable()
-    files = [str(Path(__file__).with_name(name)) for name in ("call_bugs.py", "sound_programs.py")]
-    status = pytest.main([*files, "--swimring-explore", "-q", "--no-summary", *sys.argv[1:]], plugins=[table])
+    files = [str(Path(__file__).with_name("power") / name) for name in ("call_bugs.py", "sound_programs.py")]
+    status = pytest.main([*files, "--swimring-explore", "-q", "--tb=no", "-rN", *sys.argv[1:]], plugins=[table])
     if table.wrong:
         return f"WRONG: {', '.join(table.wrong)}"
     return 0 if status == pytest.ExitCode.TESTS_FAILED else status
