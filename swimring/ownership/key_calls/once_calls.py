@@ -119,6 +119,7 @@ class Change(OpenChange):
         self._call_id = ""
         self._is_deleted = self._is_reported = False
         self.riders = ()
+        self.waiting = None
         self._holder = TransactionHolder(key.kept)
         self._memento = Memento(key.kept.state_object) if key.kept.epoch.holders else None
         """For an undo in place, which is needed only if another running call has read the state."""
@@ -150,7 +151,7 @@ class Change(OpenChange):
         finally:
             self._is_over = True
             self._memento = None  # thousands of calls may wait for their commit
-            kept.end_change()
+            kept.end_change(self)
         self._write(answer, state, reminders)
         # The value may contain a part of the state, which later calls change before this one is answered.
         return value if type(value) in _SCALARS else decode(answer)

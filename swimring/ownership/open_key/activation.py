@@ -134,9 +134,9 @@ class Activation:
     """
 
     __slots__ = (
-        "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "_waiting_for_pipelined",
-        "backend", "callers", "counted_size", "failure", "followers", "has_lease", "idle_since", "kept", "key",
-        "lease", "log", "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
+        "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "backend", "callers",
+        "counted_size", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log", "opening",
+        "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
 
     lease: Lease
@@ -169,7 +169,6 @@ class Activation:
         """The last write in the state that followers cannot skip: see `OwnedKeys.is_window_full`."""
         self._pipelined = 0
         """Calls that have passed their turn on, and wait until their writes are committed."""
-        self._waiting_for_pipelined: trio.Event | None = None
         self._own: KeyState[Any] | None = None
         self.view: Any = None
         """The committed state that shared handlers have read last."""
@@ -412,9 +411,8 @@ class Activation:
         # Load control sees only calls that have to queue, and refuses those that would be too late.
         turn = await (take() if call is None or turns.is_free else call.wait_in_line(turns, take, "key"))
         if turn != NO_TURN and waits_for_pipelined and self._pipelined:
-            self._waiting_for_pipelined = trio.Event()
             try:
-                await self._waiting_for_pipelined.wait()  # in the turn, so that no further write gets ahead
+                await turns.pause()  # in the turn, so that no further write gets ahead
             except BaseException:  # the caller gets no number to end, and the key would stay locked
                 self.end_turn(turn)
                 raise
@@ -449,9 +447,8 @@ class Activation:
             return await self.kept.wait_committed(yields=False)
         finally:
             self._pipelined -= 1
-            if not self._pipelined and self._waiting_for_pipelined is not None:
-                self._waiting_for_pipelined.set()
-                self._waiting_for_pipelined = None
+            if not self._pipelined and self._turns is not None:
+                self._turns.resume()
 
     @property
     def current_turn(self) -> int:
@@ -610,10 +607,8 @@ class Activation:
     def _check_held(self) -> None:
         if not self._table.leases.holds(self.lease):
             raise self._lost()
-        if self.kept.is_disturbed and (
-            holder := self.kept.holder
-        ):  # an item can acknowledge a change, as an answer can
-            holder.check(is_item=True)
+        if self.kept.is_disturbed and (holder := self.kept.holder):
+            holder.check(is_item=True)  # an item can acknowledge a change, as an answer can
 
     def _cut_off(self) -> CallError:
         """Return the error of a call that the end of the lease cancels."""

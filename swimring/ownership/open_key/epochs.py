@@ -89,6 +89,10 @@ class Epoch:
     holders: int = 0
     """The running calls that have read the state. They are counted only in the current epoch."""
     ending: Ending | None = None
+    times_seen_saved: int = 0
+    """How often `KeptState.look_whether_saved` has found all changes committed."""
+    has_waited: bool = True
+    """Whether a handler may have begun to wait since the last such look."""
 
 
 UNREAD: Final = Epoch()

@@ -48,7 +48,7 @@ _log = logging.getLogger("swimring.ownership")
 class OpenChange:
     """The change of a handler with ``once=True``, while that handler runs."""
 
-    __slots__ = ("before", "refusal", "riders")
+    __slots__ = ("before", "refusal", "riders", "waiting")
 
     before: bytes
     """The state that an error of the handler restores."""
@@ -56,6 +56,8 @@ class OpenChange:
     """Why the writes were undone on which the change builds."""
     riders: tuple[StateUser, ...]
     """The followers that have changed the state meanwhile, outside of a turn. An undo erases their changes too."""
+    waiting: trio.lowlevel.ParkingLot | None
+    """The writes of other calls, which wait for its end."""
 
     def add_rider(self, follower: StateUser) -> None:
         """Let an undo fail ``follower``. Its answer does not wait for that: this handler may be waiting for it."""
@@ -71,8 +73,8 @@ class KeptState(WorkingState):
     """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
 
     __slots__ = (
-        "_answers", "_has_waited", "_is_committing", "_now", "_times_seen_saved", "_waiting_for_change",
-        "_waiting_writes", "_watch", "change", "deletions", "epoch", "feed", "is_disturbed", "lease", "log",
+        "_answers", "_is_committing", "_now", "_waiting_writes", "_watch", "change", "deletions", "epoch", "feed",
+        "is_disturbed", "lease", "log",
     )  # fmt: skip
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
@@ -89,7 +91,6 @@ class KeptState(WorkingState):
         self._waiting_writes: WaitingWrites | None = None
         self.change: OpenChange | None = None
         """The change of the handler with ``once=True`` that has the turn."""
-        self._waiting_for_change: trio.lowlevel.ParkingLot | None = None
         self._watch: Callable[[bytes], None] | None = None
         self.feed: ChangeFeed[Any] | None = None
         """The committed states for the handlers that follow the key, if any does."""
@@ -98,8 +99,6 @@ class KeptState(WorkingState):
         self.deletions = 0
         self.is_disturbed = False
         """Whether a deletion or an undo may ever have harmed a running call. Until then, no holder needs a check."""
-        self._times_seen_saved = 0
-        self._has_waited = False
 
     def _restore_found(self) -> bytes:
         copy = self.lease.restored
@@ -305,18 +304,19 @@ class KeptState(WorkingState):
 
     @property
     def save_point(self) -> object:
-        """A value that changes only at moments when a write contains all changes."""
-        return self.log.last, self._times_seen_saved
+        """A value that changes within an epoch only at moments when a write contains all changes."""
+        return self.log.last, self.epoch.times_seen_saved
 
     def note_wait(self) -> None:
         """Note that a handler begins to wait, and may have left a change that no write has."""
-        self._has_waited = True
+        if self.epoch is not UNREAD:
+            self.epoch.has_waited = True
 
     def look_whether_saved(self) -> None:
         """Move the `save_point` before a plain call's turn, so that its invalid state fails no follower needlessly."""
-        if self._has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
-            self._times_seen_saved += 1
-        self._has_waited = False
+        if self.epoch.has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
+            self.epoch.times_seen_saved += 1
+        self.epoch.has_waited = False
 
     # ------------------------------------------------------------------------------- the parts that not every key needs
 
@@ -412,12 +412,11 @@ class KeptState(WorkingState):
         """Let other writes wait, because a handler with ``once=True`` has the turn: they would commit half of it."""
         self.change = change
 
-    def end_change(self) -> None:
+    def end_change(self, change: OpenChange) -> None:
         """Let other writes begin."""
         self.change = None
-        if self._waiting_for_change is not None:
-            self._waiting_for_change.unpark_all()
-            self._waiting_for_change = None
+        if change.waiting is not None:
+            change.waiting.unpark_all()
 
     async def wait_writable(self) -> None:
         """Wait until the current handler may begin a write; raises as `Holder.check_write`."""
@@ -430,8 +429,8 @@ class KeptState(WorkingState):
     async def wait_change_ended(self) -> None:
         """Wait until a write may begin."""
         while self.change is not None:  # the next handler may begin its change before the woken task runs
-            self._waiting_for_change = self._waiting_for_change or trio.lowlevel.ParkingLot()
-            await self._waiting_for_change.park()
+            self.change.waiting = self.change.waiting or trio.lowlevel.ParkingLot()
+            await self.change.waiting.park()
 
     # --------------------------------------------------------------------------------------------------------- commits
 

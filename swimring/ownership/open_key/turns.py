@@ -40,7 +40,7 @@ _log = logging.getLogger("swimring.ownership")
 class Turns:
     """The current turn of a key, and the tasks that wait for theirs. A key without calls needs no such object."""
 
-    __slots__ = ("_blocks", "_is_shared", "_next", "_next_number", "_proof", "_queue", "holder", "number")
+    __slots__ = ("_blocks", "_is_shared", "_next", "_next_number", "_proof", "_queue", "_resumed", "holder", "number")
 
     def __init__(self, next_number: Callable[[], int]) -> None:
         """Start without a turn. ``next_number`` returns a number that no other turn of the cluster has."""
@@ -56,6 +56,7 @@ class Turns:
         self._next: trio.lowlevel.Task | None = None
         self._queue: trio.lowlevel.ParkingLot | None = None
         self._proof: OverloadProof | None = None
+        self._resumed: trio.Event | None = None
 
     @property
     def is_free(self) -> bool:
@@ -98,6 +99,16 @@ class Turns:
             self._next, self.number = woken[0], _PASSED_ON
         else:
             self.number, self._queue = NO_TURN, None
+
+    async def pause(self) -> None:
+        """Wait in the current turn until `resume`."""
+        self._resumed = trio.Event()
+        await self._resumed.wait()
+
+    def resume(self) -> None:
+        """Let the task go on that waits in `pause`, if any does."""
+        if self._resumed is not None:
+            self._resumed.set()
 
     def share(self) -> None:
         """End the current turn, as soon as no block keeps it."""
