@@ -709,7 +709,7 @@ PLANTED = {
         test_only_a_call_of_the_same_handler_and_key_overtakes_across_a_sleep,
     ),
     "a read sees that work is held back": (
-        ScriptedCalls.make, "or run.injector.outlasts(step.number)", "",
+        ScriptedCalls.make, "or self._injector.outlasts(step.number)", "",
         test_a_later_call_overtakes_held_work_and_a_read_in_between_gets_its_usual_answer,
     ),
     "the order of items counts": (

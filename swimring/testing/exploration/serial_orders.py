@@ -22,7 +22,8 @@ from .scripted_calls import COPY
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
 
-    from .trials import Serial, Trial, TrialRun
+    from .run_state import Serial, Trial
+    from .trials import TrialRun
 
 Outcome: TypeAlias = "dict[Hashable, object]"
 """The true answer of each call of a prompted run, and the assertion that has failed in it."""

@@ -6,8 +6,9 @@ import pytest
 
 from swimring.testing import run_simulation
 from swimring.testing.exploration.faults import PointFault
+from swimring.testing.exploration.run_state import Trial
 from swimring.testing.exploration.search import Search
-from swimring.testing.exploration.trials import Trial, TrialRun
+from swimring.testing.exploration.trials import TrialRun
 from swimring.testing.exploration.verdicts import Judge
 from swimring.testing.plugin import _leaves
 
