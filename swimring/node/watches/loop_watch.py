@@ -41,8 +41,8 @@ PATIENCE: Final = 0.5
 _STARVED: Final = "for most of that time the process got no processor. Give it more, or run less on this machine"
 _WAITING_FOR_IO: Final = ("trio._core._io", "selectors", "asyncio")
 _RUNS_HANDLER: Final = {kind.run.__code__ for kind in (Endpoint, StreamingEndpoint, ChannelEndpoint)}
-_OPENS_KEY: Final = {Activation.open.__code__, Activation.load.__code__}
-"""These run the upgrades of a state and ``initial``, in a task that belongs to no single call."""
+_RUNS_CALL: Final = {IncomingCall.run.__code__, Activation.open.__code__, Activation.load.__code__}
+"""The last two run the upgrades of a state and ``initial``, in a task that belongs to no single call."""
 _LIBRARIES: Final = ("<frozen", *library_folders("stdlib", "platstdlib", "purelib", "platlib"))
 
 _log = logging.getLogger("swimring.node")
@@ -135,7 +135,7 @@ class LoopWatch:
 
     def _report(self, waited: float, asked: float, *, is_starved: bool) -> None:
         frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - the documented way
-        if frame is None or str(frame.f_globals.get("__name__")).startswith(_WAITING_FOR_IO):
+        if frame is None or _is_idle(frame):
             return
         culprit, place, line, function = _describe(frame)
         del frame  # or it would live as long as this call
@@ -161,10 +161,16 @@ class LoopWatch:
             self._wait(STALL_REPORT_INTERVAL)
 
 
+def _is_idle(innermost: FrameType) -> bool:
+    """Return whether the loop itself waits for I/O. A handler can block in the same modules, as in `subprocess.run`."""
+    waits = str(innermost.f_globals.get("__name__")).startswith(_WAITING_FOR_IO)
+    return waits and not any(frame.f_code in _RUNS_CALL for frame in _walk(innermost))
+
+
 def _running_call(innermost: FrameType | None) -> Stalled | None:
     """Return the call for which these frames run. Reminders are left out: they count their attempts, and get parked."""
     for frame in _walk(innermost):
-        if frame.f_code is IncomingCall.run.__code__ or frame.f_code in _OPENS_KEY:
+        if frame.f_code in _RUNS_CALL:
             match frame.f_locals.get("self"):  # missing if the loop has gone on, and the frame has ended
                 case IncomingCall() as call if not call.cmd.startswith(REMINDER_COMMAND):
                     return Stalled(service=call.ns, command=call.cmd, key=checksum_of_key(call.key))

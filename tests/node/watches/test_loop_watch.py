@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 import os
 import re
+import selectors
 import signal
+import socket
 import threading
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -74,6 +76,26 @@ async def test_a_resource_that_blocks_while_it_opens_is_named(caplog, monkeypatc
     async with open_node(app, join=[]):
         pass
     assert "in connection, " in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_handler_that_blocks_in_a_selector_is_not_taken_for_an_idle_loop(monkeypatch):
+    monkeypatch.setattr(loop_watch, "STALL_REPORT_INTERVAL", 0.01)
+    app = Service("slow")
+    sender, receiver = socket.socketpair()
+
+    @app.on("work")
+    async def work(request: Request) -> bytes:
+        with selectors.DefaultSelector() as selector:  # as `subprocess.run` does while it captures output
+            selector.register(receiver, selectors.EVENT_READ)
+            return receiver.recv(4) if selector.select(PATIENCE) else b""
+
+    with sender, receiver:
+        async with (
+            open_node(app, join=[]) as node,
+            loop_watch.reporting_stalls(node.host, lambda call: sender.send(call.command.encode())),
+        ):
+            assert await node.call(work) == b"work"
 
 
 def watching() -> bool:
