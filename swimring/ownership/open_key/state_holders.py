@@ -241,7 +241,7 @@ class Holder(StateUser):
             self._save_point = kept.save_point
         if kept.is_disturbed:
             self._notice_losses()
-            endings = *self._watched[-MAX_ENDED:], self.epoch.ending
+            endings = *self._watched, self.epoch.ending
             self._watched = ()
             for ending in endings:
                 self._watch(ending)
@@ -258,7 +258,7 @@ class Holder(StateUser):
             ending.find_change(by=None)
             if ending.deleter is not self:
                 ending.protect(self.kept.owned.dump)
-            self._watched += (ending,)
+            self._watched = (*self._watched[-MAX_ENDED:], ending)
 
     def _end_step(self) -> None:
         for ending in self._watched:

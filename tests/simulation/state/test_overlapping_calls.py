@@ -1,15 +1,16 @@
 """Aimed races of calls in one key. Each handler is a row of words: a method of `Script`, or seconds to wait."""
 
+import gc
 from collections import Counter
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 import pytest
 import trio
 
-from swimring import CallError, OwnershipLost, Request, Service
+from swimring import CallError, Overloaded, OwnershipLost, Request, Service
 from swimring.ownership.open_key import memento
 from swimring.ownership.open_key.activation import Activation
 from swimring.ownership.open_key.epochs import Ending
@@ -307,3 +308,85 @@ async def test_a_call_that_has_read_too_many_deleted_states_can_only_send_items(
             await anext(items)
         with pytest.raises(end):
             await anext(items)
+
+
+@pytest.mark.slow
+async def test_a_handler_that_reads_in_a_subtask_keeps_a_bounded_number_of_deleted_states(cluster):
+    @dataclass
+    class Marked:
+        cents: int = 0
+
+    app = Service("bank")
+    accounts = app.own_keys(Marked, one_at_a_time=False)
+
+    @app.on("close")
+    async def close(request: Request) -> None:
+        await accounts.of(request).delete()
+
+    async def read_and_close(request):
+        for _ in range(3 * MAX_ENDED):
+            assert accounts.of(request).state.cents == 0
+            await request.node.call(close, request.key)
+        gc.collect()
+        alive.append(sum(type(one) is Marked for one in gc.get_objects()))
+
+    @app.on("watch")
+    async def watch(request: Request) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(read_and_close, request)
+
+    alive = []
+    [one] = await cluster.start(1, app)
+    with pytest.raises(OwnershipLost):
+        await one.node.call(watch, "ada")
+    assert alive[0] <= 2 * (MAX_ENDED + 2)  # the first ones, and the last ones
+
+
+@pytest.mark.parametrize(
+    ("words", "outcome", "left"),
+    [
+        ("follow 2 add 5", LOST, 0),
+        ("hold follow 5 turn add_held checkpoint", LOST, 0),
+        ("follow 2 read 5 turn add checkpoint", None, 10),
+        ("follow add 5", None, 10),
+    ],
+)
+async def test_a_refused_commit_fails_only_the_followers_whose_change_it_loses(cluster, words, outcome, left):
+    @dataclass
+    class Scanned(Account):
+        scan: bytes = b""
+
+    app = Service("bank")
+    accounts = app.own_keys(Scanned, replicas=1)
+
+    @app.on("attach", once=True)
+    async def attach(request: Request, size: int) -> int:
+        accounts.of(request).state.scan = bytes(size)
+        await trio.sleep(3)
+        return accounts.of(request).state.cents
+
+    @app.on("follow")
+    async def follow(request: Request) -> None:
+        async with AsyncExitStack() as blocks:
+            script = Script(accounts.of(request), None, blocks)
+            for word in words.split():
+                await script.do(word)
+
+    async def overfill():
+        await trio.sleep(1)
+        with pytest.raises(Overloaded):
+            await node.call(attach, key, 450_000)
+
+    [large] = await cluster.start(1, app)
+    await cluster.start(1, app, state_memory=2**20)
+    await cluster.settled()
+    node = large.node
+    *others, key = [one for one in map(str, range(40)) if node.owns(one)][:3]
+    for other in others:
+        await node.call(attach, other, 450_000)
+    await node.call(attach, key, 1)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(overfill)
+        with pytest.raises(OwnershipLost) if outcome == LOST else nullcontext():
+            await node.call(follow, key)
+    assert await node.call(attach, key, 1) == left
