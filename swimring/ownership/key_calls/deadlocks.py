@@ -129,7 +129,7 @@ class DeadlockDetector:
         self._waits: dict[_Awaited, dict[_Wait, None]] = {}
         self._awaited: dict[int, tuple[_Awaited, float]] = {}
         """The turns for which calls waited when this round began, each with its key and the time of its first round."""
-        self._longest: dict[Activation | LoadTurn, float] = {}
+        self._longest: dict[_Awaited, float] = {}
         """Seconds of the longest turn that each key has finished, for as long as calls wait for that key."""
         self._passed: set[tuple[int, int]] = set()
         """The probes of this round: their first turn, and the turn that has passed them on."""
@@ -174,7 +174,7 @@ class DeadlockDetector:
         self._longest = {}
         self._is_running = False
 
-    def _patience(self, key: Activation | LoadTurn) -> float:
+    def _patience(self, key: _Awaited) -> float:
         """Return the seconds after which a turn of ``key`` counts as hung, and not as slow."""
         return min(max(LEAST_PATIENCE, 2 * self._longest.get(key, 0.0)), MOST_PATIENCE)
 
