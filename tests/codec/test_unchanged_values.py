@@ -6,6 +6,7 @@ import math
 import random
 from dataclasses import dataclass
 from decimal import Decimal
+from typing import NamedTuple
 
 import pytest
 from hypothesis import given
@@ -213,3 +214,28 @@ async def test_a_result_that_drifts_is_refused_only_by_a_caller_that_has_the_des
     assert (await one.node.request({"ns": "s", "cmd": "get"}))["amount"] == 500
     with pytest.raises(InvalidResult, match="changes each time"):
         await one.node.call(get)
+
+
+def test_a_named_tuple_is_not_converted_at_each_load():
+    class Fields(NamedTuple):
+        cents: int
+        currency: str
+
+    class Price(Fields):
+        def __new__(cls, cents, currency):
+            return super().__new__(cls, cents * 100, currency.upper())
+
+    serializer = Serializer(Price)
+    loaded = serializer.load(serializer.dump(Price(5, "eur")))
+    assert (type(loaded), *loaded) == (Price, 500, "EUR")
+    assert serializer.load(Serializer(Fields).dump(Fields(500, "eur"))) == (500, "EUR")
+
+
+def test_an_extra_field_with_the_name_of_an_alias_is_kept():
+    class User(BaseModel, extra="allow"):
+        number: int = Field(alias="id")
+
+    user = User(id=1)
+    user.id = 5
+    serializer = Serializer(User)
+    assert dict(serializer.load(serializer.dump(user))) == {"number": 1, "id": 5}
