@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
-from swimring.errors import ConfigError, Unreachable
+from swimring.errors import ConfigError, NotJoined, Unreachable
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instruments
 from swimring.node import open_node
@@ -280,3 +280,21 @@ def test_the_warning_of_a_node_that_stays_alone_names_the_last_refusal(authority
     [warning] = [line for line in caplog.messages if "b runs alone" in line]
     refusal = warning.partition("The last refusal was at a:")[2]
     assert "refusal" not in warning if difference == "address" else difference in refusal
+
+
+def test_a_node_that_expects_members_or_joins_later_names_a_foreign_certificate(authority, tmp_path, caplog):
+    own = authority.issue()
+    foreign = Authority(tmp_path, "foreign").issue("foreign")
+
+    async def scenario(network: SimulatedNetwork) -> None:
+        async with node_at(network, "a", tls=own):
+            with trio.move_on_after(25):
+                async with node_at(network, "b", join=["a"], expect=2, tls=foreign):
+                    pytest.fail("the cluster has formed")
+            async with node_at(network, "c", tls=foreign) as c:
+                with pytest.raises(NotJoined, match="certificate"):
+                    await c.join([f"a:{PORT}"])
+
+    simulate(scenario)
+    [warning] = [line for line in caplog.messages if "b still waits" in line]
+    assert "certificate" in warning
