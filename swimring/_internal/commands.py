@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 NAMESPACE: Final = "swimring"
 MONITORING: Final = "monitoring"
+OWN_NAMESPACES: Final = frozenset({NAMESPACE, MONITORING})
 """The other built-in namespace, for monitors. A service of this name replaces it."""
 MOST_REPORTED: Final = 100
 """The most calls, parked reminders or suspicions in one answer to ``statistics``."""
@@ -135,3 +136,8 @@ def max_items(cmd: str) -> int:
     bound = COMMANDS[cmd].bound
     assert bound is not None
     return bound.most
+
+
+def is_own_call(ns: str, cmd: str) -> bool:
+    """Return whether a call is one of swimring's own. A program may have a service named ``monitoring`` too."""
+    return ns == NAMESPACE or (ns == MONITORING and cmd in {"calls", "info", "memoryUsage", "trace"})

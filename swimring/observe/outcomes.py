@@ -6,9 +6,6 @@ from swimring.errors import NoSuchHandler, ServiceDown
 
 _WITHOUT_HANDLER: Final = frozenset({NoSuchHandler.__name__, ServiceDown.__name__})
 
-HANDLED_ELSEWHERE = frozenset({"relayed", "Moved", "NotOwner", "Draining"})
-"""Outcomes of calls that another node handles."""
-
 
 def is_without_handler(ns: str, outcome: str) -> bool:
     """Return whether no handler has confirmed the names of a call. They may be misspelt, and so get no label."""
