@@ -13,5 +13,5 @@ async def greet(request: Request, name: str, *, excited: bool = False) -> str:
 
 @app.on("visit")
 async def visit(request: Request) -> int:
-    visits[str(request.key)] = visits.get(str(request.key), 0) + 1
-    return visits[str(request.key)]
+    visits[request.key_text] = visits.get(request.key_text, 0) + 1
+    return visits[request.key_text]

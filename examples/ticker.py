@@ -24,7 +24,7 @@ class Price:
 
 
 def price_of(request: Request, step: int) -> Price:
-    return Price(str(request.key), 10_000 + 37 * step % 1_000, request.node.name)
+    return Price(request.key_text, 10_000 + 37 * step % 1_000, request.node.name)
 
 
 @app.on("price", idempotent=True)

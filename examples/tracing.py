@@ -50,7 +50,7 @@ async def price(request: Request) -> int:
     if request.node.name == "right":
         right_asked.set()
     await trio.sleep(0.1)
-    return 100 * len(str(request.key))
+    return 100 * len(request.key_text)
 
 
 class ZipkinExporter(SpanExporter):

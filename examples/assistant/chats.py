@@ -55,7 +55,7 @@ pieces = conversations.records("pieces", Piece)
 
 def check_owner(request: Request, user: str) -> None:
     """Refuse the conversations of others. A key is ``USER/ANYTHING``, and the route fills in ``user``."""
-    if not str(request.key).startswith(f"{user}/"):
+    if not request.key_text.startswith(f"{user}/"):
         raise PermissionError("this is not your conversation")
 
 

@@ -34,3 +34,8 @@ def test_no_program_gives_routes_to_a_whole_service_of_its_own():
     offered = {name for call in calls for name in call.split(", ")}
     assert "vote" in offered
     assert offered - handlers - lists - RECIPES == set()
+
+
+def test_no_program_turns_a_key_of_bytes_into_its_repr():
+    programs = texts("docs/howto", "docs/tutorial", "examples", "swimring/cli/templates", "swimring/recipes/topics")
+    assert [file for file, text in programs.items() if "str(request.key)" in text] == []
