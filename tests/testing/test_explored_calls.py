@@ -569,6 +569,27 @@ def test_a_drain_follows_a_crash_that_keys_in_memory_excuse():
     assert "'drain at touch+2 #1'" in explore(test, 2).explanation[0]
 
 
+def test_a_fallback_for_a_call_that_a_draining_node_refuses_only_warns():
+    app = Service("prices")
+    prices = app.own_keys(int, durable=True)
+
+    @app.on("price", idempotent=True)
+    async def price(request: Request) -> int:
+        return prices.of(request).state
+
+    async def body(shop, request):
+        with suppress(CallError):
+            return await request.node.within(1).call(price, "a")
+
+    async def test(cluster):
+        shop = Shop(body, idempotent=True)
+        assert await (await start(cluster, shop.app, app)).call(shop.act, "a") == 0
+
+    summary = summary_of(test, only="drain")
+    assert "warns with an orderly restart" in summary
+    assert "Draining instead of 0" in summary
+
+
 def test_a_restart_that_fails_a_call_only_warns():
     slow = Service("slow")
 
