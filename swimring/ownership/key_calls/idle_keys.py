@@ -55,6 +55,8 @@ class IdleKeys:
         self._context = context
         self._leases = leases
         self.memory: Final = OpenMemory(memory, context.store)
+        self._sizes: dict[Activation, int] = {}
+        """The encoded size with which the state of each key is counted."""
         self._idle: _Orders = defaultdict(OrderedDict)
         self._protected: _Orders = defaultdict(OrderedDict)
         self._spared: _Orders = defaultdict(OrderedDict)
@@ -66,10 +68,11 @@ class IdleKeys:
     def add(self, key: Activation) -> None:
         """Count a key that begins to open."""
         self.memory.add_key(key.owned)
+        self._sizes[key] = 0
 
     def remove(self, key: Activation) -> None:
         """Forget a key that is closed, or could not be opened."""
-        self.memory.remove_key(key.owned, key.counted_size)
+        self.memory.remove_key(key.owned, self._sizes.pop(key))
         self._leave_orders(key)
 
     def mark(self, key: Activation) -> None:
@@ -81,9 +84,9 @@ class IdleKeys:
         else:
             self._enter(key, idle)
             self.check_memory()
-        if len(key.log.last) != key.counted_size:
-            self.memory.resize(key.owned, key.kept.state_object, before=key.counted_size, after=len(key.log.last))
-            key.counted_size = len(key.log.last)
+        if len(key.log.last) != self._sizes[key]:
+            self.memory.resize(key.owned, key.kept.state_object, before=self._sizes[key], after=len(key.log.last))
+            self._sizes[key] = len(key.log.last)
             self.check_memory()
 
     def _enter(self, key: Activation, order: _Order) -> None:

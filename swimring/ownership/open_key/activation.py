@@ -135,7 +135,7 @@ class Activation:
 
     __slots__ = (
         "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "backend", "callers",
-        "counted_size", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log", "opening",
+        "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log", "opening",
         "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
 
@@ -157,8 +157,6 @@ class Activation:
         self.owned_in: int | None = None
         """The sequence of the rings in which this node was last found to be the owner."""
         self.callers = self.streams = 0
-        self.counted_size = 0
-        """The encoded size with which `IdleKeys` has counted the state."""
         self.idle_since = self.used_at = 0.0
         """When the last call ended, by the event loop and by the boot clock. Only keys with limits need the latter."""
         self._turns: Turns | None = None

@@ -11,6 +11,7 @@ import trio
 from swimring import Fence, Reminder, Request, Service
 from swimring.ownership import Ownership
 from swimring.ownership.key_calls.open_memory import OPEN_KEY_BYTES, OpenMemory
+from swimring.ownership.key_calls.reminder_runner import ReminderRunner
 from swimring.ownership.leases.table import LeaseTable
 from swimring.ownership.open_key.activation import Activation
 from swimring.ownership.replicated.backend import ReplicatedBackend
@@ -291,6 +292,19 @@ async def test_nothing_of_that_protects_a_durable_key(counts):
     assert await counts.count_open() == 0
     assert counts.node.ownership_statistics().storage.open_bytes == 0
     assert await counts.call("read") == 1
+
+
+def test_a_durable_key_whose_due_reminder_has_to_wait_stays_open_for_a_minute(monkeypatch):
+    async def story(counts):
+        await counts.call("change", then="remind")
+        [opened] = counts.node.ownership.open_keys()
+        await trio.sleep(59)
+        assert opened in counts.node.ownership.open_keys()
+        await trio.sleep(2)
+        assert opened not in counts.node.ownership.open_keys()
+
+    monkeypatch.setattr(ReminderRunner, "run", lambda _runner: trio.sleep_forever())
+    run(story, durable=True)
 
 
 def test_the_traceback_of_a_failed_call_holds_no_key_open(caplog):
