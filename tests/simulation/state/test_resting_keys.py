@@ -303,7 +303,7 @@ def test_a_durable_key_whose_due_reminder_has_to_wait_stays_open_for_a_minute(mo
         await trio.sleep(2)
         assert opened not in counts.node.ownership.open_keys()
 
-    monkeypatch.setattr(ReminderRunner, "run", lambda _runner: trio.sleep_forever())
+    monkeypatch.setattr(ReminderRunner, "run", staticmethod(trio.sleep_forever))
     run(story, durable=True)
 
 
