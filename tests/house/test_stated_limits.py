@@ -2,6 +2,7 @@
 
 import sqlite3
 from contextlib import closing
+from dataclasses import dataclass
 
 import pytest
 
@@ -40,12 +41,22 @@ async def test_an_oversized_message_is_not_sent(cluster):
     assert await nodes[0].node.call(add, "k") == 1
 
 
-async def test_a_node_offers_about_thirty_durable_services_with_names_of_ten_characters(cluster):
-    services = [counter(f"service{number:03}")[0] for number in range(35)]
-    (one,) = await cluster.start(1, *services[:28])
+@dataclass
+class Order:
+    user: str = ""
+    cents: int = 0
+
+
+@pytest.mark.parametrize(
+    ("options", "stated"), [(None, 45), ({"durable": True}, 30), ({"durable": True, "find_by": ["user", "cents"]}, 18)]
+)
+async def test_a_node_offers_the_stated_number_of_services_with_names_of_ten_characters(cluster, options, stated):
+    services = [Service(f"service{number:03}") for number in range(stated + 1)]
+    for service in services if options else ():
+        service.own_keys(Order, **options)
+    (one,) = await cluster.start(1, *services[:stated])
     with pytest.raises(ConfigError, match="shorten them"):
-        for service in services[28:]:
-            await one.node.add_service(service)
+        await one.node.add_service(services[stated])
 
 
 async def test_the_services_of_one_cluster_can_have_a_database_each(tmp_path):

@@ -77,8 +77,8 @@ class StorageProof:
     @property
     def _copyable(self) -> Storage | None:
         """The storage, if a copy would have its id. That of SQLite contains the inode of its file."""
-        storage = self._storage.opened
-        return storage if isinstance(storage, BuiltinStorage) and storage.can_be_copied else None
+        storage: object = self._storage.opened
+        return self._storage.opened if isinstance(storage, BuiltinStorage) and storage.can_be_copied else None
 
     def guard(self, storage: Storage) -> Storage:
         """Return the storage for the keys of this node: its statements wait for the proof, and fail with it."""
