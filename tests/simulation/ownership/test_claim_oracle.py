@@ -29,6 +29,10 @@ def test_no_claim_misses_a_copy_or_a_lease(name, seed, in_a_sweep):
     assert counts["unnamed"] == 0 or name in WITH_UNNOTICED_FAULTS
 
 
+def test_a_claim_asks_a_member_that_dies_and_returns_while_it_lasts():
+    assert play(drawn, 16)["claimed"] >= 10
+
+
 def test_keys_that_resume_from_rest_are_checked():
     assert play(SCENARIOS["rested"], 2)["resumed"] > 0
 
