@@ -53,7 +53,7 @@ def main():
         sys.exit(NO_SERVER)
     logging.disable(logging.WARNING)
     for count in (1, 2):
-        with run_mongodb() as servers:
+        with run_mongodb(may_yield=True) as servers:
             servers.start_sharded([1] * count)
             build = servers.command("a0", "buildInfo")
             print(f"shards: {count}; MongoDB {build['version']}, a {'debug' if build['debug'] else 'release'} build")

@@ -6,6 +6,7 @@ import os
 import shutil
 import signal
 import subprocess
+import sys
 import tempfile
 import threading
 import traceback
@@ -52,11 +53,26 @@ async def refusal_of(url):
     return str(refused.value)
 
 
+def environment_without_yields(folder):
+    """Return an environment in which ``sched_yield`` does nothing; None without Linux or a compiler.
+
+    The debug builds of conda-forge call it very often, and each call can give a whole time slice to another worker of
+    pytest. A save of 100 records then takes longer than a statement may.
+    """
+    if sys.platform != "linux" or (compiler := shutil.which("cc")) is None:
+        return None
+    library = folder / "no_yield.so"
+    source = b"int sched_yield(void) { return 0; }"
+    subprocess.run([compiler, "-shared", "-fPIC", "-o", library, "-x", "c", "-"], input=source, check=True)
+    return {**os.environ, "LD_PRELOAD": str(library)}
+
+
 class MongoServers:
     """The members of the set ``a`` are named a0, a1 and so on. The others are config0 and router."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, environment):
         self.folder = folder
+        self._environment = environment
         self.ports = {}
         self._commands = {}
         self._processes = {}
@@ -138,7 +154,8 @@ class MongoServers:
 
     def start(self, server):
         with (self.folder / f"{server}.log").open("a") as log:
-            self._processes[server] = subprocess.Popen(self._commands[server], stdout=log, stderr=log)
+            command = self._commands[server]
+            self._processes[server] = subprocess.Popen(command, stdout=log, stderr=log, env=self._environment)
 
     def kill(self, server):
         self._processes[server].kill()
@@ -189,10 +206,10 @@ class MongoServers:
 
 
 @contextlib.contextmanager
-def run_mongodb():
+def run_mongodb(*, may_yield=False):
     """Yield a `MongoServers` without servers, and end those that it has started."""
     with tempfile.TemporaryDirectory(prefix="mongodb-") as folder:
-        servers = MongoServers(Path(folder))
+        servers = MongoServers(Path(folder), None if may_yield else environment_without_yields(Path(folder)))
         try:
             yield servers
         finally:
