@@ -15,6 +15,7 @@ import dns.rdata
 import dns.resolver
 import pytest
 import trio
+import trio.testing
 from pymongo.errors import AutoReconnect
 
 from swimring import ConfigError, open_node
@@ -352,6 +353,26 @@ async def test_a_cancelled_caller_returns_at_once_and_its_write_may_still_happen
     assert await lab.storage.fences([KEY]) == [FIRST]
 
 
+async def test_abandoned_reads_of_a_shard_that_hangs_leave_threads_for_the_other(lab, monkeypatch):
+    def read_or_hang(reader, life, span, read=scans.Scans.records):
+        return has_recovered.wait() if span.key == b"lost" else read(reader, life, span)
+
+    has_recovered = threading.Event()
+    monkeypatch.setattr(scans.Scans, "records", read_or_hang)
+    monkeypatch.setattr(lab.storage, "shard_of", lambda key: "a" if key == KEY else "b")
+    try:
+        async with trio.open_nursery() as nursery:
+            for _ in range(connection._THREADS):
+                nursery.start_soon(lab.storage.read_records, "chats", LIFE, replace(EVERYTHING, key=b"lost"))
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
+        assert lab.storage._connection._for_keys.available_tokens
+        assert await lab.save(1, put(b"a")) == [True]
+        assert (await lab.storage.read_records("chats", LIFE, replace(EVERYTHING, key=b"k"))).items
+    finally:
+        has_recovered.set()
+
+
 async def test_a_statement_ends_by_the_deadline_of_its_caller_or_else_by_its_own(lab, monkeypatch):
     with lab.servers.paused("a0"):
         with trio.move_on_after(0.1) as scope:
@@ -370,8 +391,15 @@ async def test_a_node_follows_the_clock_of_the_primary_that_has_the_id(lab, monk
     monkeypatch.setattr(database, "boot_time", lambda read=database.boot_time: read() + drift)
     await lab.storage._connection._refresh_clock()
     await lab.save(1)
-    stored = int(bson.DatetimeMS(lab.database.about.find_one()["clock"])) / 1000
+    stored = int(lab.database.about.find_one()["clock"]) / 1000
     assert lab.states.find_one()["used"] == pytest.approx(stored, abs=HANGS)
+
+
+@pytest.mark.parametrize("times", ["DATETIME", "DATETIME_MS"])
+async def test_the_url_of_a_program_that_decodes_values_differently_works(servers, times):
+    url = f"{servers.url(at='a0')}?datetime_conversion={times}&uuidRepresentation=standard"
+    async with open_storage(url, cluster="decoded") as storage:
+        assert await storage.save([new()]) == [True]
 
 
 async def test_the_names_of_clusters_are_found_by_service(lab):

@@ -7,6 +7,7 @@ driver also sends to the server. So its write may still happen.
 from __future__ import annotations
 
 import logging
+from collections import defaultdict
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -36,6 +37,8 @@ REFRESH_INTERVAL: Final = 5.0
 _THREADS: Final = 64
 _THREADS_FOR_ALL_SHARDS: Final = 16
 """The share of statements that need all shards. While one is down, abandoned searches must not take every thread."""
+_THREADS_FOR_RECORDS: Final = 8
+"""Further threads for each shard. A cancelled handler leaves its read of records in one, and the next read begins."""
 _CLOSE_WITHIN: Final = 1.0
 
 _log = logging.getLogger("swimring.storage")
@@ -64,6 +67,7 @@ class Connection:
         self._file_warning = ""
         self._for_keys = trio.CapacityLimiter(_THREADS - _THREADS_FOR_ALL_SHARDS)
         self._for_all_shards = trio.CapacityLimiter(_THREADS_FOR_ALL_SHARDS)
+        self._for_records = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(_THREADS_FOR_RECORDS))
         self._opened = AsyncExitStack()
 
     async def open(self) -> None:
@@ -86,8 +90,13 @@ class Connection:
                 self._database = None
                 await _close(database)
 
-    async def run(self, statement: Callable[[Database], T], *, needs_all_shards: bool = False) -> T:
-        """Return the result of a blocking ``statement``; raises `StorageError`."""
+    async def run(
+        self, statement: Callable[[Database], T], *, needs_all_shards: bool = False, records_on: str | None = None
+    ) -> T:
+        """Return the result of a blocking ``statement``; raises `StorageError`.
+
+        ``records_on`` names the shard if the statement reads the records of one key.
+        """
         if (database := self._database) is None or self._is_replaced:
             raise StorageError(self.name, REPLACED if self._is_replaced else "it is closed", maybe_executed=False)
         deadline = trio.current_effective_deadline()
@@ -97,7 +106,10 @@ class Connection:
             with pymongo.timeout(max(ends_at - boot_time(), 0.001)):  # 0 would mean no limit
                 return statement(database)
 
-        limiter = self._for_all_shards if needs_all_shards else self._for_keys
+        if records_on is not None:
+            limiter = self._for_records[records_on]
+        else:
+            limiter = self._for_all_shards if needs_all_shards else self._for_keys
         try:
             return await trio.to_thread.run_sync(run_bounded, abandon_on_cancel=True, limiter=limiter)
         except PyMongoError as error:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import math
 import re
 from contextlib import contextmanager
-from datetime import UTC
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import bson
@@ -106,7 +105,7 @@ class Database:
             return False
         # The server has read its clock between these two moments. The offset moves only as far as that demands, so a
         # slow reply does not spoil what a quick one has shown.
-        time = found["clock"].replace(tzinfo=UTC).timestamp()
+        time = int(found["clock"]) / 1_000
         self._clock_offset = min(max(self._clock_offset, time - received), time + 0.001 - sent)
         return True
 
@@ -201,7 +200,12 @@ def create_client(url: MongoUrl) -> pymongo.MongoClient[Document]:
     try:
         # The node repeats saves as they are. The driver's repetition would cost the server one more write for each.
         return pymongo.MongoClient(
-            url.text, retryWrites=False, retryReads=False, readPreference="primary", w="majority"
+            url.text,
+            retryWrites=False,
+            retryReads=False,
+            readPreference="primary",
+            w="majority",
+            datetime_conversion="DATETIME_MS",
         )
     except OSError as error:
         raise ConfigError("storage", url.name, f"a certificate file cannot be used: {error.strerror}") from None

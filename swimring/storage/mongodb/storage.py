@@ -94,10 +94,12 @@ class MongoStorage(BuiltinStorage):
     def _id_of(self, key: StateKey) -> str:
         return row_id(self._cluster, key)
 
-    async def _run(self, statement: Callable[[Database], T], *, needs_all_shards: bool = False) -> T:
+    async def _run(
+        self, statement: Callable[[Database], T], *, needs_all_shards: bool = False, records_on: str | None = None
+    ) -> T:
         if self._admit is not None:
             await self._admit()
-        return await self._connection.run(statement, needs_all_shards=needs_all_shards)
+        return await self._connection.run(statement, needs_all_shards=needs_all_shards, records_on=records_on)
 
     async def _scan(self, service: str, read: Callable[[Scans], T]) -> T:
         return await self._run(lambda database: read(Scans(database, self._cluster, service)), needs_all_shards=True)
@@ -184,6 +186,7 @@ class MongoStorage(BuiltinStorage):
         return await self._run(
             lambda database: Scans(database, self._cluster, service).records(life, span),
             needs_all_shards=span.key is None,
+            records_on=None if span.key is None else self.shard_of((service, span.key)),
         )
 
     async def count_records(self, service: str, life: bytes, after: bytes, /) -> tuple[int, bytes | None]:
