@@ -14,6 +14,7 @@ from swimring.calls import idle_connections
 from swimring.client import connect, connect_blocking
 from swimring.client.connection import Connection as ClientConnection
 from swimring.rpc.connection import Connection as NodeConnection
+from swimring.testing.clusters.resource_report import connections_of
 from tests.compatibility.conftest import ROOT, extract
 from tests.support.releases import idle_peer
 from tests.support.releases.idle_peer import SECRET, app, relay, silent, wait_noted
@@ -28,22 +29,25 @@ ENDS = 20
 
 @asynccontextmanager
 async def open_mixed_cluster(release):
-    """Yield a node in this process, beside two processes of ``release`` and two of today."""
-    settings = {"listen": "127.0.0.1:0", "join": ["127.0.0.1:1"], "secret": SECRET, "encrypt": "require"}
-    async with open_node(name="seed", cluster="idle", **settings) as seed, trio.open_nursery() as nursery:
+    """Yield a node in this process, and by name two processes of ``release`` and two of today."""
+    processes = {}
+    opening = open_node(name="seed", cluster="idle", join=["127.0.0.1:1"], **idle_peer.SETTINGS)
+    async with opening as seed, trio.open_nursery() as nursery:
         for name, version in (("a", ROOT), ("b", release), ("c", ROOT), ("d", release)):
             run = partial(
                 trio.run_process,
                 [sys.executable, "-P", idle_peer.__file__, name, str(seed.me.address)],
                 env={**environment(), "PYTHONPATH": str(version)},
+                check=False,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
             )
-            node = Running(await nursery.start(run))
+            processes[name] = await nursery.start(run)
+            node = Running(processes[name])
             nursery.start_soon(node.listen)
             await node.wait_said("serves")
         await seed.wait_ring(app, nodes=4)
-        yield seed
+        yield seed, processes
         nursery.cancel_scope.cancel()
 
 
@@ -91,14 +95,20 @@ async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_strea
                 await use(mesh, kind)
 
     def use_blocking_client():
-        with connect_blocking(seed.me.address, secret=SECRET) as mesh:
+        with (
+            connect_blocking(seed.me.address, secret=SECRET) as mesh,
+            mesh.open(silent, keys["d"], "blocking") as items,
+        ):
             for cast, key, other, pause in steps("blocking"):
                 mesh.call(relay, key, other, pause)
                 mesh.cast(cast)
+            mesh.call(idle_peer.note, keys["d"], "blocking")
+            assert list(items) == ["blocking"]
+        assert "d" not in ended
 
     casts = []
     with trio.fail_after(3 * HANGS):
-        async with open_mixed_cluster(extract("51d47908", tmp_path, "swimring")) as seed:
+        async with open_mixed_cluster(extract("51d47908", tmp_path, "swimring")) as (seed, _):
             keys = {seed.lookup(str(number), app).name: str(number) for number in range(200)}
             for key in keys.values():
                 await seed.call(idle_peer.wait_all, key)
@@ -108,3 +118,22 @@ async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_strea
             await trio.to_thread.run_sync(use_blocking_client)
             for cast in casts:
                 await seed.call(wait_noted, cast["key"], cast["word"])
+
+
+async def test_a_kill_is_known_without_a_probe_after_idle_connections_have_ended(tmp_path, ended):
+    with trio.fail_after(3 * HANGS):
+        async with open_mixed_cluster(extract("51d47908", tmp_path, "swimring")) as (seed, processes):
+            keys = {seed.lookup(str(number), app).name: str(number) for number in range(200)}
+            for key in keys.values():
+                await seed.call(idle_peer.wait_all, key)
+            for victim in "bc":  # one of each release; neither is a neighbour of the seed
+                await seed.call(idle_peer.note, keys[victim], "before")
+                if (connection := connections_of(seed)[0].current(victim)) is not None:
+                    if not connection.dialled:  # it has watched the seed, and release 0.6 ends no used connection
+                        connection.end_idle()
+                    await connection.ended.wait()
+                async with seed.events() as events:
+                    processes[victim].kill()
+                    while any(one.name == victim and one.status.active for one in seed.members):
+                        await anext(events)
+                await seed.call(idle_peer.note, keys[victim], "after")

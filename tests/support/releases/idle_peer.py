@@ -3,12 +3,17 @@
 import sys
 from collections import defaultdict
 from collections.abc import AsyncIterator
+from dataclasses import replace
 
 import trio
 
 from swimring import Request, Service, calls, open_node
+from swimring.swim import Profile
 
 SECRET = "07" * 32
+NEVER_PROBING = replace(Profile.lan(), probe_interval=36_000.0, push_pull_interval=1.0)
+"""With it, only the end of a connection shows that a member has died."""
+SETTINGS = {"listen": "127.0.0.1:0", "secret": SECRET, "encrypt": "require", "profile": NEVER_PROBING}
 app = Service("idle")
 _noted = defaultdict(trio.Event)
 
@@ -44,7 +49,7 @@ async def main(name, seed):
     if hasattr(calls, "idle_connections"):
         calls.idle_connections.KEPT = 0
         calls.idle_connections.IDLE_FOR = 0.02
-    async with open_node(app, name=name, listen="127.0.0.1:0", join=[seed], secret=SECRET, encrypt="require"):
+    async with open_node(app, name=name, join=[seed], **SETTINGS):
         print("serves", flush=True)  # noqa: T201 - the test waits for it
         await trio.sleep_forever()
 
