@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 _CHECKED_AT_ONCE: Final = 16
 """Fewer members than other commands ask at once, since each sends its whole member list."""
 _PATIENCE: Final = 1.5
-"""Seconds for each check of a member. All members are checked at the same time."""
+"""Seconds for each check of a member."""
 
 
 def doctor(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> int:

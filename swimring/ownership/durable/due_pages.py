@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from swimring.errors import CallError, LocalProtocolError, NoSuchHandler, StorageError
+from swimring.errors import CallError, NoSuchHandler, StorageError
 from swimring.ring import CIRCLE, ranges_of
 from swimring.storage import PAGE_ROWS, Due
 from swimring.swim import SHARED_WORK_LEVEL
@@ -130,7 +130,7 @@ class DuePages:
         try:
             with trio.move_on_after(ASK_WITHIN):
                 return _read_share(await self._context.peers.request(reader.name, command, fields))
-        except (CallError, LocalProtocolError, PermissionError) as error:
+        except CallError as error:
             if isinstance(error, NoSuchHandler):  # or each scan of a roll would count as a failed call in alerts
                 self._old_readers[service] = reader.id
         return None
