@@ -224,7 +224,8 @@ async def alone(kind, size):
         print(f"{size:6} {name:16}{steps.total * 1e3:8.0f} ms, longest step {steps.longest * 1e3:.0f} ms", flush=True)
 
     # A simulated node listens to `Node.events`. A real one cannot before it has joined, and few programs do later.
-    sys.modules[Node.__module__].range_events = lambda *_: ()
+    for function in ("range_events", "range_events_in_slices"):  # of release 0.6, and of later ones
+        setattr(sys.modules[Node.__module__], function, lambda *_: ())
     never_probing = replace(Profile.lan(), probe_interval=36_000.0, push_pull_interval=36_000.0)
     async with open_sim_cluster(name=f"of-{size}", rules=(), skip_time=False) as cluster:
         [one] = await cluster.start(1, make_service(kind)[0], profile=never_probing)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 import trio
@@ -10,13 +11,20 @@ import trio
 from swimring.swim import Resynced
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Iterator
 
     from swimring.swim import Member, MemberEvent
 
 E = TypeVar("E")
 
 QUEUE_LIMIT: Final = 256
+
+
+@dataclass(frozen=True)
+class _Unfinished(Generic[E]):
+    """Events that are computed as the listener takes them. They stay in the queue if the listener is cancelled."""
+
+    slices: Iterator[E | None]
 
 
 class Subscription(Generic[E]):
@@ -29,13 +37,24 @@ class Subscription(Generic[E]):
     def __init__(self, members: Callable[[], tuple[Member, ...]]) -> None:
         """Start empty. ``members`` returns the members for `Resynced`."""
         self._members = members
-        self._events: deque[E] = deque()
+        self._events: deque[E | _Unfinished[E]] = deque()
         self._overflowed = False
         self._closed = False
         self._news = trio.Event()
 
     def put(self, event: E) -> None:
         """Queue ``event`` without blocking."""
+        self._append(event)
+
+    def _put_slices(self, slices: Iterator[E | None]) -> None:
+        """Queue the events of ``slices``. None stands for a pause: from the first on, the listener computes them."""
+        for event in slices:
+            if event is None:
+                self._append(_Unfinished(slices))
+                return
+            self._append(event)
+
+    def _append(self, event: E | _Unfinished[E]) -> None:
         if self._overflowed:
             return
         if len(self._events) >= QUEUE_LIMIT:
@@ -54,16 +73,29 @@ class Subscription(Generic[E]):
         return self
 
     async def __anext__(self) -> E | Resynced:
-        await trio.lowlevel.checkpoint()
-        while not self._events and not self._overflowed:
-            if self._closed:
-                raise StopAsyncIteration
-            self._news = trio.Event()
-            await self._news.wait()
-        if self._overflowed:
-            self._overflowed = False
-            return Resynced(members=self._members())
-        return self._events.popleft()
+        while True:
+            await trio.lowlevel.checkpoint()
+            while not self._events and not self._overflowed:
+                if self._closed:
+                    raise StopAsyncIteration
+                self._news = trio.Event()
+                await self._news.wait()
+            if self._overflowed:
+                self._overflowed = False
+                return Resynced(members=self._members())
+            first = self._events.popleft()
+            if not isinstance(first, _Unfinished):
+                return first
+            if (event := self._compute_slice(first)) is not None:
+                return event
+
+    def _compute_slice(self, unfinished: _Unfinished[E]) -> E | None:
+        try:
+            event = next(unfinished.slices)
+        except StopIteration:
+            return None
+        self._events.appendleft(unfinished)
+        return event
 
 
 class Subscriptions:

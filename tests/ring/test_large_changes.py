@@ -1,5 +1,6 @@
 """A changed ring is computed in slices and shared, and a node finds its own ranges without a pass over all."""
 
+import sys
 import weakref
 
 import pytest
@@ -7,10 +8,11 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swimring import RangesGained, RangesLost, Service
 from swimring.client.topology import Topology
 from swimring.client.topology_updates import ClusterState
 from swimring.placement import Rebalancer, ranges_only_in
-from swimring.ring import HashRing, changed_in_slices, hashring, moved_ranges, ranges_of, ring_seed
+from swimring.ring import HashRing, Move, changed_in_slices, hashring, moved_ranges, ranges_of, ring_seed
 from tests.support.membership.member_table import Table, member
 
 SEED = ring_seed("slices")
@@ -40,7 +42,7 @@ def test_a_change_in_slices_gives_the_ring_that_a_sort_gives(before, after, size
         assert (new.version, new.bounds, new._owners) == (expected.version, expected.bounds, expected._owners)
         assert list(ranges_of(new, "b")) == [(start, end) for start, end, owner in new.ranges() if owner == "b"]
         lost = [(move.start, move.end, move.target) for move in moved_ranges(old, new) if move.source == "b"]
-        assert ranges_only_in(old, new, "b") == lost
+        assert list(ranges_only_in(old, new, "b")) == lost
 
 
 def test_equal_rings_share_their_points_as_long_as_one_of_them_lives():
@@ -109,3 +111,37 @@ async def test_members_that_change_between_two_slices_are_published(is_urgent):
             rebalancer.flush()
     rebalancer.flush()
     assert rebalancer.ring("kv").bounds == built(crowd(68)).bounds
+
+
+async def test_a_lone_node_that_meets_many_members_computes_its_events_in_slices(cluster, monkeypatch):
+    moves = [0]  # in each step of a task
+
+    class Steps(trio.abc.Instrument):
+        def before_task_step(self, task):
+            moves.append(0)
+
+    def counted(**fields):
+        moves[-1] += 1
+        return Move(**fields)
+
+    [one] = await cluster.start(1, Service("kv"))
+    await cluster.settled()
+    monkeypatch.setattr(sys.modules[ranges_only_in.__module__], "Move", counted)
+    monkeypatch.setattr(sys.modules[ranges_only_in.__module__], "_SLICE", 100)
+    trio.lowlevel.add_instrument(Steps())
+    rebalancer = one.node._rebalancer
+    async with one.node.events() as events:
+        rings = []
+        for others in (crowd(10), {}):
+            rebalancer.update([one.node.me, *map(member, others)])
+            rebalancer.flush()
+            rings.append(rebalancer.ring("kv"))
+        async with trio.open_nursery() as nursery:  # a listener that is cancelled between two slices loses nothing
+            nursery.start_soon(events.__anext__)
+            for _ in range(4):
+                await trio.lowlevel.checkpoint()
+            nursery.cancel_scope.cancel()
+        with trio.fail_after(1):
+            assert await anext(events) == RangesLost(service="kv", moves=tuple(moved_ranges(*rings[::-1])))
+            assert await anext(events) == RangesGained(service="kv", moves=tuple(moved_ranges(*rings)))
+    assert max(moves) == 2 * 2 * 100  # the first slice of both changes, for this listener and that of the simulation

@@ -41,9 +41,10 @@ class ScanReasons:
     def follow(self, old: RingSnapshot, new: RingSnapshot, *, now: float) -> None:
         """Take in a change. Pass every published one, since keys may leave and return between two scans."""
         gained = ranges_only_in(new.rings.get(self._service), old.rings.get(self._service), self._me)
+        previous_owners = {name for _, _, name in gained}
         self._donors = {name: since for name, since in self._donors.items() if now < since + _DONOR_FOR}
-        self._donors |= {name: now for _, _, name in gained if name is not None}
-        if gained or any(_life(old, name) != _life(new, name) for name in self._donors):
+        self._donors |= {name: now for name in previous_owners if name is not None}
+        if previous_owners or any(_life(old, name) != _life(new, name) for name in self._donors):
             self.is_due = True
             self._needs_fresh = True
         # A return counts, too: only its next life shows that a member which vanished in silence has ended.
