@@ -267,7 +267,7 @@ async def test_a_call_by_name_or_without_its_key_shows_the_right_call(network: S
                 await a.call(wrong, "k")  # type: ignore[arg-type]
             with pytest.raises(InvalidRequest, match="is no handler"):
                 a.open(wrong, "k")  # type: ignore[call-overload]
-        with pytest.raises(InvalidRequest, match=r"nap: seconds: .* after the key: call\(nap, key, seconds\)"):
+        with pytest.raises(InvalidRequest, match=r"nap: key: found float 1\.5, .* The key comes before the arguments"):
             await a.call(shop.nap, 1.5)  # type: ignore[call-arg, arg-type]  # the key is missing
 
 
