@@ -9,6 +9,7 @@ import trio
 from swimring.identity import Fence
 from swimring.ownership.leases.lease import Lease
 from swimring.ownership.peers.client import ask_each
+from swimring.ownership.replicated import peer_handlers
 from swimring.service import StateOptions
 from swimring.state import StateCopy
 from swimring.swim import STATE_LEVEL
@@ -159,6 +160,22 @@ async def test_a_rested_ring_gets_one_round_a_minute_which_delays_no_round_after
         group.asker.ownership.on_revived()
         await group.claim()
         assert group.asked("all_settled") == 2
+
+
+async def test_a_long_walk_does_not_push_the_remembered_holders_out_of_an_answer(monkeypatch, autojump_clock):
+    replicas = peer_handlers.DEFAULT_REPLICAS
+    monkeypatch.setattr(peer_handlers, "MAX_OTHERS", replicas + 2)
+    async with open_group(12) as group:
+        await trio.sleep(61)
+        group.believe(**dict.fromkeys("ghijkl", 0))
+        claimer, former, *_ = group.nodes
+        context = former.ownership._context
+        context.history.confirm("kv")
+        for _ in range(10):
+            key = group.new_key(claimer)
+            context.store.promise(key, Fence(1, former.name))
+            [reply] = await claimer.ownership._replicated.acquirer._requests.ask([former.name], key, 2, None)
+            assert {claimer.name, former.name, *reply.others} >= set(context.history.holders(*key, replicas))
 
 
 async def test_sixty_four_members_are_asked_at_once(autojump_clock):
