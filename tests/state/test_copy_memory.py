@@ -161,3 +161,11 @@ def test_a_key_that_is_used_while_ended_ones_are_dropped_stays() -> None:
     held.put(copy("b", used_at=199, sequence=2))
     assert [*others, *drops]
     assert keys(held) == "b"
+
+
+def test_the_search_for_ended_keys_yields_also_at_those_that_end_a_moment_later() -> None:
+    held = store(1_000, KeyLimits("cache", forget_after=80))
+    for key in "abc":
+        held.put(copy(key, used_at=1))
+    assert len([*held.drop_ended(now=100.5)]) == 3
+    assert keys(held) == "abc"

@@ -8,7 +8,7 @@ from dataclasses import astuple, replace
 import pytest
 
 from swimring.identity import Fence
-from swimring.state import CopyFlag, ReplicaStore, RestNote, StateCopy, StoredReminder, copy_table
+from swimring.state import CopyFlag, KeyLimits, ReplicaStore, RestNote, StateCopy, StoredReminder, copy_table
 from swimring.state.copy_table import CopyTable
 from tests.support.suite.planted_source import plant
 
@@ -89,8 +89,9 @@ def test_a_planted_bug_is_caught(monkeypatch, bug):
 
 
 @pytest.mark.slow
-def test_a_resting_key_takes_under_300_bytes_and_no_object_that_a_collection_visits():
-    store = ReplicaStore()
+@pytest.mark.parametrize("limits", [None, KeyLimits("sessions", forget_after=3600)])
+def test_a_resting_key_takes_under_300_bytes_and_no_object_that_a_collection_visits(limits):
+    store = ReplicaStore(limits_of=lambda _state_key: limits)
     count = 10_000
     objects = len(gc.get_objects())
     tracemalloc.start()
@@ -99,6 +100,7 @@ def test_a_resting_key_takes_under_300_bytes_and_no_object_that_a_collection_vis
             state_key = "sessions", b"key-%09d" % number
             fence = Fence(2**60 + number, "node-1")
             copy = StateCopy(state_key=state_key, fence=fence, sequence=1, replicas=0, state=b"1", answers=bytes(56))
+            copy = replace(copy, used_at=number / 1000)
             store.put(copy)
             store.rest(copy, RestNote(1, 0, 0, 0.5))
         taken = tracemalloc.get_traced_memory()[0]
