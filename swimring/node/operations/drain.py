@@ -64,6 +64,8 @@ class Drainer:
         """The keys of this node; None until it has joined."""
         self._delays: dict[trio.Event, None] = {}
         """The ends of the blocks of `delay`."""
+        self._open_rows = 0
+        """The durable keys that were open when this node stopped taking keys, which closes the idle ones at once."""
 
     def take_charge(self, ownership: Ownership) -> None:
         """Hand off the keys of ``ownership`` later, and warn once when they become too many for that."""
@@ -99,10 +101,19 @@ class Drainer:
             del self._delays[ended]
             ended.set()
 
+    async def announce(self) -> None:
+        """Take no more keys, and let the other members keep no place for this node."""
+        self._count_open_rows()
+        await self._serving_state.change(phase=Phase.DRAINING, hold=0)
+
+    def _count_open_rows(self) -> None:
+        if self.ownership is not None:
+            self._open_rows = max(self._open_rows, self.ownership.count_open_rows())
+
     async def drain(self) -> None:
         """Take no more keys, and hand off those that are here. `Node.drain` has the full documentation."""
         self.draining = True
-        open_rows = 0 if self.ownership is None else self.ownership.count_open_rows()
+        self._count_open_rows()
         await self._serving_state.change(phase=Phase.DRAINING)
         self._publish_ring()
         await trio.lowlevel.checkpoint()
@@ -112,7 +123,7 @@ class Drainer:
                 async with trio.open_nursery() as nursery:
                     if self._may_extend:
                         nursery.start_soon(self._extend, limit, self.ownership.store, began)
-                    await self.ownership.hand_over(self.progress, open_rows=open_rows)
+                    await self.ownership.hand_over(self.progress, open_rows=self._open_rows)
                     nursery.cancel_scope.cancel()
             seconds = min(trio.current_time(), limit.deadline) - began
             await self._log_result(seconds=seconds, late=limit.cancelled_caught)
@@ -152,7 +163,7 @@ class Drainer:
         self.draining = True
         if self.ownership is not None and not self.ownership.is_closed:
             deadline = trio.current_time() + self._within
-            if self.ownership.has_state or self._delays:
+            if self.ownership.has_state or self._open_rows or self._delays:
                 await self.drain()
             await self._wait_for_delays(deadline)
             self.ownership.close()

@@ -9,6 +9,7 @@ from swimring.ownership.key_calls import warm_up
 from swimring.ownership.leases import table
 from swimring.ownership.replicated import state_transfer
 from swimring.state import StateCopy
+from swimring.testing import open_sim_cluster, run_simulation
 
 app = Service("sessions")
 sessions = app.own_keys(int)
@@ -136,3 +137,26 @@ async def test_a_drain_closes_few_keys_in_one_step_and_has_few_opened_ahead(clus
     assert max(map(int.__sub__, counts, counts[1:])) == 4
     assert staying.node.ownership_statistics().scopes == 10
     assert not leaving.node.ownership._transfer._call_counts
+
+
+def test_a_drain_that_was_asked_for_counts_the_durable_keys_that_were_open_then():
+    app = Service("rows")
+    rows = app.own_keys(int, durable=True)
+
+    @app.on("add", once=True)
+    async def add(request: Request) -> None:
+        rows.of(request).state += 1
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            leaver, _ = await cluster.start(2, app)
+            await cluster.settled()
+            node = leaver.node
+            keys = [key for key in "abcdefgh" if node.owns(key, app)]
+            await node.call_many(add, keys)
+            await node.ask_to_drain()
+            await trio.sleep(1)
+            await leaver.drain()
+            assert node.hand_off.now.total == len(keys) > 0
+
+    run_simulation(scenario, seed=1)
