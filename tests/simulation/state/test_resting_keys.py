@@ -1,5 +1,6 @@
 """Keys that are closed early for lack of memory, and what their programs must not notice."""
 
+import gc
 import math
 import re
 from dataclasses import dataclass, field
@@ -62,6 +63,9 @@ class Counts:
                     self.held.append(own)
                 case "hold the state":
                     self.held.append(state)
+                case "leave garbage":
+                    cycle = [state]
+                    cycle.append(cycle)
                 case "remind":
                     await own.remind("send", data="x", after=0)
                 case "delete":
@@ -315,6 +319,24 @@ def test_the_traceback_of_a_failed_call_holds_no_key_open(caplog):
 
     caplog.set_level("CRITICAL", "swimring")  # the records that a test keeps have the traceback
     run(story, nodes=2)
+
+
+def test_a_simulation_collects_the_garbage_that_holds_a_key_open_at_the_same_step_in_each_run():
+    async def story(counts):
+        await counts.call("change", then="leave garbage")
+        [opened] = counts.node.ownership._activations.snapshot()
+        made = []
+        while opened.kept.is_held_elsewhere and len(made) < 30_000:
+            made.append([[], [], []])
+            await trio.lowlevel.checkpoint()
+        steps.append(len(made))
+
+    steps = []
+    for earlier in 0, 500:
+        gc.collect(0)
+        _objects = [[] for _ in range(earlier)]
+        run(story)
+    assert 0 < steps[0] == steps[1] < 30_000
 
 
 # ------------------------------------------------------------------------------------------------------------ the bound
