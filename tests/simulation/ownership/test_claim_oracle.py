@@ -5,11 +5,13 @@ tests/support/claims has the oracle, the scenarios and the planted bugs.
 
 import pytest
 
+from swimring.ownership.replicated.acquisition import LeaseAcquirer
 from swimring.testing import InvariantBroken
 from tests.support.claims.drawn import draw, drawn
 from tests.support.claims.planted import BUGS
 from tests.support.claims.scenarios import SCENARIOS
 from tests.support.claims.stage import play
+from tests.support.suite.planted_source import plant
 
 pytestmark = pytest.mark.slow
 
@@ -19,12 +21,28 @@ WITH_UNNOTICED_FAULTS = {"split", "pause", "meet", "merge", "blind", "dozed", "d
 """Here an owner's view is out of date for a while, so that its search alone need not lead to every copy."""
 
 
+def play_and_compare(scenario, seed):
+    """Play a seed. If it fails, note whether it also fails when every claim asks all members."""
+    try:
+        return play(scenario, seed)
+    except (InvariantBroken, ExceptionGroup) as miss:
+        with pytest.MonkeyPatch.context() as patch:
+            plant(patch, function=LeaseAcquirer._search_further, right="max(gap,", wrong="max(Gap.OTHER_SIDE,")
+            try:
+                play(scenario, seed)
+            except (InvariantBroken, ExceptionGroup) as other:
+                miss.add_note(f"It also fails if claims ask all members: {other!r}")
+            else:
+                miss.add_note("It passes if claims ask all members.")
+        raise
+
+
 @pytest.mark.costly
 @pytest.mark.parametrize("name", FIXED)
 def test_no_claim_misses_a_copy_or_a_lease(name, seed, in_a_sweep):
     if name not in IN_EVERY_RUN and not in_a_sweep:
         pytest.skip("runs with --seeds 3 or more")
-    counts = play(SCENARIOS[name], seed)
+    counts = play_and_compare(SCENARIOS[name], seed)
     assert counts["claimed"] >= 10
     assert counts["unnamed"] == 0 or name in WITH_UNNOTICED_FAULTS
 
@@ -39,7 +57,7 @@ def test_keys_that_resume_from_rest_are_checked():
 
 def test_no_claim_misses_anything_under_drawn_events(seed):
     print(draw(seed))  # noqa: T201 - pytest shows it after a failure
-    assert play(drawn, seed)["claimed"] >= 10
+    assert play_and_compare(drawn, seed)["claimed"] >= 10
 
 
 @pytest.mark.parametrize(
