@@ -1,4 +1,4 @@
-"""The same programs under release 0.6 and today: keys have the same places, and reminders are as punctual."""
+"""The same programs under release 0.6 and today: the places of keys, replayed faults, the times of reminders."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 from swimring.testing import run_simulation
 from tests.compatibility.conftest import ROOT
-from tests.support.releases import punctual_alarms
+from tests.support.releases import punctual_alarms, replayed_faults
 from tests.support.system.processes import environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908"], indirect=True)]
@@ -35,6 +35,13 @@ def output_under(version, *arguments):
 
 def test_placement_is_identical(each_release):
     assert output_under(ROOT, "-c", RINGS) == output_under(each_release, "-c", RINGS)
+
+
+def test_a_replay_hits_the_same_host_at_the_same_point_and_time_with_the_same_outcome(each_release):
+    """Each packet draws its latency, so a change of the protocol moves all times a little, and changes the trace."""
+    before, today = (json.loads(output_under(version, replayed_faults.__file__)) for version in (each_release, ROOT))
+    assert len(before) == len(replayed_faults.REPLAYS)
+    assert today == [[pytest.approx(times, abs=0.005), outcome] for times, outcome in before]
 
 
 @pytest.mark.costly
