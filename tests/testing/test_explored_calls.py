@@ -19,12 +19,12 @@ import trio
 from swimring import CallError, Reminder, Request, Service
 from swimring.errors import ConfigError, StreamLost
 from swimring.recipes import Cache, Locks
-from swimring.testing.exploration import verdicts
+from swimring.testing.exploration import reports, verdicts
 from swimring.testing.exploration.agenda import Agenda
 from swimring.testing.exploration.call_faults import WatchedCall
 from swimring.testing.exploration.faults import PointFault
 from swimring.testing.exploration.injector import Injector
-from swimring.testing.exploration.script import Script
+from swimring.testing.exploration.script import LoggedCall, Script
 from swimring.testing.exploration.scripted_calls import ScriptedCalls
 from swimring.testing.exploration.search import Search
 from swimring.testing.exploration.serial_orders import SerialOrders
@@ -630,6 +630,23 @@ def test_a_call_and_its_reply_get_one_warning_which_shows_what_differs_at_the_en
         f"          shop store 'a' ({call}): Unreachable instead of 1",
         '    if that is intended: @pytest.mark.swimring_accept("shop store")',
     ]
+
+
+@pytest.mark.parametrize(
+    ("found", "usual", "text"),
+    [
+        ("None None", "None", "2 calls instead of 1"),
+        ("", "7", "0 calls instead of 1"),
+        ("7", "", "1 call instead of 0, which got 7"),
+        ("ConnectionLost 8", "7", "2 calls instead of 1, which got ConnectionLost, then 8"),
+        ("5 9 7 8", "5 6 7 8", "9 instead of 6 in call 2 of 4"),
+    ],
+)
+def test_a_report_tells_a_further_call_from_another_answer(found, usual, text):
+    def record(outcomes):
+        return Script(calls=[LoggedCall(label="add", step=0, outcome=one) for one in outcomes.split()])
+
+    assert [*reports._calls(record(usual), record(found), since=0)][1:] == [f"    add: {text}"]
 
 
 def test_a_report_lists_at_most_eight_calls():
