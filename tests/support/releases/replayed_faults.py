@@ -57,4 +57,4 @@ async def replay(texts):
 
 
 if __name__ == "__main__":
-    print(json.dumps([run_simulation(replay, texts, seed=0) for texts in REPLAYS]))
+    print(json.dumps([run_simulation(replay, texts, seed=0) for texts in REPLAYS]))  # noqa: T201
