@@ -522,6 +522,31 @@ def test_a_roll_shows_data_that_only_a_process_has():
     assert summary_of(test, 100).startswith("fails with a rolling restart of all nodes")
 
 
+@pytest.mark.parametrize(("number", "verdict"), [(1, "fails"), (2, "may have ended its own stream"), (3, "fails")])
+def test_a_roll_is_excused_only_while_the_test_has_a_stream_open(number, verdict):
+    app = Service("room")
+
+    @app.on("listen")
+    async def listen(request: Request) -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()
+
+    @app.on("say")
+    async def say(request: Request) -> None:
+        pass
+
+    async def test(cluster):
+        node = await start(cluster, app)
+        await node.call(say, "a")
+        async with node.open(listen, "a"):
+            await node.call(say, "a")
+            assert number != 2 or not cluster.history.faults
+        await node.call(say, "a")
+        assert not cluster.history.faults
+
+    assert verdict in verdict_of(test, f"roll at the reply of room say from the test #{number}")
+
+
 async def load(key: str) -> str | None:
     return key
 
