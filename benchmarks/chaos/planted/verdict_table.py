@@ -30,9 +30,11 @@ class VerdictTable:
             return
         name = report.nodeid.partition("::test_")[2].replace("_", " ")
         kinds = re.findall(r"to see it again: \S+ '(\w+)", dict(report.user_properties)["swimring exploration"])
-        verdict = "fails" if report.failed else "warns" if kinds else "passes" if report.passed else "no verdict"
+        verdict = "fails" if report.failed else "warns" if kinds else "passes"
+        if report.skipped:
+            verdict = "warns, no verdict" if kinds else "no verdict"
         seconds = sum(os.times()[:2]) - self._began
-        os.write(self._output, f"\n{name:56} {verdict:10} {seconds:5.1f} s  {', '.join(kinds)} ".encode())
+        os.write(self._output, f"\n{name:56} {verdict:17} {seconds:5.1f} s  {', '.join(kinds)} ".encode())
         # A test that asserts more than its program promises can fail by a crash, or in a strict exploration.
         is_alarm = report.failed and ALARMS.issuperset(kinds[:1])
         if not kinds if name.endswith("[planted]") else is_alarm:

@@ -1,4 +1,8 @@
-"""Programs without a bug, whose plain tests are easy to fail by a fault. Each failure here is a false alarm."""
+"""Programs without a bug, whose plain tests are easy to fail by a fault.
+
+Two assert more than their programs promise, and fail by a crash: that a cast arrives, and that a fake is called once.
+Each other failure is a false alarm.
+"""
 
 # ruff: noqa: TID251, ASYNC110 - these are programs as users write them
 import time
