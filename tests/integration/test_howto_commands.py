@@ -33,8 +33,8 @@ RUN = {
     "change-a-class", "compose-kubernetes-systemd", "secrets-and-tls",
     "watch-and-alert", "when-something-is-stuck",
 }  # fmt: skip
-WITH_OTHER_PROGRAMS = {"open-it-to-browsers", "roll-without-downtime", "ship-it"}
-"""tests/dashboard/test_other_programs.py and test_the_way_to_production.py run their commands."""
+WITH_OTHER_PROGRAMS = {"open-it-to-browsers", "roll-without-downtime", "ship-it", "spread-over-database-servers"}
+"""test_other_programs.py, test_the_way_to_production.py and test_mongodb_shards.py run their commands."""
 NOT_RUN = {
     "erase-a-persons-data": "tests/simulation/workflows/test_erasure.py follows it",
     "grow-the-database": "tests/storage/test_partitions.py runs its statements",
@@ -44,7 +44,6 @@ NOT_RUN = {
     "run-blocking-work": "it has no commands",
     "run-in-a-web-server": "they start hypercorn, which tests/integration/test_web_workers.py does with its program",
     "see-who-calls-whom": "test_mesh_example.py and test_tracing_option.py run its example",
-    "spread-over-database-servers": "tests/storage/test_mongodb_shards.py follows it",
     "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
     "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
     "work-beside-your-tables": "test_own_tables.py runs its program on a real PostgreSQL",
