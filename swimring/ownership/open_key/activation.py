@@ -693,7 +693,8 @@ class Activation:
             if self.kept.is_disturbed:
                 self._begin_next_state()
                 holder.check_write()
-            holder.hold()
+                holder.note_edit()
+            holder.hold(reads=False)
 
     async def remind(self, new: NewReminder) -> None:
         """Commit the working state with a reminder: see `KeyState.remind`. A start waits for the next write."""
@@ -701,6 +702,8 @@ class Activation:
         await self.kept.wait_writable()
         stored = self.reminder_runs.plan(new, among=self.log.reminders)
         if self.log.only_starts((stored,)):
+            if holder := self.kept.holder:
+                holder.note_edit()
             self.reminder_runs.starts.add(stored)
             return
         if new.ends_attempt:

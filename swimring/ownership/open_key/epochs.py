@@ -116,8 +116,11 @@ class StateUser:
         """Whether it may go on from a deleted state to the next."""
         return False
 
-    def hold(self) -> None:
-        """Record that it gets the state."""
+    def hold(self, *, reads: bool = True) -> None:
+        """Record that it ``reads`` the state, or edits a record."""
+
+    def note_edit(self) -> None:
+        """Record that it is about to edit a record, or to start a workflow."""
 
     def note_deletion(self) -> None:
         """Record that it has deleted the key."""

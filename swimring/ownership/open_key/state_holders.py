@@ -69,6 +69,10 @@ class Holder(StateUser):
     _in_step = True
     _after_step: Callable[[], object] | None = None
     """Looks at what the current step has done to the live state."""
+    _outdated: Ending | None = None
+    """The ended object to which its edits belong, because the handler has not read a later state."""
+    _after_edits: Callable[[], None] | None = None
+    """Decides whether the edits of the current step stay."""
 
     def __init__(self, kept: KeptState) -> None:
         self.kept = kept
@@ -146,11 +150,13 @@ class Holder(StateUser):
 
     # ------------------------------------------------------------------------------------------- what the handler does
 
-    def hold(self) -> None:
-        """Record that the handler gets the state; raises as `check` if it has failed."""
+    def hold(self, *, reads: bool = True) -> None:
+        """Record that the handler ``reads`` the state, or edits a record; raises as `check` if it has failed."""
         kept = self.kept
         if kept.is_disturbed:
             self._catch_up()
+            if reads:
+                self._outdated = None
         if self.epoch is None:
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
@@ -171,6 +177,18 @@ class Holder(StateUser):
                 self._earlier = (*self._earlier[:MAX_ENDED], ending)
             self.epoch = None
         self._watch(kept.epoch.ending)
+
+    def note_edit(self) -> None:
+        """Record that the handler is about to edit a record, or to start a workflow.
+
+        The edit goes to the live state, but its change may follow in the next line, and go to an ended object. That
+        change is refused. If the edit stayed, a workflow would pay out a balance that the deleter has paid already.
+        """
+        if self._outdated is None and self.epoch is not None:
+            self._outdated = self.epoch.ending
+        if self._outdated is not None and self._in_step and self._after_edits is None:
+            before = *self.kept.fingerprint(), len(self.kept.log.starts)
+            self._after_edits = partial(self._undo_edits_if_failed, self._outdated, *before)
 
     def note_deletion(self) -> None:
         """Record that the handler has deleted the key, which does not end its own reminder."""
@@ -263,6 +281,9 @@ class Holder(StateUser):
     def _end_step(self) -> None:
         for ending in self._watched:
             self._compare(ending)
+        if self._after_edits is not None:
+            self._after_edits()
+            self._after_edits = None
         if self._after_step is not None:
             self._after_step()
             self._after_step = None
@@ -270,6 +291,12 @@ class Holder(StateUser):
         self.kept.note_wait()
 
     _wait = _end_step
+
+    def _undo_edits_if_failed(self, outdated: Ending, state: bytes, position: int, starts: int) -> None:
+        self._compare(outdated)
+        if self._failure and self.kept.try_encoded() == state:  # a change of the live state stays, with its edits
+            self.kept.undo_edits(position)
+            self.kept.log.drop_starts(keep=starts)
 
     def _ride_if_changed(self, before: object) -> None:
         if self.kept.change is not None and self.kept.fingerprint() != before:

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from swimring import CallError, OwnershipLost, Reminder, Reply, Request, Service
+from swimring.recipes import WorkflowRun, Workflows
 
 pytestmark = pytest.mark.swimring(time_limit=300)
 
@@ -76,9 +77,9 @@ class Bank:
 
         self._act, self.spoil, self.booked = act, spoil, booked
 
-    async def start(self, cluster):
+    async def start(self, cluster, *services):
         """Open an account with 10."""
-        [one] = await cluster.start(1, self.app)
+        [one] = await cluster.start(1, self.app, *services)
         self.node = one.node
         await self.act("add")
 
@@ -185,6 +186,56 @@ async def test_a_handler_that_reads_anew_is_not_blamed_for_the_change_of_another
     await bank.start(cluster)
     assert await bank.beside(handlers, ["add raise"]) == [OwnershipLost, 110]
     assert (await bank.act(), bank.runs["anew"]) == (110, 1)
+
+
+@pytest.mark.parametrize(
+    ("steps", "outcome", "cents", "edits"),
+    [
+        ("edit old", OwnershipLost, 0, 0),
+        ("book edit old wait", OwnershipLost, 0, 0),
+        ("edit read old checkpoint", OwnershipLost, 0, 0),
+        ("edit wait edit old wait", OwnershipLost, 0, 1),
+        ("edit new old", OwnershipLost, 1, 1),
+        ("edit wait new edit old", OwnershipLost, 1, 2),
+        ("edit", None, 0, 1),
+    ],
+)
+async def test_records_and_starts_go_back_with_the_change_of_a_deleted_object(cluster, steps, outcome, cents, edits):
+    bank = Bank()
+    payouts = Workflows("payouts")
+    payouts.started_by(bank.accounts)
+
+    @payouts.workflow("payout")
+    async def payout(run: WorkflowRun) -> None:
+        bank.runs[run.id] = 1
+
+    @bank.app.on("pay")
+    async def pay(request: Request) -> None:
+        own = bank.accounts.of(request)
+        held = own.state
+        await trio.sleep(1)
+        for number, step in enumerate(steps.split()):
+            match step:
+                case "edit":
+                    await payout.start(own, str(number))
+                    bank.bookings.of(request).append(1)
+                case "book":
+                    bank.bookings.of(request).append(1)
+                case "old":
+                    held.cents = 0
+                case "new":
+                    own.state.cents += 1
+                case "read":
+                    assert own.state is not held
+                case "wait":
+                    await trio.sleep(1)
+                case "checkpoint":
+                    await own.checkpoint()
+
+    await bank.start(cluster, payouts)
+    assert await bank.beside([pay], ["delete"]) == [outcome]
+    await trio.sleep(5)
+    assert (await bank.act(), await bank.act(bank.booked), len(bank.runs)) == (cents, edits, edits)
 
 
 async def test_a_balance_that_was_held_through_its_deletion_is_not_paid_again(cluster):
