@@ -198,10 +198,17 @@ class Change(OpenChange):
             return await watched
 
     async def _check_edits_after(self, running: Awaitable[Any]) -> Any:
-        value = await running
+        try:
+            value = await running
+        except Exception:  # an error can show the deleted state as well as a result
+            self._check_edits()
+            raise
+        self._check_edits()
+        return value
+
+    def _check_edits(self) -> None:
         if self._edits:  # a reminder or a deletion is a write, although the state is the same
             self._holder.check_write()
-        return value
 
     def _has_changed(self) -> bool:
         return self._kept.fingerprint() != (self.before, self._position)

@@ -238,6 +238,27 @@ async def test_records_and_starts_go_back_with_the_change_of_a_deleted_object(cl
     assert (await bank.act(), await bank.act(bank.booked), len(bank.runs)) == (cents, edits, edits)
 
 
+@pytest.mark.parametrize(("writes", "seen"), [(True, [20, 0]), (False, [20])])
+async def test_only_a_transaction_that_has_not_written_raises_an_error_from_a_deleted_object(cluster, writes, seen):
+    bank = Bank()
+    balances = []
+
+    @bank.app.on("refuse", once=True)
+    async def refuse(request: Request) -> None:
+        own = bank.accounts.of(request)
+        held = own.state
+        await trio.sleep(1)
+        if writes:
+            await own.forget_reminder("due")
+        balances.append(held.cents)
+        raise Refused
+
+    await bank.start(cluster)
+    with pytest.RaisesGroup(Refused):
+        await bank.beside([refuse], ["delete add", ""])
+    assert balances == seen
+
+
 async def test_a_balance_that_was_held_through_its_deletion_is_not_paid_again(cluster):
     bank = Bank()
 
