@@ -73,6 +73,17 @@ def test_no_handler_changes_a_first_state_that_a_pending_deletion_will_drop():
     assert not execute(program).anomalies
 
 
+def test_the_checkpoint_of_a_transaction_that_declines_a_deleted_state_counts_as_undone():
+    declines = Handler("once", steps=(Step("sleep", seconds=1), Step("checkpoint"), Step("decline")), holds=True)
+    handlers = {0: declines, 0.5: Handler("plain", steps=(Step("delete"),))}
+    program = Program(
+        seed=0,
+        services=(Options("inner"), Options("a", durable=True, turns=False)),
+        calls=tuple(Call(at=at, service="a", key="0", handler=handler) for at, handler in handlers.items()),
+    )
+    assert not execute(program).anomalies
+
+
 def test_keys_in_memory_rest_and_resume(monkeypatch):
     def count(*arguments):
         leases.append(resume(*arguments))

@@ -376,7 +376,8 @@ class Attempt:
 
     async def decline(self, step, item):
         if self.is_transaction:  # only what it has seen counts
-            self._add_part(self._record().steps[:1]).before = None
+            seen = [one for one in self._record().steps[:1] if one[0] == "sees"]  # none if it holds a deleted object
+            self._add_part(seen).before = None
         raise Declined(self.name)
 
     async def decline_if_odd(self, step, item):
