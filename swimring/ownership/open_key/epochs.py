@@ -134,5 +134,8 @@ class StateUser:
     def check_write(self, *, overwrites: bool = False) -> None:
         """Raise if it may not write."""
 
+    def check_revival(self) -> None:
+        """Raise if its checkpoint would miss a change of the object that it has deleted."""
+
     def check_assignment(self, state: object) -> None:
         """Raise if it may not assign ``state``."""

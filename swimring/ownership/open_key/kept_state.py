@@ -287,6 +287,10 @@ class KeptState(WorkingState):
             if deleter.is_running:
                 deleter.hold()
 
+    def _check_revival(self) -> None:
+        if self.is_disturbed and (holder := self.holder):
+            holder.check_revival()
+
     def _revoke_deletion(self) -> None:
         if self.epoch.ending is not None:
             self.epoch.ending.revoke()
@@ -365,6 +369,7 @@ class KeptState(WorkingState):
         """Commit the working state: see `KeyState.checkpoint`."""
         if self.change is not None or self.is_disturbed:
             await self.wait_writable()
+            self._check_revival()
         if self._state is None and self.is_missing:
             await self.commit_with(self.log.reminders)
             return
@@ -383,6 +388,7 @@ class KeptState(WorkingState):
 
     async def commit_with(self, reminders: Reminders) -> None:
         """Commit the working state with other reminders. If the state is invalid, the reminders stay as they are."""
+        self._check_revival()
         state = self.checked(reminders)
         if self.is_missing and reminders == self.log.reminders:  # there is nothing else to store
             await self.commit_starts()

@@ -39,6 +39,7 @@ MAX_ENDED: Final = 64
 """Ended objects that one call keeps beside the last one. With more, it can send items, but neither write nor answer."""
 
 _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were deleted or replaced while it ran"
+_TOO_LATE: Final = "the key got a new state after the handler had deleted it: read own.state anew after each await"
 
 
 @dataclass
@@ -73,6 +74,10 @@ class Holder(StateUser):
     """The ended object to which its edits belong, because the handler has not read a later state."""
     _after_edits: Callable[[], None] | None = None
     """Decides whether the edits of the current step stay."""
+    _superseded: Baseline | None = None
+    """The object that it has deleted, from the moment when another call has made the next state."""
+    _expects_revival = False
+    """Whether it has made a checkpoint that came too late to bring that object back."""
 
     def __init__(self, kept: KeptState) -> None:
         self.kept = kept
@@ -157,6 +162,8 @@ class Holder(StateUser):
             self._catch_up()
             if reads:
                 self._outdated = None
+                if not self._expects_revival:
+                    self._superseded = None
         if self.epoch is None:
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
@@ -192,6 +199,8 @@ class Holder(StateUser):
 
     def note_deletion(self) -> None:
         """Record that the handler has deleted the key, which does not end its own reminder."""
+        self._superseded = None
+        self._expects_revival = False
         if self._deletions is not None:
             self._deletions += 1
 
@@ -229,6 +238,16 @@ class Holder(StateUser):
             self.fail(ending.reason)
         self.check()
 
+    def check_revival(self) -> None:
+        """Raise as `check` before a checkpoint, which brings a deleted object back unless the next state exists.
+
+        A deleter that has not read the next state cannot see the difference, and takes its object for the live state.
+        So it may not change that object any more. The checkpoint alone is harmless: it may only set a reminder.
+        """
+        if self._superseded is not None:
+            self._expects_revival = True
+            self.check()
+
     def check_assignment(self, state: object) -> None:
         """Raise as `check_write`, and also if ``state`` is a read-only object."""
         for ending in (*self._earlier, self.epoch.ending if self.epoch else None):
@@ -239,6 +258,8 @@ class Holder(StateUser):
     def _notice_losses(self) -> None:
         if self._deletions not in (None, self.kept.deletions):
             self.fail(DELETED)
+        if self._expects_revival and self._superseded and self._superseded.find_change(puts_back=False):
+            self.fail(_TOO_LATE)
         # An invalid state cannot be compared, so each call that has run since it was saved may have changed it.
         if self.epoch is not None and self.epoch.ending is not None and self.epoch.ending.unsaved == self._save_point:
             self.fail(UNDONE)
@@ -257,6 +278,8 @@ class Holder(StateUser):
         kept = self.kept
         if self.epoch is kept.epoch:
             self._save_point = kept.save_point
+        elif self._superseded is None and (last := self.epoch.ending) and last.deleter is self:
+            self._superseded = Baseline(last.state, kept.owned.dump)
         if kept.is_disturbed:
             self._notice_losses()
             endings = *self._watched, self.epoch.ending
@@ -293,6 +316,7 @@ class Holder(StateUser):
     _wait = _end_step
 
     def _undo_edits_if_failed(self, outdated: Ending, state: bytes, position: int, starts: int) -> None:
+        self._notice_losses()
         self._compare(outdated)
         if self._failure and self.kept.try_encoded() == state:  # a change of the live state stays, with its edits
             self.kept.undo_edits(position)

@@ -259,6 +259,44 @@ async def test_only_a_transaction_that_has_not_written_raises_an_error_from_a_de
     assert balances == seen
 
 
+@pytest.mark.parametrize(
+    ("steps", "acts", "outcome", "cents"),
+    [
+        ("old checkpoint", [], None, 110),
+        ("old checkpoint", ["add"], OwnershipLost, 10),
+        ("forget old", ["add"], OwnershipLost, 10),
+        ("checkpoint old new", ["add"], OwnershipLost, 10),
+        ("old", ["add"], None, 10),
+        ("checkpoint", ["add"], None, 10),
+        ("old new checkpoint", ["add"], None, 11),
+        ("checkpoint delete old", ["add"], None, 0),
+    ],
+)
+async def test_a_deleter_fails_if_its_checkpoint_is_too_late_for_its_change(cluster, steps, acts, outcome, cents):
+    bank = Bank()
+
+    @bank.app.on("reopen")
+    async def reopen(request: Request) -> None:
+        own = bank.accounts.of(request)
+        held = own.state
+        await own.delete()
+        await trio.sleep(1)
+        for step in steps.split():
+            match step:
+                case "old":
+                    held.cents += 100
+                case "new":
+                    own.state.cents += 1
+                case "forget":
+                    await own.forget_reminder("due")
+                case _:
+                    await getattr(own, step)()
+
+    await bank.start(cluster)
+    assert await bank.beside([reopen], acts) == [outcome]
+    assert await bank.act() == cents
+
+
 async def test_a_balance_that_was_held_through_its_deletion_is_not_paid_again(cluster):
     bank = Bank()
 
