@@ -50,7 +50,7 @@ BUGS = {
         cycles.test_victims_open_no_breaker,
     ),
     "a key that advances refuses reminders": (
-        (DeadlockDetector._pass_on, " + HUNG_AFTER", ""),
+        (DeadlockDetector._pass_on, " + self._patience(key)", ""),
         partial(waiting_on, calls=10, takes=4, reminders=6),
     ),
     "closed keys wait for an empty queue": (
