@@ -118,7 +118,10 @@ class WorkingState:
     def differs_from(self, raw: bytes) -> bool:
         """Return whether the working state is valid, and another than ``raw``. Unlike `encoded`, it has no effect."""
         with suppress(Exception):
-            return self.owned.form.dump(self.get_state(), self._unknown) != raw
+            form = self.owned.form
+            state = self.get_state()
+            # A snapshot checks no constraint, and for most types an unchanged state has the same bytes in both.
+            return form.snapshot(state) != raw and form.dump(state, self._unknown) != raw
         return False
 
     def restore(self, raw: bytes) -> None:
