@@ -52,7 +52,7 @@ class IdleConnections:
     def end_oldest(self) -> bool:
         """End the oldest idle connection, so that another can be dialled; return whether there is one."""
         for connection in self._idle():
-            # A new one has a caller that is about to use it. Two callers could end each other's dials for ever.
+            # A new one has a caller that is about to use it. Two callers could end each other's dials forever.
             if connection.session.used:
                 connection.end_idle()
                 return True

@@ -171,7 +171,7 @@ class _Session:
             unused = (one for one in range(MOST) if one not in self._ports.values())
             free = (one for one in unused if _is_free(DEFAULT_PORT + one) and _is_free(PORT + one))
             self._ports[label] = next(free, MOST - 1)
-        with trio.CancelScope(shield=True):  # the drain would wait for ever for a process that was never created
+        with trio.CancelScope(shield=True):  # the drain would wait forever for a process that was never created
             process = await self._fleet.start(label, {PORT_VARIABLE: str(self._ports[label])})
         self.nursery.start_soon(self._report, process, name=f"swimring dev {label}")
 

@@ -46,7 +46,7 @@ def apply_intents(database: Database, rows: Iterable[Document | None]) -> None:
     for start in range(0, len(left), _EDITS_AT_ONCE):
         step = left[start : start + _EDITS_AT_ONCE]
         apply_edits(database, [(row, Edit(*row["intent"]["edits"][number]), row["sequence"]) for row, number in step])
-        # Without these notes, an intent that takes longer than one statement may would block its key for ever. If a
+        # Without these notes, an intent that outlasts the limit of a statement would never be finished. If a
         # fail-over loses one, the step is only repeated.
         reached = {row["_id"]: (row, number + 1) for row, number in step}
         database.write([_note_progress(*one) for one in reached.values()], may_be_lost=True)
