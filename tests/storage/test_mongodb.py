@@ -25,10 +25,10 @@ from swimring.node.watches import storage_proof
 from swimring.recipes import KeyValue
 from swimring.state import HEAD, end_of
 from swimring.storage import PAGE_BYTES, Existing, RecordEdit, Save, Span, Take, open_storage
-from swimring.storage.mongodb import connection, database, documents, intents, opening, scans
-from swimring.storage.mongodb.copying import MongoTables
+from swimring.storage.mongodb import connection, database, documents, intents, scans, schema
 from swimring.storage.mongodb.database import Database
 from swimring.storage.mongodb.storage import MongoStorage
+from swimring.storage.mongodb.tables import MongoTables
 from swimring.testing.clusters.own_schema import own_database
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, refusal_of, run_mongodb
@@ -433,7 +433,7 @@ async def test_a_database_that_would_be_misread_is_refused(servers):
 
 
 async def test_an_old_server_is_refused(servers, monkeypatch):
-    monkeypatch.setattr(opening, "_LEAST_WIRE_VERSION", servers.command("a0", "hello")["maxWireVersion"] + 1)
+    monkeypatch.setattr(schema, "_LEAST_WIRE_VERSION", servers.command("a0", "hello")["maxWireVersion"] + 1)
     assert "MongoDB 8.0 or later" in await refusal_of(servers.url(at="a0"))
 
 

@@ -16,8 +16,8 @@ from swimring.errors import StorageError
 from swimring.identity import Fence
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.storage import Due, Save, database_copy, open_storage
-from swimring.storage.mongodb.copying import MongoTables
 from swimring.storage.mongodb.scans import Scans
+from swimring.storage.mongodb.tables import MongoTables
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, PASSWORD, refusal_of, run_mongodb, wait_for
 from tests.support.state.durable_chats import Chats

@@ -2,7 +2,7 @@
 
 - `storage` and `scans` have the statements, `documents` their layout, and `intents` the writes of records.
 - `database` sends commands, and blocks. `connection` runs it in threads.
-- `opening` checks and creates a database, `shards` reads and sets its ranges, and `copying` serves ``state copy``.
+- `schema` checks and creates a database, `shards` reads and sets its ranges, and `tables` serves ``state copy``.
 """
 
 __all__: list[str] = []

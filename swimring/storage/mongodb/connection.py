@@ -21,7 +21,7 @@ from swimring.storage.builtin import DUE_WITHIN
 
 from .database import REPLACED, Database, boot_time, explain, explaining
 from .documents import NOTHING
-from .opening import open_database
+from .schema import open_database
 from .shards import ShardMap, read_shard_map
 from .url import MongoUrl
 

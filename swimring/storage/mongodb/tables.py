@@ -17,7 +17,7 @@ from swimring.storage.sql import FARTHEST
 from .database import ABOUT, explaining
 from .documents import IS_RECORD, IS_ROW, Edit, fence_of, names_of, to_bytes, to_document
 from .intents import apply_edits, apply_intents
-from .opening import INCOMPLETE, open_database
+from .schema import INCOMPLETE, open_database
 from .url import MongoUrl
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Opens a database: refuses servers that would break a promise, and creates what is missing. All of it blocks."""
+"""The schema of a database, and the servers that may hold it: checked, and created if missing. All of it blocks."""
 
 from __future__ import annotations
 
