@@ -50,6 +50,21 @@ class _Streams:
     running: int = 0
 
 
+@dataclass
+class _OwnDeletion:
+    """The state that a call has deleted, and may want to bring back: see `Holder.check_revival`."""
+
+    baseline: Baseline
+    was_assigned: bool = False
+    is_superseded: bool = False
+    """Whether another call has made the next state."""
+    expects_revival: bool = False
+    """Whether the deleter has made a checkpoint after that."""
+
+    def find_lost_change(self) -> bool:
+        return self.expects_revival and (self.was_assigned or self.baseline.find_change(puts_back=False))
+
+
 class Holder(StateUser):
     """The record of what one call has read: one run of a handler, together with the streams of its reply."""
 
@@ -74,10 +89,7 @@ class Holder(StateUser):
     """The ended object to which its edits belong, because the handler has not read a later state."""
     _after_edits: Callable[[], None] | None = None
     """Decides whether the edits of the current step stay."""
-    _superseded: Baseline | None = None
-    """The object that it has deleted, from the moment when another call has made the next state."""
-    _expects_revival = False
-    """Whether it has made a checkpoint that came too late to bring that object back."""
+    _deleted: _OwnDeletion | None = None
 
     def __init__(self, kept: KeptState) -> None:
         self.kept = kept
@@ -162,8 +174,8 @@ class Holder(StateUser):
             self._catch_up()
             if reads:
                 self._outdated = None
-                if not self._expects_revival:
-                    self._superseded = None
+                if self._deleted and self._deleted.is_superseded and not self._deleted.expects_revival:
+                    self._deleted = None  # it goes on with the next state
         if self.epoch is None:
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
@@ -199,8 +211,7 @@ class Holder(StateUser):
 
     def note_deletion(self) -> None:
         """Record that the handler has deleted the key, which does not end its own reminder."""
-        self._superseded = None
-        self._expects_revival = False
+        self._deleted = None
         if self._deletions is not None:
             self._deletions += 1
 
@@ -242,10 +253,10 @@ class Holder(StateUser):
         """Raise as `check` before a checkpoint, which brings a deleted object back unless the next state exists.
 
         A deleter that has not read the next state cannot see the difference, and takes its object for the live state.
-        So it may not change that object any more. The checkpoint alone is harmless: it may only set a reminder.
+        So each change since the deletion is lost. The checkpoint alone is harmless: it may only set a reminder.
         """
-        if self._superseded is not None:
-            self._expects_revival = True
+        if self._deleted and self._deleted.is_superseded:
+            self._deleted.expects_revival = True
             self.check()
 
     def check_assignment(self, state: object) -> None:
@@ -254,11 +265,13 @@ class Holder(StateUser):
             if ending is not None and ending.deleter is not self and state is not None and state is ending.state:
                 self.fail(ending.reason)
         self.check_write(overwrites=True)
+        if self._deleted and not self._deleted.is_superseded and state is not self.kept.state_object:
+            self._deleted.was_assigned = True
 
     def _notice_losses(self) -> None:
         if self._deletions not in (None, self.kept.deletions):
             self.fail(DELETED)
-        if self._expects_revival and self._superseded and self._superseded.find_change(puts_back=False):
+        if self._deleted and self._deleted.find_lost_change():
             self.fail(_TOO_LATE)
         # An invalid state cannot be compared, so each call that has run since it was saved may have changed it.
         if self.epoch is not None and self.epoch.ending is not None and self.epoch.ending.unsaved == self._save_point:
@@ -278,9 +291,9 @@ class Holder(StateUser):
         kept = self.kept
         if self.epoch is kept.epoch:
             self._save_point = kept.save_point
-        elif self._superseded is None and (last := self.epoch.ending) and last.deleter is self:
-            self._superseded = Baseline(last.state, kept.owned.dump)
         if kept.is_disturbed:
+            if (last := self.epoch.ending) and last.deleter is self:
+                self._follow_own_deletion(last)
             self._notice_losses()
             endings = *self._watched, self.epoch.ending
             self._watched = ()
@@ -288,6 +301,14 @@ class Holder(StateUser):
                 self._watch(ending)
             if self._failure and self.epoch.ending is None:  # it holds the live state, but may store nothing
                 self._after_step = partial(Baseline(kept.state_object, kept.owned.dump).find_change, puts_back=True)
+
+    def _follow_own_deletion(self, ending: Ending) -> None:
+        kept = self.kept
+        is_superseded = self.epoch is not kept.epoch
+        may_overlap = not kept.owned.one_at_a_time or kept.feed is not None
+        if is_superseded or may_overlap:  # other deletions need not pay for an encoding
+            self._deleted = self._deleted or _OwnDeletion(Baseline(ending.state, kept.owned.dump))
+            self._deleted.is_superseded = is_superseded
 
     def _watch(self, ending: Ending | None) -> None:
         """Compare an ended object at the end of this step, if its deleter or ``own.state`` could show a change."""

@@ -262,14 +262,20 @@ async def test_only_a_transaction_that_has_not_written_raises_an_error_from_a_de
 @pytest.mark.parametrize(
     ("steps", "acts", "outcome", "cents"),
     [
-        ("old checkpoint", [], None, 110),
-        ("old checkpoint", ["add"], OwnershipLost, 10),
-        ("forget old", ["add"], OwnershipLost, 10),
-        ("checkpoint old new", ["add"], OwnershipLost, 10),
-        ("old", ["add"], None, 10),
-        ("checkpoint", ["add"], None, 10),
-        ("old new checkpoint", ["add"], None, 11),
-        ("checkpoint delete old", ["add"], None, 0),
+        ("wait old checkpoint", [], None, 110),
+        ("wait old checkpoint", ["add"], OwnershipLost, 10),
+        ("wait forget old", ["add"], OwnershipLost, 10),
+        ("wait checkpoint old new", ["add"], OwnershipLost, 10),
+        ("wait old", ["add"], None, 10),
+        ("wait checkpoint", ["add"], None, 10),
+        ("wait old new checkpoint", ["add"], None, 11),
+        ("wait checkpoint delete old", ["add"], None, 0),
+        ("old wait checkpoint", ["add"], OwnershipLost, 10),
+        ("new wait checkpoint", ["add"], OwnershipLost, 10),
+        ("assign wait checkpoint", ["add"], OwnershipLost, 10),
+        ("assign wait checkpoint", [], None, 5),
+        ("assign checkpoint wait checkpoint", ["add"], None, 15),
+        ("old wait assign checkpoint", ["add"], None, 5),
     ],
 )
 async def test_a_deleter_fails_if_its_checkpoint_is_too_late_for_its_change(cluster, steps, acts, outcome, cents):
@@ -280,13 +286,16 @@ async def test_a_deleter_fails_if_its_checkpoint_is_too_late_for_its_change(clus
         own = bank.accounts.of(request)
         held = own.state
         await own.delete()
-        await trio.sleep(1)
         for step in steps.split():
             match step:
                 case "old":
                     held.cents += 100
                 case "new":
                     own.state.cents += 1
+                case "assign":
+                    own.state = type(held)(cents=5)
+                case "wait":
+                    await trio.sleep(1)
                 case "forget":
                     await own.forget_reminder("due")
                 case _:
