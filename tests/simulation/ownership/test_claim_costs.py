@@ -66,6 +66,7 @@ def test_few_of_24_members_are_asked_about_new_keys_and_deleted_ones():
             nodes = await cluster.start(24, app, beside=requests.observe)
             await rest(10)
             # Answers still name the first, small rings of the members that have requested no round themselves.
+            assert await requests.asked_about_new_keys(nodes[5]) <= 9
             assert await requests.asked_about_new_keys(nodes[-1]) <= len(nodes) / 2
 
             for one in nodes:
