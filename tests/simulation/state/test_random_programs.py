@@ -51,7 +51,7 @@ def test_random_races_conserve_their_items(seed):
     check_races(seed)
 
 
-@pytest.mark.parametrize("seed", A_MINUTE)
+@pytest.mark.parametrize("seed", [*A_MINUTE, 57])  # in the last, the checkpoint of a subtask fails
 def test_further_races_conserve_them(seed):
     check_races(seed)
 

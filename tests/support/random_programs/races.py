@@ -196,9 +196,9 @@ class _Run:
                     _ = [answer async for answer in answers]
             else:
                 self.found.update(await node.call(self.handlers[racer.handler], racer.key, item))
-        except Declined:
+        except* Declined:
             self.outcomes[item] = "declined"
-        except CallError:
+        except* CallError:  # the error of a handler's subtask arrives in a group
             self.outcomes[item] = "failed"
         else:
             self.outcomes[item] = "acknowledged"
