@@ -169,3 +169,12 @@ def test_the_search_for_ended_keys_yields_also_at_those_that_end_a_moment_later(
         held.put(copy(key, used_at=1))
     assert len([*held.drop_ended(now=100.5)]) == 3
     assert keys(held) == "abc"
+
+
+def test_many_keys_of_one_moment_share_no_large_table_and_all_end() -> None:
+    held = store(4_000, KeyLimits("cache", forget_after=80))
+    for number in range(2_000):
+        held.put(copy(str(number), used_at=50))
+    [group] = held._memory._groups["cache"]
+    assert max(map(len, group.order._keys.values())) < 50
+    assert (len([*held.drop_ended(now=150)]), len(held)) == (2_000, 0)
