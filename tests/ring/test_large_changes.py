@@ -12,6 +12,7 @@ from swimring import RangesGained, RangesLost, Service
 from swimring.client.topology import Topology
 from swimring.client.topology_updates import ClusterState
 from swimring.placement import Rebalancer, ranges_only_in
+from swimring.placement.recent_changes import RecentChanges
 from swimring.ring import HashRing, Move, changed_in_slices, hashring, moved_ranges, ranges_of, ring_seed
 from tests.support.membership.member_table import Table, member
 
@@ -90,6 +91,30 @@ async def test_a_node_computes_a_large_change_in_slices(autojump_clock, nursery,
     rebalancer.update(map(member, crowd(size)))
     await rebalancer.wait_changed(rebalancer.sequence)
     assert (max(hashed), sum(hashed)) == (longest, size * 128)
+
+
+async def test_many_members_that_arrive_between_two_slices_get_slices_too(autojump_clock, nursery, hashed):
+    rebalancer = Rebalancer(Table(), cluster="slices")
+    rebalancer.update(map(member, crowd(64)))
+    nursery.start_soon(rebalancer.work_ahead)
+    await trio.lowlevel.checkpoint()
+    await trio.lowlevel.checkpoint()
+    rebalancer.update(map(member, crowd(130)))
+    await trio.sleep(1)
+    rebalancer.flush()
+    assert (max(hashed), sum(hashed)) == (4096, 130 * 128)
+
+
+@pytest.mark.parametrize("sizes", [[50], range(190, 49, -10)])
+async def test_a_walk_does_not_compute_the_points_of_many_lost_members_again(hashed, sizes):
+    whole = built(crowd(200), points=2)
+    changes = RecentChanges(whole, now=0)
+    for size in sizes:
+        changes.note(built(crowd(size), points=2), {name: member(name) for name in crowd(size)}, (), now=60)
+    before = sum(hashed)
+    walked = changes.walk("key", 4, now=61)
+    assert sum(hashed) - before < 10  # the position of the key
+    assert walked == whole.owners("key", len(walked))
 
 
 async def test_a_client_computes_its_first_ring_in_slices(hashed):
