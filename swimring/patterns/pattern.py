@@ -69,7 +69,7 @@ class Pattern:
     @property
     def literals(self) -> dict[str, object]:
         """The top-level fields that accept only one value, with that value. A matching message contains them."""
-        return {name: condition.value for name, condition in self.fields if isinstance(condition, Literal)}
+        return {str(name): condition.value for name, condition in self._fields.fields if isinstance(condition, Literal)}
 
     def narrowed(self, **literals: object) -> Pattern:
         """Return this pattern with additional fields.

@@ -208,6 +208,8 @@ class _HeldContext:
             self._held.forget(self._task)
             if self.is_root and not isinstance(end, KeyboardInterrupt):
                 raise StopIteration from None  # errors of a killed process have no effect outside of it
+            if isinstance(end, BaseExceptionGroup) and end.split(trio.Cancelled)[1] is None:
+                _raise_cancelled()  # each nursery above would format the whole group again, as its reason to cancel
             raise
         finally:
             if self._task.context is not self:  # `trio.from_thread.run` exchanges the context of a task
