@@ -37,11 +37,22 @@ def test_placement_is_identical(each_release):
     assert output_under(ROOT, "-c", RINGS) == output_under(each_release, "-c", RINGS)
 
 
-def test_a_replay_hits_the_same_host_at_the_same_point_and_time_with_the_same_outcome(each_release):
-    """Each packet draws its latency, so a change of the protocol moves all times a little, and changes the trace."""
-    before, today = (json.loads(output_under(version, replayed_faults.__file__)) for version in (each_release, ROOT))
-    assert len(before) == len(replayed_faults.REPLAYS)
-    assert today == [[pytest.approx(times, abs=0.005), outcome] for times, outcome in before]
+def with_testing_of(release, folder):
+    """Return a version that has today's nodes, and the package `swimring.testing` of ``release``."""
+    (folder / "swimring").mkdir(parents=True)
+    for entry in (ROOT / "swimring").iterdir():
+        version = release if entry.name == "testing" else ROOT
+        (folder / "swimring" / entry.name).symlink_to(version / "swimring" / entry.name)
+    return folder
+
+
+def test_a_replay_has_the_same_outcome_and_with_the_same_nodes_the_same_trace(each_release, tmp_path):
+    """A trace hashes each packet, and each packet draws its latency. So other nodes move all times a little."""
+    versions = each_release, with_testing_of(each_release, tmp_path / "mixed"), ROOT
+    before, mixed, today = (json.loads(output_under(version, replayed_faults.__file__)) for version in versions)
+    assert len({digest for _, _, digest in today}) == len(replayed_faults.REPLAYS)
+    assert today == mixed
+    assert [one[:2] for one in today] == [[pytest.approx(times, abs=0.005), outcome] for times, outcome, _ in before]
 
 
 @pytest.mark.costly

@@ -1,4 +1,4 @@
-"""Replay faults as release 0.6 names them, and print for each where and when it hits, and what the test gets."""
+"""Replay faults as release 0.6 names them, and print for each when and where it hits, the outcome and the trace."""
 
 import json
 
@@ -16,10 +16,10 @@ except ImportError:  # they have moved since 0.6
 
 REPLAYS = (
     ("crash at pay+3 #1",),
-    ("crash at pay+4 #2",),
-    ("crash after pay+4 #1",),
+    ("freeze at pay+4 #2",),
+    ("partition after pay+4 #1",),
     ("crash after a commit of till #1",),
-    ("crash at the answer of till pay #2",),
+    ("pause at the answer of till pay #2",),
     ("partition at pay+3 #2",),
     ("pause at pay+4 #1",),
     ("freeze at pay+3 #1",),
@@ -53,7 +53,7 @@ async def replay(texts):
         answers = [await node.call(pay, guest) for guest in ("ada", "bob")]
         hosts = sorted(cluster.hit)
     assert not run.missed
-    return run.began, [run.describe(), hosts, answers, [*charges]]
+    return run.began, [run.describe(), hosts, answers, [*charges]], cluster.network.trace.digest
 
 
 if __name__ == "__main__":
