@@ -24,11 +24,13 @@ from swimring.testing.exploration.agenda import Agenda
 from swimring.testing.exploration.call_faults import WatchedCall
 from swimring.testing.exploration.faults import PointFault
 from swimring.testing.exploration.injector import Injector
+from swimring.testing.exploration.run_state import Trial
 from swimring.testing.exploration.script import LoggedCall, Script
 from swimring.testing.exploration.scripted_calls import ScriptedCalls
 from swimring.testing.exploration.search import Search
 from swimring.testing.exploration.serial_orders import SerialOrders
 from swimring.testing.exploration.timetable import Timetable
+from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, replay, script_of, start, summary_of, verdict_of
 from tests.support.suite.planted_source import plant
 
@@ -688,6 +690,44 @@ def test_an_accepted_name_leaves_out_failed_and_late_calls_but_no_crash(name):
     summary = summary_of(test, 100, accepted=[name], only=("refuse", "crash"))
     assert summary.startswith("fails with a crash")
     assert summary.endswith(f"accepted: {name} (5 trials left out)")
+
+
+@pytest.mark.parametrize(("first", "has_second"), [("crash at act+2 > body+5 > save+1 #1", True), ("refuse", False)])
+def test_code_for_recovery_gets_a_second_fault_only_after_a_basic_one(first, has_second):
+    async def body(shop, request):
+        shop.stored.append("begun")
+        if len(shop.stored) == 1:
+            with suppress(CallError):
+                await trio.sleep(0.01)
+                return await shop.save(request)
+        return await trio.sleep(0.01)
+
+    summary = summary_of(with_shop(body, lambda act, _: act("a"), idempotent=True), only=first)
+    assert summary.startswith("1 of 1 faults survived")
+    assert ("raise --swimring-explore-faults (second faults " in summary) == has_second
+
+
+def test_the_sides_of_a_comparison_outlast_the_reset_of_a_fake():
+    run = TrialRun(Trial())
+    charges = [30, 30]
+    run.note_comparison(charges, [])
+    charges.clear()
+    assert run.compared[0] != run.compared[1]
+
+
+def test_a_pass_says_that_own_requests_of_the_test_get_no_failed_calls():
+    async def answer(stream):
+        await trio.sleep(0.01)
+        await stream.send_all(b"x")
+
+    async def test(cluster):
+        await cluster.run("web", trio.serve_tcp, answer, 80)
+        await trio.sleep(1)
+        async with await trio.open_tcp_stream("web", 80) as stream:
+            assert await stream.receive_some() == b"x"
+
+    assert not [fault for fault in agenda_of(test) if fault.startswith(("delay at answer", "overlap"))]
+    assert "not tried: failed calls and overlaps during the test's own requests" in summary_of(test, only="pause")
 
 
 def test_families_share_the_first_trials_by_weight_and_repetitions_come_later():
