@@ -77,6 +77,7 @@ async def make_link(new: NewLink, mesh: Mesh) -> Link:
     try:
         await links.put(mesh, name, str(new.url), expect=0)
     except Conflict:
+        await targets.invalidate(mesh, name)  # this may repeat a request that has failed after its `put`
         raise HTTPException(409, f"{name} exists") from None
     await targets.invalidate(mesh, name)  # some process may know that there was none
     return Link(name=name, url=str(new.url), visits=0)

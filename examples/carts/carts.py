@@ -7,7 +7,7 @@ Reading a cart merges the copies of all nodes. So a stale view of the owner does
 Guaranteed: an item whose `add` has returned stays in its cart, unless two nodes crash within the seconds in which
 copies are sent on. During a partition both sides sell, and afterwards a cart has the items of both. Not supported:
 removing items (a merge would restore them without a mark for each removed item), an exact count from `add` during a
-partition, and deleting old copies.
+partition, a complete read while neither node with a copy answers, and deleting old copies.
 """
 
 from __future__ import annotations

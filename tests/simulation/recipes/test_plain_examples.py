@@ -1,0 +1,142 @@
+"""Tests of the examples and templates for ``pytest --swimring-explore``, which skips their own tests with faults."""
+
+import importlib.util
+import sys
+from contextlib import suppress
+from string import Template
+
+import fastapi
+import pytest
+import trio
+
+from examples import chat_room, counter, likes, shortener
+from examples.assistant import chats, model
+from swimring import Request, Service
+from tests.support.suite.pytest_process import ROOT
+
+
+async def start(cluster, *services, nodes=2, **options):
+    started = await cluster.start(nodes, *services, **options)
+    await cluster.settled()
+    return started[0].node
+
+
+def load(monkeypatch, file):
+    """Import ``file`` for one test, since other tests have modules of the same name."""
+    spec = importlib.util.spec_from_file_location(file.stem, file)
+    module = importlib.util.module_from_spec(spec)
+    monkeypatch.setitem(sys.modules, file.stem, module)
+    spec.loader.exec_module(module)
+    return module
+
+
+@pytest.fixture
+def carts(monkeypatch):
+    load(monkeypatch, ROOT / "examples/carts/shop.py")
+    return load(monkeypatch, ROOT / "examples/carts/carts.py")
+
+
+@pytest.fixture
+def template(request, monkeypatch, tmp_path):
+    source = (ROOT / "swimring/cli/templates" / request.param / "app.py.in").read_text()
+    (tmp_path / "app.py").write_text(Template(source).substitute(name="app"))
+    return load(monkeypatch, tmp_path / "app.py")
+
+
+async def test_likes(cluster):
+    node = await start(cluster, likes.app)
+    assert [await node.call(likes.like, "post") for _ in range(3)] == [1, 2, 3]
+
+
+async def test_counter(cluster):
+    node = await start(cluster, counter.app)
+    assert await node.call(counter.add, "visits") == 1
+    assert await node.call(counter.add, "visits", 2) == 3
+    assert await node.call(counter.read, "visits") == 3
+
+
+async def test_carts(cluster, carts):
+    node = await start(cluster, carts.app, nodes=3, beside=carts.keep_copies)
+    await node.call(carts.add, "ada", "milk")
+    await node.call(carts.add, "ada", "tea")
+    if await node.call(carts.items, "ada") != ["milk", "tea"]:  # a read lacks the copies of nodes that are away
+        await trio.sleep(30)
+        assert await node.call(carts.items, "ada") == ["milk", "tea"]
+
+
+async def test_assistant(cluster, monkeypatch):
+    monkeypatch.setattr(model, "answer_to", lambda question: ["Just ", "so."])
+    node = await start(cluster, chats.app)
+    await node.call(chats.ask, "ada/work", "ada", "Why?")
+    async with node.follow(chats.watch, "ada/work", "ada") as records:
+        followed = [await anext(records) for _ in range(4)]
+    assert [record.value.text for record in followed] == ["Why?", "Just ", "so.", ""]
+    assert await node.call(chats.history, "ada/work", "ada") == followed
+    assert (await node.call(chats.mine, None, "ada")).titles == {"ada/work": "Why?"}
+
+
+async def test_chat_room(cluster):
+    node = await start(cluster, chat_room.app)
+    await node.call(chat_room.say, "lobby", "ada", "hi")
+    await node.call(chat_room.say, "lobby", "bob", "bye")
+    async with node.follow(chat_room.watch, "lobby") as rooms:
+        assert (await anext(rooms)).lines == ["ada: hi", "bob: bye"]
+
+
+async def test_shortener(cluster):
+    """A handler calls the route, since requests over HTTP get no failed calls. It is repeated, as after a 503."""
+    browser = Service("browser")
+    link = shortener.NewLink(url="https://example.org/", name="org")
+
+    @browser.on("shorten", idempotent=True)
+    async def shorten(request: Request) -> None:
+        with suppress(fastapi.HTTPException):  # the link exists
+            await shortener.make_link(link, request.node)
+
+    node = await start(cluster, browser, shortener.links, shortener.targets)
+    assert await shortener.targets.get(node, "org") is None
+    await node.call(shorten, "ada")
+    await trio.sleep(1)
+    assert await shortener.targets.get(node, "org") == "https://example.org/"
+
+
+async def test_a_link_works_after_the_repetition_of_a_request_that_has_only_stored_it(cluster):
+    node = await start(cluster, shortener.links, shortener.targets, nodes=1)
+    assert await shortener.targets.get(node, "org") is None
+    await shortener.links.put(node, "org", "https://example.org/")
+    with pytest.raises(fastapi.HTTPException, match="org exists"):
+        await shortener.make_link(shortener.NewLink(url="https://example.org/", name="org"), node)
+    await trio.sleep(1)
+    assert await shortener.targets.get(node, "org") == "https://example.org/"
+
+
+@pytest.mark.parametrize("template", ["hello"], indirect=True)
+async def test_greetings(cluster, template):
+    node = await start(cluster, template.app)
+    for name in "Ada", "Bob":
+        assert (await node.call(template.greet, "door", name)).startswith(f"hello {name} from ")
+
+
+@pytest.mark.parametrize("template", ["kv"], indirect=True)
+async def test_texts(cluster, template):
+    node = await start(cluster, template.app, nodes=3)
+    await node.call(template.put, "note", "first")
+    await node.call(template.put, "note", "second")
+    assert await node.call(template.get, "note") == "second"
+
+
+@pytest.mark.parametrize("template", ["chat"], indirect=True)
+async def test_lines(cluster, template):
+    node = await start(cluster, template.app)
+    async with node.follow(template.listen, "lobby") as lines:
+        while (line := await anext(lines)) == "you are in":  # again after each move of the room
+            await node.call(template.say, "lobby", "ada", "hi")
+        assert line == "ada: hi"
+
+
+@pytest.mark.parametrize("template", ["web"], indirect=True)
+async def test_votes(cluster, template):
+    node = await start(cluster, template.app)
+    assert [await node.call(template.vote, "drinks", "tea") for _ in range(2)] == [1, 2]
+    async with node.follow(template.watch, "drinks") as votes:
+        assert await anext(votes) == {"tea": 2}
