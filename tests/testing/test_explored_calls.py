@@ -18,7 +18,7 @@ import trio
 
 from swimring import CallError, Reminder, Request, Service
 from swimring.errors import ConfigError, StreamLost
-from swimring.recipes import Cache, Locks
+from swimring.recipes import Cache, Locks, WorkflowRun, Workflows
 from swimring.testing.exploration import reports, verdicts
 from swimring.testing.exploration.agenda import Agenda
 from swimring.testing.exploration.call_faults import WatchedCall
@@ -143,6 +143,22 @@ def test_a_task_in_a_cancelled_scope_gets_the_usual_delay():
             await trio.lowlevel.checkpoint()
 
     assert observed(body, "delay at act+2 > body+3 #1") == (None, [], 12 + 4)
+
+
+def test_the_task_of_a_workflow_is_never_held_alone_since_its_run_would_be_stuck():
+    orders = Workflows("orders")
+
+    @orders.workflow("purchase")
+    async def purchase(run: WorkflowRun) -> None:
+        await run.sleep(0.1)
+
+    async def test(cluster):
+        node = await start(cluster, orders)
+        await purchase.start(node, "order")
+        await purchase.result(node, "order")
+
+    kinds = {fault.split()[0] for fault in agenda_of(test) if " at purchase+2 " in fault}
+    assert kinds == {"crash", "freeze", "partition", "pause", "stall", "drain"}
 
 
 def test_a_stream_breaks_after_its_first_item():
