@@ -171,10 +171,21 @@ def test_the_search_for_ended_keys_yields_also_at_those_that_end_a_moment_later(
     assert keys(held) == "abc"
 
 
-def test_many_keys_of_one_moment_share_no_large_table_and_all_end() -> None:
-    held = store(4_000, KeyLimits("cache", forget_after=80))
+@pytest.mark.parametrize("evict", [False, True])
+def test_many_keys_of_one_moment_share_no_large_table_and_all_end(evict) -> None:
+    held = store(4_000, KeyLimits("cache", forget_after=80, evict=evict))
     for number in range(2_000):
         held.put(copy(str(number), used_at=50))
     [group] = held._memory._groups["cache"]
-    assert max(map(len, group.order._keys.values())) < 50
+    [tables] = group.order._intervals.values()
+    assert max(map(len, tables.values())) < 50
     assert (len([*held.drop_ended(now=150)]), len(held)) == (2_000, 0)
+
+
+def test_keys_of_one_moment_are_evicted_in_the_order_of_arrival() -> None:
+    held = store(200, KeyLimits("cache", forget_after=80, evict=True))
+    copies = [copy(f"{number:03}", used_at=50) for number in range(500)]
+    for one in copies:
+        held.put(one)
+    assert 100 < len(held) < 300
+    assert [one for one in copies if held.get(one.state_key)] == copies[-len(held) :]
