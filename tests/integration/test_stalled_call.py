@@ -33,6 +33,11 @@ async def log_in(request, call_next):
 async def get(request: Request) -> str:
     pass_through("handler", request.key)
     return request.node.name
+
+@app.on("compute", idempotent=True)
+async def compute(request: Request) -> str:
+    time.sleep(4)
+    return "done"
 """
 
 
@@ -58,6 +63,8 @@ async def test_a_repeated_call_that_blocks_spares_two_of_four_processes(tmp_path
                 seed = await nodes[name].wait_address()
             stack.callback((tmp_path / "recovered").touch)
             mesh = await stack.enter_async_context(connect(seed))
+            if place == "handler":  # a stall that ends fails no call
+                assert await mesh.request({"ns": "shop", "cmd": "compute", "key": "k"}, idempotent=True) == "done"
             async with trio.open_nursery() as nursery:
                 for node in nodes.values():
                     nursery.start_soon(wait_refusal, node)

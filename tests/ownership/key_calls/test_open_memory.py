@@ -55,6 +55,7 @@ def test_open_keys_get_what_the_copies_leave_and_at_least_a_quarter(copies, capa
 
 
 @pytest.mark.parametrize("make", [list, dict, lambda: Line("a", 1)])
+@pytest.mark.quick  # so that it runs with each supported Python
 def test_one_further_reference_to_a_state_is_noticed(make):
     working = WorkingState(None, "key")
     for _ in range(100):  # the interpreter specialises code that runs often
