@@ -6,6 +6,7 @@ import os
 import re
 import subprocess
 import sys
+from itertools import zip_longest
 from pathlib import Path
 
 import pytest
@@ -94,9 +95,11 @@ def test_the_examples_of_a_later_release_run(published: Path, tmp_path: Path) ->
         subprocess.run([sys.executable, *command], cwd=tmp_path, env=environment, check=True)
 
 
-@pytest.mark.slow
-def test_the_programs_in_the_manual_of_a_later_release_run(published: Path, tmp_path: Path) -> None:
-    """Each page is a project, except that the guide is one. A how-to or tutorial that is unchanged has its own test."""
+def projects_in(published: Path) -> dict[str, tuple[dict[str, str], list[tuple[str, str]]]]:
+    """Return the files of each project in a manual, and the contracts that it writes.
+
+    Each page is a project, except that the guide is one. A how-to or tutorial that is unchanged has its own test.
+    """
     projects: dict[str, dict[str, str]] = {}
     contracts = {}
     for page in sorted((published / "docs").rglob("*.md")):
@@ -106,13 +109,24 @@ def test_the_programs_in_the_manual_of_a_later_release_run(published: Path, tmp_
             project = "guide" if page.parent.name == "guide" and not written else page.stem
             projects.setdefault(project, {}).update(files)
             contracts[project] = [(app, name) for app, name in written if f"{app.partition(':')[0]}.py" in files]
+    return {project: (files, contracts[project]) for project, files in projects.items()}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("commit", "successor"), list(zip_longest(RELEASES[2:], RELEASES[3:])))
+def test_the_programs_in_the_manual_of_a_later_release_run(commit: str, successor: str | None, tmp_path: Path) -> None:
+    """A project that is the same in several releases runs once, with the last of them."""
+    projects = projects_in(extract(commit, tmp_path / commit, "docs"))
+    later = projects_in(extract(successor, tmp_path / successor, "docs")) if successor else {}
     assert projects
-    for project, files in projects.items():
+    for project, (files, contracts) in projects.items():
+        if (files, contracts) in later.values():
+            continue
         (tmp_path / project).mkdir()
         imports = "".join(f"    import {name.removesuffix('.py')}\n" for name in files if name.endswith(".py"))
         for name, code in (files | {"test_imports.py": f"def test_imports():\n    pass\n{imports}"}).items():
             (tmp_path / project / name).write_text(code)
-        for app, name in contracts[project]:
+        for app, name in contracts:
             write = [sys.executable, "-m", "swimring", "contract", "write", app]
             (tmp_path / project / name).write_bytes(subprocess.check_output(write, cwd=tmp_path / project))
         run_tests(tmp_path / project, "--swimring-seeds", "1")
