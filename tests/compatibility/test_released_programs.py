@@ -22,7 +22,7 @@ def run_tests(folder: Path, *arguments: str) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", *arguments],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        env={**os.environ, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"},  # or pytest starts again to set it
         capture_output=True,
         text=True,
         check=False,

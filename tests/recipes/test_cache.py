@@ -15,6 +15,7 @@ from swimring.recipes import Cache, KeyValue
 from swimring.recipes.cache.near_copies import NearCopies
 from swimring.testing import dice, open_sim_cluster, run_simulation
 from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
+from tests.support.suite.planted_bugs import seeds_from
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
@@ -327,7 +328,7 @@ def test_a_near_copy_that_is_stored_after_its_invalidation_is_found(monkeypatch:
         put(self, key, value, known=known._replace(invalidations=self._invalidations))
 
     monkeypatch.setattr(NearCopies, "put", put_always)
-    assert any(run_simulation(change_and_read, seed, seed=seed) for seed in range(200))
+    assert any(run_simulation(change_and_read, seed, seed=seed) for seed in seeds_from(40))
 
 
 @simulated
