@@ -62,11 +62,11 @@ def extract_release(folder: Path, commit: str) -> str | None:
     return None
 
 
-def last_release_in(folder: str) -> Path:
-    """Return a directory in which today's benchmarks import the last release, with its own codec in C."""
-    release = Path(folder, LAST_RELEASE)
-    if (reason := extract_release(release, LAST_RELEASE)) is not None:
-        sys.exit(f"the history of this checkout does not reach {LAST_RELEASE}: {reason}")
+def last_release_in(folder: str, commit: str = LAST_RELEASE) -> Path:
+    """Return a directory in which today's benchmarks import the last release or ``commit``, with its own codec in C."""
+    release = Path(folder, commit)
+    if (reason := extract_release(release, commit)) is not None:
+        sys.exit(f"the history of this checkout does not reach {commit}: {reason}")
     (release / "benchmarks").symlink_to(ROOT / "benchmarks")
     hook = release / "swimring/mux/native_build_hook.py"
     build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_TARGET'])"

@@ -15,7 +15,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from benchmarks.rpc.installation import ROOT, last_release_in, pip_install, versions
+from benchmarks.rpc.installation import LAST_RELEASE, ROOT, last_release_in, pip_install, versions
 from tests.support.databases.postgres_server import run_postgres
 
 DBOS = "dbos==3.9.0"
@@ -61,7 +61,7 @@ def compare(server, systems, *, rounds, seconds):
     print("|---|---:|---:|---:|---:|---:|")
     for (steps, callers, name), measured in found.items():
         rate, python, postgres = map(statistics.median, zip(*measured, strict=True))
-        print(f"| {name} | {steps} | {callers} | {rate:.0f} | {python:.1f} | {postgres:.1f} |")
+        print(f"| {name} | {steps} | {callers} | {rate:.0f} | {python:.2f} | {postgres:.2f} |")
 
 
 def main():
@@ -69,7 +69,7 @@ def main():
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
     parser.add_argument("--quick", action="store_true", help="one short round")
-    parser.add_argument("--beside-release", action="store_true", help="release 0.6, too")
+    parser.add_argument("--beside-release", nargs="?", const=LAST_RELEASE, help="release 0.6 too, or this commit")
     parser.add_argument("--children", action="store_true", help="a parent with 100 children and with 1,000, on SQLite")
     given = parser.parse_args()
     if given.children:
@@ -83,7 +83,7 @@ def main():
     with run_postgres() as server, tempfile.TemporaryDirectory() as folder:
         systems = {"swimring": ("swimring", ROOT), "DBOS": ("dbos", ROOT)}
         if given.beside_release:
-            systems["swimring 0.6"] = "swimring", last_release_in(folder)
+            systems[f"swimring {given.beside_release}"] = "swimring", last_release_in(folder, given.beside_release)
         compare(server, systems, rounds=rounds, seconds=seconds)
 
 
