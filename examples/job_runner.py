@@ -48,7 +48,7 @@ from trio_util import wait_any
 
 from swimring import ConfigError, open_node
 from swimring.admin.config import ConfigFile, Kind, Option, read_file, resolve
-from swimring.recipes import Locks, Run, Schedule
+from swimring.recipes import LockLost, Locks, Run, Schedule
 
 log = logging.getLogger("jobs")
 
@@ -102,6 +102,14 @@ async def run_steps(locks: Locks, steps: list[str], lock: str, run: Run) -> None
             await run.save(number + 1)
 
 
+async def run_job(locks: Locks, steps: list[str], lock: str, run: Run) -> None:
+    while True:
+        try:
+            return await run_steps(locks, steps, lock, run)
+        except LockLost:  # the machine has paused or was cut off, and a run that raises would not be repeated
+            log.warning("%s has lost the lock %s, and waits for it again", run.name, lock)
+
+
 def read_table(where: str, table: object, kinds: dict[str, Kind]) -> dict[str, Any]:
     """Return a table of the file as keyword arguments. An unknown name is refused with the nearest known one."""
     if not isinstance(table, dict):
@@ -114,7 +122,7 @@ def read_table(where: str, table: object, kinds: dict[str, Kind]) -> dict[str, A
 async def main(file: dict[str, Any]) -> None:
     tables, settings = file.pop("jobs", None), read_table("node", file.pop("node", {}), NODE)
     durable = "storage" in settings or "storage_file" in settings
-    locks = Locks("locks", lease=10, durable=durable)
+    locks = Locks("locks", lease=15, durable=durable)
     jobs = Schedule("jobs", durable=durable, **read_table("top level", file, TOP))
     if not tables or not isinstance(tables, dict):
         raise ConfigError("jobs", None, "a table for each job, such as [jobs.backup]")
@@ -122,7 +130,7 @@ async def main(file: dict[str, Any]) -> None:
         job = read_table(f"job {name}", table, JOB)
         if "steps" not in job:
             raise ConfigError(f"job {name}: steps", None, 'a list of commands, such as ["make backup"]')
-        work = partial(run_steps, locks, job.pop("steps"), job.pop("lock", ""))
+        work = partial(run_job, locks, job.pop("steps"), job.pop("lock", ""))
         jobs.run(name, job.pop("at", ""), **job)(work)  # what is left: every, missed, late
 
     async with open_node(jobs, locks, **{"cluster": "jobs"} | settings) as node:

@@ -1,17 +1,33 @@
 """Tests of the examples and templates for ``pytest --swimring-explore``, which skips their own tests with faults."""
 
 import importlib.util
+import sqlite3
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
+from functools import partial
 from string import Template
 
 import fastapi
 import pytest
 import trio
 
-from examples import chat_room, counter, likes, shortener
+from examples import (
+    chat_room,
+    counter,
+    fenced_table,
+    hello,
+    job_runner,
+    likes,
+    shared_board,
+    shortener,
+    ticker,
+    tracing,
+    web_counter,
+)
 from examples.assistant import chats, model
-from swimring import Request, Service
+from swimring import CallError, Request, Service
+from swimring.recipes import Locks, Schedule
+from swimring.testing import allow
 from tests.support.suite.pytest_process import ROOT
 
 
@@ -37,6 +53,11 @@ def carts(monkeypatch):
 
 
 @pytest.fixture
+def streams(monkeypatch):
+    return load(monkeypatch, ROOT / "examples/01_streams.py")
+
+
+@pytest.fixture
 def template(request, monkeypatch, tmp_path):
     source = (ROOT / "swimring/cli/templates" / request.param / "app.py.in").read_text()
     (tmp_path / "app.py").write_text(Template(source).substitute(name="app"))
@@ -53,6 +74,95 @@ async def test_counter(cluster):
     assert await node.call(counter.add, "visits") == 1
     assert await node.call(counter.add, "visits", 2) == 3
     assert await node.call(counter.read, "visits") == 3
+
+
+async def test_web_counter(cluster):
+    node = await start(cluster, web_counter.app)
+    assert [await web_counter.visit("home", node) for _ in range(2)] == [1, 2]
+
+
+async def test_services_without_state(cluster):
+    node = await start(cluster, hello.app, ticker.app, tracing.app)
+    assert (await node.call(hello.greet, "door", "Ada")).startswith("hello Ada from ")
+    assert (await node.call(ticker.price, "ACME")).cents == 10_000
+    with suppress(CallError):  # these two are not repeated
+        assert await node.call(tracing.checkout, "ada", "tea") == 300
+        async with node.open(ticker.prices, "ACME") as prices:
+            assert [(await anext(prices)).cents for _ in range(2)] == [10_000, 10_037]
+
+
+async def test_streams(cluster, streams):
+    node = await start(cluster, streams.app)
+    with suppress(CallError):  # a channel is not repeated
+        async with node.open(streams.translate, "ada") as call:
+            await call.send("ring")
+            assert (await anext(call), await call.result()) == ("gnir", 1)
+
+
+async def test_shared_board(cluster):
+    await start(cluster, *shared_board.board)
+    node = await start(cluster, nodes=1)  # a subscription ends with its node
+    drawn = [shared_board.Line(name, "#000000", [(1, 2)]) for name in "ab"]
+    async with shared_board.lines.subscribe(node, "main/whole") as messages:
+        for line in drawn:
+            await shared_board.lines.publish(node, "main/whole", line)
+        assert [(await anext(messages)).payload for _ in drawn] == drawn
+
+
+async def test_job_runner(cluster, monkeypatch):
+    ran, has_ended = [], trio.Event()
+
+    async def run_command(command, **environment):
+        await trio.sleep(1)
+        ran.append(command)
+        if command == "upload":
+            has_ended.set()
+        return 0
+
+    monkeypatch.setattr(job_runner, "run_command", run_command)
+    locks, jobs = Locks("locks", lease=15, durable=True), Schedule("jobs", durable=True)
+    jobs.run("backup", every=86_400)(partial(job_runner.run_job, locks, ["dump", "upload"], "disk"))
+    await jobs.start(await start(cluster, jobs, locks), "backup")
+    with trio.fail_after(300):
+        await has_ended.wait()
+    assert list(dict.fromkeys(ran)) == ["dump", "upload"]  # a step may run twice
+
+
+async def test_a_job_goes_on_with_its_step_after_a_pause_has_cost_its_lock(cluster, monkeypatch, caplog):
+    ran = []
+
+    async def run_command(command, **environment):
+        await trio.sleep(100)
+        ran.append(command)
+        return 0
+
+    monkeypatch.setattr(job_runner, "run_command", run_command)
+    locks, jobs = Locks("locks", lease=15, durable=True), Schedule("jobs", durable=True)
+    jobs.run("backup", every=86_400)(partial(job_runner.run_job, locks, ["dump", "upload"], "disk"))
+    await jobs.start(await start(cluster, jobs, locks, nodes=1), "backup")
+    await trio.sleep(130)
+    [machine] = cluster.running
+    machine.pause()
+    await trio.sleep(20)
+    machine.resume()
+    await trio.sleep(200)
+    assert "backup has lost the lock disk" in caplog.text
+    assert ran == ["dump", "upload"]
+
+
+async def test_fenced_table(cluster, monkeypatch):
+    with allow("SQLite in memory"), closing(sqlite3.connect(":memory:", check_same_thread=False)) as database:
+        monkeypatch.setattr(fenced_table.Accounts, "_connect", lambda _: database)
+        monkeypatch.setattr(fenced_table, "table", fenced_table.Accounts(""), raising=False)
+        node = await start(cluster, fenced_table.app)
+        possible = {0}
+        for amount in 1, 2, 4:
+            after = {balance + amount for balance in possible}
+            try:
+                possible = after & {await node.call(fenced_table.deposit, "ada", amount)}
+            except CallError:  # it is not repeated, and may have run
+                possible |= after
+            assert possible
 
 
 async def test_carts(cluster, carts):
