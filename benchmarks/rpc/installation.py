@@ -68,10 +68,11 @@ def last_release_in(folder: str, commit: str = LAST_RELEASE) -> Path:
     if (reason := extract_release(release, commit)) is not None:
         sys.exit(f"the history of this checkout does not reach {commit}: {reason}")
     (release / "benchmarks").symlink_to(ROOT / "benchmarks")
-    hook = release / "swimring/mux/native_build_hook.py"
-    build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_TARGET'])"
-    if pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77") or _try(sys.executable, "-c", build, str(hook)):
-        print("the codec in C cannot be compiled, so both use the one in Python")  # noqa: T201
+    hook = release / "swimring/codec/native_build_hook.py"
+    build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_ROOT'])"
+    reason = pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77", hatchling="hatchling")
+    if reason := reason or _try(sys.executable, "-c", build, str(hook)):
+        print(f"the codec in C cannot be compiled, so both use the one in Python: {reason}")  # noqa: T201
         os.environ["SWIMRING_NATIVE"] = "0"
     return release
 
