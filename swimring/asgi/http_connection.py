@@ -67,6 +67,7 @@ class HttpConnection:
     async def serve(self) -> None:
         """Serve requests until the connection ends. An error ends only this connection."""
         task = self._owner = trio.lowlevel.current_task()
+        self.site.unused.add(self._stream)
         try:
             while HAS_PARSER:
                 # A request must not see the context variables of the one before, which may be another user's. The new
@@ -81,12 +82,14 @@ class HttpConnection:
                 if self._owner is not task or exchange.is_last:
                     return
                 del exchange  # an idle connection holds no request
+                self.site.unused.add(self._stream)
             handed, self._unread = bytearray(self._unread), b""
             await serve_with_hypercorn(self._stream, handed, self.site)
         except Exception:  # noqa: BLE001 - it must not end the node, which has the state
             _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
         finally:
             if self._owner is task:
+                self.site.mark_used(self._stream)
                 self._stream.socket.close()
 
     # -------------------------------------------------------------------------------------------------------- requests
@@ -155,6 +158,7 @@ class HttpConnection:
             "headers": head.headers, "client": client, "server": server,
             "state": self.site.state.copy(), "extensions": {},
         }  # fmt: skip
+        self.site.mark_used(self._stream)
         self.site.running.add(exchange)
         try:
             await self._releasing(self.site.program(scope, exchange.receive, exchange.send), exchange)

@@ -36,7 +36,10 @@ async def type_with_settings(machine, beginning):
 async def keep_running(process, task_status):
     async with process as running:
         task_status.started(running)
-        await trio.sleep_forever()
+        try:
+            await trio.sleep_forever()
+        finally:
+            print(running.said)  # noqa: T201 - pytest shows it after a failure
 
 
 class Production:
@@ -86,7 +89,7 @@ class Production:
         await nginx.wait_said("using the")
 
     async def curl(self, line):
-        options = "-fsS --noproxy '*' --cacert authority.pem --resolve poll.example.com:443:10.0.0.1"
+        options = "-sS --fail-with-body --noproxy '*' --cacert authority.pem --resolve poll.example.com:443:10.0.0.1"
         return json.loads(await self.first.type(f"{line} {options}"))
 
     async def call(self, handler, **fields):

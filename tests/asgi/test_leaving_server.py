@@ -1,0 +1,122 @@
+"""A web server that leaves resets no request that a proxy has sent, and stays no longer than that needs."""
+
+import socket
+from contextlib import AsyncExitStack
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from swimring.asgi import http_connection
+from swimring.asgi.web_server import LINGER, LONGEST_LINGER, ServerConfig, WebOptions, open_web_server
+from swimring.rpc.event_loop import TRIO
+from tests.support.web.http_server import read_all
+
+pytestmark = pytest.mark.quick
+
+
+async def program(scope, receive, send):
+    assert scope["type"] == "http"  # it has no lifespan
+    if scope["path"] == "/events":
+        await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
+        await trio.sleep_forever()
+    if scope["path"] == "/slow":
+        await trio.sleep(2)
+    await send({"type": "http.response.start", "status": 204, "headers": []})
+    await send({"type": "http.response.body"})
+
+
+def post(path="/"):
+    return f"POST {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n".encode()
+
+
+def is_last_answer(received):
+    return received.startswith(b"HTTP/1.1 204") and b"connection: close" in received.lower()
+
+
+class Server:
+    """Runs until `leaves` is set. Its clients stay open until the end of the test."""
+
+    def __init__(self, clients):
+        self.leaves, self._has_left, self._clients = trio.Event(), trio.Event(), clients
+        self.at_last_moment = lambda: None
+
+    async def run(self, task_status):
+        with socket.create_server(("127.0.0.1", 0)) as self._bound:
+            async with open_web_server(program, self._bound, SimpleNamespace(event_loop=TRIO), WebOptions(idle=75)):
+                task_status.started()
+                await self.leaves.wait()
+                self.at_last_moment()
+        self._has_left.set()
+
+    def send(self, request):
+        """Connect and send, before the server runs again."""
+        connected = socket.create_connection(self._bound.getsockname())
+        connected.sendall(request)
+        return self._clients.push_async_exit(trio.SocketStream(trio.socket.from_stdlib_socket(connected)))
+
+    async def ask(self, path="/"):
+        """Return a connection that has got the head of a response."""
+        client = self.send(post(path))
+        assert (await client.receive_some()).startswith(b"HTTP/1.1 20")
+        return client
+
+    async def seconds_until_left(self):
+        self.leaves.set()
+        began = trio.current_time()
+        await self._has_left.wait()
+        return pytest.approx(trio.current_time() - began)
+
+
+@pytest.fixture(params=[True, False], ids=["httptools", "hypercorn"])
+async def server(request, monkeypatch, autojump_clock, nursery):
+    monkeypatch.setattr(http_connection, "HAS_PARSER", request.param)
+    autojump_clock.autojump_threshold = 0.01  # the kernel may deliver a packet after its sender has returned
+    async with AsyncExitStack() as clients:
+        server = Server(clients)
+        await nursery.start(server.run)
+        yield server
+
+
+async def test_clients_that_wait_to_be_accepted_are_answered(autojump_clock, server):
+    clients = []
+    server.at_last_moment = lambda: clients.extend(server.send(post()) for _ in range(40))
+    assert await server.seconds_until_left() == LINGER
+    assert [is_last_answer(await read_all(client)) for client in clients] == [True] * 40
+
+
+@pytest.mark.parametrize("path", ["/", "/slow"])
+async def test_an_idle_connection_takes_a_request_for_as_long_as_the_nginx_of_the_manual_keeps_it(
+    autojump_clock, server, path
+):
+    proxy = await server.ask()
+    server.leaves.set()
+    await trio.sleep(4)
+    await proxy.send_all(post(path))
+    assert is_last_answer(await read_all(proxy))
+    assert await server.seconds_until_left() == 0
+
+
+async def test_the_server_ends_when_the_proxy_closes_its_last_idle_connection(autojump_clock, server):
+    proxy = await server.ask()
+    server.leaves.set()
+    await trio.sleep(2)
+    await proxy.aclose()
+    assert await server.seconds_until_left() == 0
+
+
+@pytest.mark.parametrize(
+    ("paths", "seconds"),
+    [
+        ([], LINGER),
+        (["/"], LONGEST_LINGER),
+        (["/events"], LINGER + ServerConfig.graceful_timeout),
+        (["/", "/events"], LONGEST_LINGER),
+    ],
+)
+async def test_the_waits_for_idle_connections_and_for_streams_have_bounds_and_do_not_add_up(
+    autojump_clock, server, paths, seconds
+):
+    for path in paths:
+        await server.ask(path)
+    assert await server.seconds_until_left() == seconds
