@@ -54,7 +54,7 @@ class HttpConnection:
     def __init__(self, stream: trio.SocketStream, site: Site, nursery: trio.Nursery) -> None:
         """Serve ``site`` on ``stream``. ``nursery`` is the one that runs `serve`."""
         self.site: Final = site
-        self._stream, self._nursery = stream, nursery
+        self.stream, self._nursery = stream, nursery
         self._read_some, self._write_now = reader(stream), sender(stream)
         self._context = contextvars.copy_context()
         self._owner: trio.lowlevel.Task | None = None
@@ -67,7 +67,7 @@ class HttpConnection:
     async def serve(self) -> None:
         """Serve requests until the connection ends. An error ends only this connection."""
         task = self._owner = trio.lowlevel.current_task()
-        self.site.unused.add(self._stream)
+        self.site.reusable.add(self.stream)
         try:
             while HAS_PARSER:
                 # A request must not see the context variables of the one before, which may be another user's. The new
@@ -82,15 +82,15 @@ class HttpConnection:
                 if self._owner is not task or exchange.is_last:
                     return
                 del exchange  # an idle connection holds no request
-                self.site.unused.add(self._stream)
+                self.site.reusable.add(self.stream)  # the response may have been an event stream
             handed, self._unread = bytearray(self._unread), b""
-            await serve_with_hypercorn(self._stream, handed, self.site)
+            await serve_with_hypercorn(self.stream, handed, self.site)
         except Exception:  # noqa: BLE001 - it must not end the node, which has the state
             _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
         finally:
             if self._owner is task:
-                self.site.mark_used(self._stream)
-                self._stream.socket.close()
+                self.site.stop_lingering_for(self.stream)
+                self.stream.socket.close()
 
     # -------------------------------------------------------------------------------------------------------- requests
 
@@ -104,7 +104,7 @@ class HttpConnection:
         if self._unread:
             await trio.lowlevel.checkpoint()
             return True
-        idle, socket = self.site.idle, self._stream.socket
+        idle, socket = self.site.idle, self.stream.socket
         idle[socket] = trio.current_time() + self.site.config.keep_alive_timeout
         try:
             return await self._read()
@@ -158,7 +158,6 @@ class HttpConnection:
             "headers": head.headers, "client": client, "server": server,
             "state": self.site.state.copy(), "extensions": {},
         }  # fmt: skip
-        self.site.mark_used(self._stream)
         self.site.running.add(exchange)
         try:
             await self._releasing(self.site.program(scope, exchange.receive, exchange.send), exchange)
@@ -189,14 +188,18 @@ class HttpConnection:
                     is_released, self._owner = True, None
                     # Nothing may raise here, where the program has nurseries open. So a task closes the socket, too:
                     # Trio raises in a task that closes a socket for which it is about to wait.
-                    self._nursery.start_soon(self._stream.aclose if exchange.is_last else self.serve)
+                    self._nursery.start_soon(self._close if exchange.is_last else self.serve)
                 try:
                     resume, resumed_with = program.send, (yield wait)
                 except Exception as error:  # noqa: BLE001 - Trio throws its error into a task that awaits asyncio
                     resume, resumed_with = program.throw, error
 
+    async def _close(self) -> None:
+        self.site.stop_lingering_for(self.stream)
+        await self.stream.aclose()
+
     def _find_addresses(self) -> tuple[object, object]:
-        socket = self._stream.socket
+        socket = self.stream.socket
         with suppress(OSError):  # the client has reset the connection
             if isinstance(client := socket.getpeername(), tuple):
                 return client[:2], socket.getsockname()[:2]
@@ -241,7 +244,7 @@ class HttpConnection:
         async with self._writing:
             try:
                 while self._unsent:
-                    count = await self._stream.socket.send(self._unsent)
+                    count = await self.stream.socket.send(self._unsent)
                     self._unsent = self._unsent[count:]
             except OSError:
                 return False
@@ -350,6 +353,7 @@ class _Exchange:
             self._is_chunked = True
             if is_event_stream(line.split(b":", 1) for line in lines):
                 site.stop_awaiting(self)
+                site.stop_lingering_for(self._connection.stream)
         if self.is_last or site.config.is_leaving or b"close" in options:
             self.is_last, options = True, options - {b"keep-alive"} | {b"close"}
         if options:

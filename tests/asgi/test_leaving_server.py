@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+import trio.testing
 
 from swimring.asgi import http_connection
 from swimring.asgi.web_server import LINGER, LONGEST_LINGER, ServerConfig, WebOptions, open_web_server
@@ -14,9 +15,20 @@ from tests.support.web.http_server import read_all
 
 pytestmark = pytest.mark.quick
 
+NODE = SimpleNamespace(event_loop=TRIO)
+"""All that a program without routes needs of its node."""
+
 
 async def program(scope, receive, send):
-    assert scope["type"] == "http"  # it has no lifespan
+    assert scope["type"] != "lifespan"
+    if scope["type"] == "websocket":
+        await send({"type": "websocket.accept"})
+        await trio.sleep_forever()
+    if scope["path"] == "/download":
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await trio.sleep(1)
+        await send({"type": "http.response.body"})
+        return
     if scope["path"] == "/events":
         await send({"type": "http.response.start", "status": 200, "headers": [(b"content-type", b"text/event-stream")]})
         await trio.sleep_forever()
@@ -24,6 +36,8 @@ async def program(scope, receive, send):
         await trio.sleep(2)
     await send({"type": "http.response.start", "status": 204, "headers": []})
     await send({"type": "http.response.body"})
+    if scope["path"] == "/background":
+        await trio.sleep(2)
 
 
 def post(path="/"):
@@ -43,7 +57,7 @@ class Server:
 
     async def run(self, task_status):
         with socket.create_server(("127.0.0.1", 0)) as self._bound:
-            async with open_web_server(program, self._bound, SimpleNamespace(event_loop=TRIO), WebOptions(idle=75)):
+            async with open_web_server(program, self._bound, NODE, WebOptions(idle=75)):
                 task_status.started()
                 await self.leaves.wait()
                 self.at_last_moment()
@@ -86,15 +100,41 @@ async def test_clients_that_wait_to_be_accepted_are_answered(autojump_clock, ser
 
 
 @pytest.mark.parametrize("path", ["/", "/slow"])
-async def test_an_idle_connection_takes_a_request_for_as_long_as_the_nginx_of_the_manual_keeps_it(
-    autojump_clock, server, path
-):
+async def test_an_idle_connection_takes_a_request_for_as_long_as_a_proxy_keeps_it(autojump_clock, server, path):
     proxy = await server.ask()
     server.leaves.set()
     await trio.sleep(4)
     await proxy.send_all(post(path))
     assert is_last_answer(await read_all(proxy))
     assert await server.seconds_until_left() == 0
+
+
+@pytest.mark.parametrize("path", ["/download", "/background"])
+async def test_a_connection_stays_reusable_after_a_response_that_has_not_announced_its_end(
+    autojump_clock, server, path
+):
+    proxy = await server.ask(path)
+    server.leaves.set()
+    await trio.sleep(1.5)
+    await proxy.send_all(post("/background"))
+    assert is_last_answer((await read_all(proxy)).removeprefix(b"0\r\n\r\n"))
+    assert await server.seconds_until_left() == 2
+
+
+async def test_a_websocket_keeps_the_server_no_longer_than_an_event_stream(autojump_clock, server):
+    upgrade = b"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: a2V5\r\n"
+    page = server.send(b"GET / HTTP/1.1\r\nHost: localhost\r\n%b\r\n" % upgrade)
+    assert (await page.receive_some()).startswith(b"HTTP/1.1 101")
+    assert await server.seconds_until_left() == LINGER + ServerConfig.graceful_timeout
+
+
+async def test_a_worker_leaves_the_waiting_clients_to_the_others(autojump_clock):
+    with socket.create_server(("127.0.0.1", 0)) as shared, socket.socket() as client:
+        async with open_web_server(program, shared.dup(), NODE, WebOptions(shares_socket=True)):
+            await trio.testing.wait_all_tasks_blocked()
+            client.connect(shared.getsockname())
+        with trio.fail_after(1):
+            await trio.lowlevel.wait_readable(shared)
 
 
 async def test_the_server_ends_when_the_proxy_closes_its_last_idle_connection(autojump_clock, server):

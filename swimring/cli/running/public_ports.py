@@ -61,7 +61,7 @@ class PublicPorts:
         self._dns: tuple[socket.socket, socket.socket] | None = None
         self._web_at: tuple[Any, Address] | None = None
         self._dns_at: Address | None = None
-        self._options = options
+        self._options, self._shares_socket = options, False
         self._allowed = _networks(options.dns_allow, "dns-allow")
         self._proxies = _networks(options.http_trusted_proxy, "http-trusted-proxy")
         if not options.http_idle > 0:
@@ -87,6 +87,7 @@ class PublicPorts:
         """Bind the sockets, which take no clients yet. ``http_socket`` is the descriptor from `bind_for_workers`."""
         if self._web_at is not None:
             program, address = self._web_at
+            self._shares_socket = http_socket is not None
             bound = (
                 _bind(address, socket.SOCK_STREAM, "http") if http_socket is None else socket.socket(fileno=http_socket)
             )
@@ -112,8 +113,13 @@ class PublicPorts:
             if self._web is not None:
                 from swimring.asgi.web_server import WebOptions, open_web_server  # noqa: PLC0415 - needs the extra
 
-                hosts, idle = self._options.http_host, self._options.http_idle
-                options = WebOptions(hosts=hosts, proxies=self._proxies, idle=idle, drain_within=drain_within)
+                options = WebOptions(
+                    hosts=self._options.http_host,
+                    proxies=self._proxies,
+                    idle=self._options.http_idle,
+                    drain_within=drain_within,
+                    shares_socket=self._shares_socket,
+                )
                 await stack.enter_async_context(open_web_server(*self._web, node, options))
                 where = _address_of(self._web[1])
                 sharing = "" if sys.platform == "linux" else _SHARING_ELSEWHERE
