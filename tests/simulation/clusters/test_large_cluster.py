@@ -34,3 +34,26 @@ def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatc
         assert run_simulation(scenario, seed=seed) == first
     finally:
         gc.enable()
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+def test_a_running_node_that_joins_66_others_computes_their_ring_in_slices_before_it_returns(seed, monkeypatch):
+    sliced = []
+
+    def noted(ring, nodes):
+        sliced.append(len(nodes))
+        return hashring.changed_in_slices(ring, nodes)
+
+    async def scenario():
+        async with open_sim_cluster(rules=()) as cluster:
+            first, *_ = await cluster.start(66, app := Service("app"), points=16, gradual=False)
+            await cluster.settled()
+            (late,) = await cluster.start(1, app, points=16, gradual=False, join=["10.9.9.9:7979"])
+            assert len(late.node.ring()) == 1
+            monkeypatch.setattr(rings, "changed_in_slices", noted)
+            await late.node.join([first.node.me.address])
+            assert len(late.node.ring()) == 67
+            assert 67 in sliced
+
+    run_simulation(scenario, seed=seed)
