@@ -1,4 +1,4 @@
-"""A web server that leaves resets no request that a proxy has sent, and stays no longer than that needs."""
+"""A leaving web server answers the requests on its open connections, and ends within its time limits."""
 
 import socket
 from contextlib import AsyncExitStack

@@ -1,4 +1,4 @@
-"""A cluster whose nodes compute their first ring in slices, and share it, repeats as a small one does."""
+"""Nodes of a large cluster compute their ring in slices, and a seed still repeats exactly."""
 
 import gc
 
@@ -10,22 +10,28 @@ from swimring.ring import hashring
 from swimring.testing import open_sim_cluster, run_simulation
 
 
-@pytest.mark.slow
-@pytest.mark.costly
-def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch):
-    sliced = []
+@pytest.fixture
+def sliced(monkeypatch):
+    """The number of nodes of each ring that is computed in slices."""
+    sizes = []
 
     def noted(ring, nodes):
-        sliced.append(len(nodes))
+        sizes.append(len(nodes))
         return hashring.changed_in_slices(ring, nodes)
 
+    monkeypatch.setattr(rings, "changed_in_slices", noted)
+    return sizes
+
+
+@pytest.mark.slow
+@pytest.mark.costly
+def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch, sliced):
     async def scenario():
         async with open_sim_cluster(rules=()) as cluster:
             await cluster.start(66, Service("app"), points=16)
             await cluster.settled()
             return cluster.network.trace.digest, cluster.history.timeline()
 
-    monkeypatch.setattr(rings, "changed_in_slices", noted)
     monkeypatch.setattr(hashring, "_in_use", {})  # so the second run finds every ring of the first
     first = run_simulation(scenario, seed=seed)
     assert sliced
@@ -38,20 +44,14 @@ def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.costly
-def test_a_running_node_that_joins_66_others_computes_their_ring_in_slices_before_it_returns(seed, monkeypatch):
-    sliced = []
-
-    def noted(ring, nodes):
-        sliced.append(len(nodes))
-        return hashring.changed_in_slices(ring, nodes)
-
+def test_a_running_node_that_joins_66_others_computes_their_ring_in_slices_before_it_returns(seed, sliced):
     async def scenario():
         async with open_sim_cluster(rules=()) as cluster:
             first, *_ = await cluster.start(66, app := Service("app"), points=16, gradual=False)
             await cluster.settled()
             (late,) = await cluster.start(1, app, points=16, gradual=False, join=["10.9.9.9:7979"])
             assert len(late.node.ring()) == 1
-            monkeypatch.setattr(rings, "changed_in_slices", noted)
+            sliced.clear()
             await late.node.join([first.node.me.address])
             assert len(late.node.ring()) == 67
             assert 67 in sliced
