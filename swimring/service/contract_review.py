@@ -20,12 +20,12 @@ from swimring.codec import (
 )
 
 from .contracts import ITEMS_TO_HANDLER, Break, breaks, description, differences, inputs_of, wrong_handler
-from .endpoint import outputs_of
+from .handlers.endpoint import outputs_of
 
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator, Mapping
 
-    from .endpoint import BaseEndpoint
+    from .handlers.endpoint import BaseEndpoint
     from .service import Service
 
 RELEASED: Final = "__swimring_released__"

@@ -1,7 +1,8 @@
 """The *input note*: a constant in the header of each call of a handler whose contract marks a parameter.
 
 It names the arguments that the node has to convert, because the caller lacks the code: see
-`swimring.codec.contract_marks`. It is no part of the message, so bodies and the ids of calls do not depend on it.
+`swimring.codec.schemas.contract_marks`. It is no part of the message, so bodies and the ids of calls do not
+depend on it.
 """
 
 from __future__ import annotations

@@ -13,16 +13,16 @@ from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring.calls import FollowedStream
 from swimring.errors import CallError, StorageError
 
+from .callers.typed_caller import TypedCaller
 from .host_interfaces import Turn
-from .typed_caller import TypedCaller
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
     from swimring.identity import Key
 
-    from .endpoint import Caller, NodeView
-    from .keyed_state import OwnedKeys
+    from .handlers.endpoint import Caller, NodeView
+    from .keys.keyed_state import OwnedKeys
 
 __all__ = [
     "Turn",

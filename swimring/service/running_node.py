@@ -6,7 +6,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from .typed_caller import TypedCaller
+    from .callers.typed_caller import TypedCaller
 
 running_node: Final[ContextVar[TypedCaller | None]] = ContextVar("swimring_running_node", default=None)
 """The node of ``swimring run --http``, or the simulated node that runs the current task."""

@@ -8,7 +8,9 @@ from hypothesis import strategies as st
 
 from swimring import ConfigError, Request, Service, asgi
 from swimring.asgi import contract_routes, shown_errors
-from swimring.codec import TypeSource, contract_marks, web_answers
+from swimring.codec import TypeSource
+from swimring.codec.classes import web_answers
+from swimring.codec.schemas import contract_marks
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.suite.planted_source import plant

@@ -21,7 +21,7 @@ from pydantic import BaseModel
 from swimring import Channel, Rate, Request, Service, asgi, open_node
 from swimring.asgi import heavy_input
 from swimring.calls import outgoing_call
-from swimring.codec import containers
+from swimring.codec.values import containers
 from swimring.node.requests import request_handler
 from swimring.observe.metrics import Metrics
 from swimring.rpc import inbound_calls

@@ -23,7 +23,7 @@ from typing_extensions import TypedDict
 
 from swimring import Channel, Converted, Request, Service, Stored, asgi, upgrade
 from swimring.asgi import handler_fields
-from swimring.codec import json_values
+from swimring.codec.values import json_values
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.values.changed_wallets import to_cents, to_euros
 from tests.support.values.drawn_types import ZONES, Drawn, draw_type

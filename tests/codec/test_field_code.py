@@ -10,8 +10,9 @@ from typing import Annotated
 import pydantic
 import pytest
 
-from swimring.codec import RESULT, ShapeError, compile_validator, field_code
-from swimring.codec.shortcuts import shortcuts_of
+from swimring.codec import RESULT, ShapeError, compile_validator
+from swimring.codec.classes import field_code
+from swimring.codec.values.shortcuts import shortcuts_of
 
 Size = enum.Enum("Size", "SMALL")
 HINTS = {"sku": str, "price": Decimal, "size": Size, "note": str | None}

@@ -15,9 +15,9 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, field_validator,
 
 from swimring import HandlerFailed, InvalidResult, LocalProtocolError, Request, Serializer, Service
 from swimring.codec import RESULT, WEB_INPUT, compile_validator, decode, encode
-from swimring.codec.objects import ObjectValidator
-from swimring.codec.struct_types import Field as Declared
-from swimring.codec.structs import _object
+from swimring.codec.classes.objects import ObjectValidator
+from swimring.codec.classes.struct_types import Field as Declared
+from swimring.codec.classes.structs import _object
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.suite.planted_source import plant
 from tests.support.values.changing_classes import converting, draw_value, fields_of, has_descriptor

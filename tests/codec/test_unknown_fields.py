@@ -11,7 +11,7 @@ from typing import Annotated, Any, NamedTuple, NotRequired, TypedDict
 import pytest
 
 from swimring.codec import KeepUnknown, ShapeError, compile_validator, decode, encode
-from swimring.codec.unknown_fields import _table
+from swimring.codec.values.unknown_fields import _table
 
 
 @dataclass

@@ -10,7 +10,7 @@ import pytest
 
 from swimring.codec import ShapeError
 from swimring.mux import decode_failure, encode_failure
-from swimring.storage.postgres_primary import LockTimeout
+from swimring.storage.postgres.primary import LockTimeout
 from tests.compatibility.conftest import ROOT
 from tests.support.system.processes import environment
 

@@ -10,7 +10,7 @@ from swimring import Node
 from swimring.client import Mesh
 from swimring.client.blocking import BlockingCaller, BlockingMesh
 from swimring.service import Caller, ManyCalls, NodeView, TypedCaller
-from swimring.service.endpoint import _ManyCalls
+from swimring.service.handlers.endpoint import _ManyCalls
 from swimring.testing import Cluster, ClusterNode, SimCluster, SimNode
 
 pytestmark = pytest.mark.quick

@@ -20,7 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring import ConfigError, Request, Service, recipes, upgrade
-from swimring.codec import TypeSource, register, type_source
+from swimring.codec import TypeSource, register
+from swimring.codec.schemas import type_source
 from swimring.service import breaks, contract_source, description, question_about, requested_description
 from tests.support.values import contract_types
 from tests.support.values.written_contracts import imported, program

@@ -19,8 +19,8 @@ from hypothesis import strategies as st
 from swimring import ConfigError, upgrade
 from swimring.codec import encode
 from swimring.identity import MAX_KEY_BYTES
-from swimring.service.indexes import VIEW, Indexes
-from swimring.service.state_form import StateForm
+from swimring.service.keys.indexes import VIEW, Indexes
+from swimring.service.keys.state_form import StateForm
 
 
 @dataclass

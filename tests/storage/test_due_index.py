@@ -12,9 +12,9 @@ import trio
 
 from swimring.identity import Fence
 from swimring.storage import Due, Ended, Save, open_storage, sql
-from swimring.storage.postgres_indexes import build_index
+from swimring.storage.postgres.indexes import build_index
 from swimring.storage.sql import DELETED_INDEX, DUE_INDEX
-from swimring.storage.sqlite import SqliteStorage
+from swimring.storage.sqlite.storage import SqliteStorage
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD, find_pooler
 from tests.support.databases.schema_samples import SAMPLES

@@ -9,7 +9,8 @@ import trio
 
 from swimring import CallError, StorageError
 from swimring.identity import Fence
-from swimring.storage import Existing, Save, Span, Take, open_storage, postgres_primary
+from swimring.storage import Existing, Save, Span, Take, open_storage
+from swimring.storage.postgres import primary as postgres_primary
 from swimring.testing import CounterModel, check_linearizable, operation, record_operations
 from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
 from tests.support.databases.postgres_server import PASSWORD

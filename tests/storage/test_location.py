@@ -11,7 +11,7 @@ from swimring import ConfigError, MissingExtra, Service, open_node
 from swimring._internal.passwords import hide_password
 from swimring.node import check_settings
 from swimring.storage import check_location, open_storage
-from swimring.storage.postgres import PostgresStorage
+from swimring.storage.postgres.storage import PostgresStorage
 
 pytestmark = pytest.mark.quick
 
@@ -157,7 +157,7 @@ def test_the_url_in_the_place_of_its_file_or_beside_it_is_refused(settings):
 
 
 async def test_without_psycopg_the_error_names_the_extra(monkeypatch):
-    monkeypatch.delitem(sys.modules, "swimring.storage.postgres")
+    monkeypatch.delitem(sys.modules, "swimring.storage.postgres.storage")
     monkeypatch.setitem(sys.modules, "psycopg", None)
     with pytest.raises(MissingExtra, match=r"swimring\[postgres\]"):
         async with open_storage(URL, cluster="c"):

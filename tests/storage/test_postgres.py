@@ -11,8 +11,9 @@ import trio
 
 from swimring import ConfigError, Request, Service, StorageError
 from swimring.identity import Fence
-from swimring.storage import Existing, Save, Span, Take, location, open_storage, postgres_primary
-from swimring.storage.postgres import SCHEMA
+from swimring.storage import Existing, Save, Span, Take, location, open_storage
+from swimring.storage.postgres import primary as postgres_primary
+from swimring.storage.postgres.storage import SCHEMA
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD
 from tests.support.databases.schema_samples import SAMPLES, check_version_1

@@ -14,7 +14,7 @@ from swimring import ConfigError, StorageError
 from swimring.identity import Fence
 from swimring.recipes import KeyValue
 from swimring.storage import Save, location, open_storage
-from swimring.storage.postgres_options import is_refusal
+from swimring.storage.postgres.options import is_refusal
 from tests.support.databases.fail_over import open_nodes
 from tests.support.system.processes import open_pidfd
 

@@ -10,8 +10,10 @@ import trio
 from swimring import StorageError
 from swimring.identity import Fence
 from swimring.state import RecordEdit
-from swimring.storage import Save, Take, open_storage, postgres_primary, postgres_values
-from swimring.storage.postgres_values import bind
+from swimring.storage import Save, Take, open_storage
+from swimring.storage.postgres import primary as postgres_primary
+from swimring.storage.postgres import values as postgres_values
+from swimring.storage.postgres.values import bind
 
 KEY = "links", b"key"
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"first", may_insert=True)

@@ -16,8 +16,8 @@ import trio
 from swimring import CallError, ConfigError, Request, Service
 from swimring.identity import Fence
 from swimring.storage import Existing, RecordEdit, Reindex, Save, Span, open_storage
-from swimring.storage.postgres import SCHEMA
-from swimring.storage.postgres_records import RECORDS_SCHEMA
+from swimring.storage.postgres.records import RECORDS_SCHEMA
+from swimring.storage.postgres.storage import SCHEMA
 from swimring.storage.sql_records import IS_CURRENT
 from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
 from tests.support.databases.postgres_server import PASSWORD
@@ -95,7 +95,7 @@ async def behind_a_transaction(postgres, database, statements, write):
         results.append(await write())
 
     with psycopg.connect(postgres.url(database)) as other, pytest.MonkeyPatch.context() as patch:
-        patch.setattr("swimring.storage.postgres_primary.LOCK_WAIT", 0)  # no limit, for a busy machine
+        patch.setattr("swimring.storage.postgres.primary.LOCK_WAIT", 0)  # no limit, for a busy machine
         other.execute(statements)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(run)

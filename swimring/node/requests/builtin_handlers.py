@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from swimring._internal.commands import BUSIEST_KEYS
 from swimring.builtin import NAMESPACE, describe
-from swimring.codec.unknown_fields import ExtendedDict, attach_unknown
+from swimring.codec.values.unknown_fields import ExtendedDict, attach_unknown
 from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, Unreachable
 from swimring.node.node import wiring_of
 from swimring.service import InternalService, Request, Service, builtin_api

@@ -22,7 +22,7 @@ from swimring.errors import StorageError, StoreError, StoreFull
 from swimring.identity import Address
 from swimring.net import Binding, Datagrams, DirectoryStore, SocketNetwork
 from swimring.storage import check_location
-from swimring.storage.sqlite import SqliteStorage
+from swimring.storage.sqlite.storage import SqliteStorage
 from swimring.testing.runtime.host_answers import skewed_wall_clock
 
 if TYPE_CHECKING:

@@ -12,7 +12,7 @@ from swimring import CallError, Request, Service
 from swimring.ownership.durable import storage_client
 from swimring.ownership.durable.backend import DurableBackend
 from swimring.ownership.durable.storage_client import StorageClient
-from swimring.storage import sqlite_statements
+from swimring.storage.sqlite import statements as sqlite_statements
 from swimring.testing import (
     CounterModel,
     NotLinearizable,

@@ -9,7 +9,8 @@ from swimring.calls import NotedMessage, OutgoingCall, call_connection, outgoing
 from swimring.codec import compiler, decode, encode
 from swimring.mux import CallHeader
 from swimring.node.requests import request_handler
-from swimring.service import contract_source, contract_warnings, for_web, input_notes, typed_caller
+from swimring.service import contract_source, contract_warnings, for_web, input_notes
+from swimring.service.callers import typed_caller
 from tests.support.calls.direct_client import outsider_at
 from tests.support.simulation.simulated_nodes import nodes_at, simulated
 from tests.support.suite.planted_source import plant

@@ -3,8 +3,8 @@
 import re
 from pathlib import Path
 
-from swimring.storage.postgres import SCHEMA
-from swimring.storage.postgres_records import RECORDS_SCHEMA
+from swimring.storage.postgres.records import RECORDS_SCHEMA
+from swimring.storage.postgres.storage import SCHEMA
 
 PAGE = Path(__file__).parents[3] / "docs/howto/grow-the-database.md"
 

@@ -1,0 +1,92 @@
+"""Fields that *drift*: a descriptor, such as a property, converts them again each time that they are read.
+
+No reader can set such a field back as `objects` does, since the assignment would run the descriptor once more::
+
+    descriptor     written    loaded    loaded again
+    euros * 100    500        50000     5000000         drifts
+    sorted         [2, 1]     [1, 2]    [1, 2]          accepted
+
+Invariant: a value is refused only if both loads change it, and only where it would certainly arrive wrong. So a stored
+value is refused by its writer. A result is refused by its reader, since a contract's copy of the class has no
+descriptors. A state in memory may never be loaded, so it is only logged.
+"""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring.codec.values.constraints import report
+from swimring.codec.values.validator import Drift, differs
+
+from .field_warnings import log_unstable
+
+if TYPE_CHECKING:
+    from swimring.codec.values.validator import Form, Validator, Violation
+
+    from .struct_types import ClassType, Field
+
+_in_trial: Final = ContextVar("in_trial", default=False)
+"""Whether a surrounding object is being tried. Trying its parts again would take 2 ** n loads at depth n."""
+
+
+def refusing_drift(plain: Validator, found: ClassType, fields: list[tuple[Field, Validator]], form: Form) -> Validator:
+    """Return the validator of a stored value or a result whose class has descriptors."""
+    described = {field.name: part for field, part in fields if field.name in found.descriptors}
+
+    def try_out(wire: Any, loaded: object = None) -> Violation | None:
+        if _in_trial.get():
+            return None
+        token = _in_trial.set(True)
+        try:
+            loaded = plain.load(wire) if loaded is None else loaded
+            for name, part in described.items():
+                if name in wire and _drifts(plain, wire, loaded, name, part):
+                    allowed = "one that its descriptor keeps: convert in __post_init__ instead"
+                    drift = Drift(f"a value that {found.name} changes each time it is read", allowed, (name,))
+                    drift.marks = frozenset({(found.name, name, repr(wire[name]))})
+                    return drift
+        except Exception as error:  # noqa: BLE001 - whatever a descriptor raises, a reader could not open the value
+            return found.explain(error, wire) if loaded is None else None
+        finally:
+            _in_trial.reset(token)
+        return None
+
+    def dump(value: object) -> object:
+        wire = plain.dump(value)
+        if (violation := try_out(wire)) is not None:
+            if not form.may_stay_unread:
+                report(violation)  # it tolerates a value that is stored already, whose key has to open
+            log_unstable(found.kind, violation.path)
+        return wire
+
+    def load(wire: object) -> object:
+        loaded = plain.load(wire)
+        if (violation := try_out(wire, loaded)) is not None:
+            raise violation
+        return loaded
+
+    return replace(plain, dump=dump) if form.stored else replace(plain, load=load)
+
+
+def _drifts(whole: Validator, wire: dict[str, Any], loaded: object, name: str, part: Validator) -> bool:
+    """Return whether the field ``name`` has changed from ``wire`` to ``loaded``, and changes in a further load."""
+
+    def read(holder: object) -> str:
+        return repr(part.dump(getattr(holder, name)))  # as text, since NaN does not equal itself
+
+    item = part.dump(getattr(loaded, name))
+    first = repr(item)
+    if first == repr(wire[name]):
+        return False
+    try:
+        again = whole.load({**wire, name: item})
+        second = read(again)
+        is_kept = second == first or not differs(getattr(again, name), getattr(loaded, name))
+        if is_kept or read(loaded) != first:  # two readings differ if a property reads a clock
+            return False
+        object.__setattr__(again, name, part.load(wire[name]))
+        return read(again) != second  # a setter without an effect converts nothing
+    except Exception:  # noqa: BLE001 - it refuses its own result, so it has converted once too often
+        return True

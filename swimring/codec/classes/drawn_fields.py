@@ -1,0 +1,67 @@
+"""Fields that are *drawn*: a stored value lacks them, and their factory gives another value each time.
+
+A class has gained ``id: UUID = field(default_factory=uuid4)``. Each read of an older value then makes another object,
+so a repeated call has other arguments, and a replay takes another course. Released programs have such classes, so the
+value is read all the same, with a warning.
+"""
+
+from __future__ import annotations
+
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from datetime import date
+from typing import TYPE_CHECKING, Any, Final
+
+from .field_warnings import warn_of_drawn
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from swimring.codec.values.validator import Validator
+
+    from .struct_types import Field
+
+_noted: Final[ContextVar[dict[str, None] | None]] = ContextVar("drawn_fields", default=None)
+
+
+@contextmanager
+def noting_drawn() -> Iterator[dict[str, None]]:
+    """Collect the fields that this block draws, as ``Class.field``."""
+    token = _noted.set(found := dict[str, None]())
+    try:
+        yield found
+    finally:
+        _noted.reset(token)
+
+
+def may_be_drawn(field: Field) -> bool:
+    """Return whether ``field`` has a factory that is code of the program."""
+    return field.factory not in (None, list, dict, set) and not field.hidden
+
+
+def reporting_drawn(made: Validator, kind: type, fields: list[tuple[Field, Validator]]) -> Validator:
+    """Return the validator of a stored class, which reports the fields that it draws."""
+    suspects = [(field, part) for field, part in fields if may_be_drawn(field)]
+    samples: dict[str, object] = {}
+
+    def varies(field: Field, part: Validator, value: object) -> bool:
+        assert field.factory is not None
+        try:
+            if field.name not in samples:
+                samples[field.name] = part.dump(field.factory())
+            # Two readings of a clock may be equal, and a fixed time would need no factory.
+            return isinstance(value, date) or bool(part.dump(value) != samples[field.name])
+        except Exception:  # noqa: BLE001 - such as a factory that takes the other fields, and so follows from them
+            return False
+
+    def load(value: Any) -> object:
+        loaded = made.load(value)
+        for field, part in suspects:
+            if field.name not in value and varies(field, part, getattr(loaded, field.name)):
+                warn_of_drawn(kind, field.name)
+                if (noted := _noted.get()) is not None:
+                    noted[f"{kind.__name__}.{field.name}"] = None
+        return loaded
+
+    return replace(made, load=load) if suspects else made

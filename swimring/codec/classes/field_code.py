@@ -1,0 +1,286 @@
+"""Generated functions that convert the fields of one class, as `dataclasses` generates ``__init__``.
+
+A loop would call a conversion for each field, and most of these only find that a str is a str. A generated function
+has their `shortcuts` in line. In short, the reader of ``Line(sku: str)`` is::
+
+    if value is not a dict with exactly the name 'sku':
+        return general(value)
+    field0 = value['sku']
+    if type(field0) is str:
+        pass
+    else:
+        field0 = load_str(field0)
+    return Line(field0)
+
+Invariant: no field is converted twice. Unknown names, notes and subclasses go to the ``general`` function of the class,
+and that is decided before the first conversion. Trying this way first and the general one after an error would run
+constructors twice, and 2 ** n times for a wrong value at depth n.
+
+Of the program, only the names of fields enter the text: quoted, or as checked identifiers. All else is a constant.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import contextmanager, nullcontext
+from keyword import iskeyword
+from types import FunctionType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
+
+from swimring.codec.values.shortcuts import shortcuts_of
+from swimring.codec.values.unknown_fields import IDS_WITH_UNKNOWN
+from swimring.codec.values.validator import ShapeError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+
+    from swimring.codec.values.validator import Convert
+
+    from .struct_types import Field
+
+_Fields: TypeAlias = "Sequence[tuple[Field, Convert]]"
+_MISSING: Final = object()
+_FIRST_CALL: Final = eval("lambda value: generate()(value)").__code__  # noqa: S307 - `generate` is not of this module
+
+
+class _Slot(NamedTuple):
+    """A field in the text of a function."""
+
+    field: Field
+    convert: Convert
+    variable: str
+    quoted: str
+
+
+class _Source:
+    """The text of one function of ``value``, and the constants that it names."""
+
+    def __init__(self, fields: _Fields) -> None:
+        self.slots: Final = [
+            _Slot(field, convert, f"field{number}", str.__repr__(field.name))  # a subclass of str may have any repr
+            for number, (field, convert) in enumerate(fields)
+        ]
+        self.constants: Final[dict[str, Any]] = {"ShapeError": ShapeError, "MISSING": _MISSING}
+        self.lines: Final = ["def convert(value):"]
+        self._depth = 1
+
+    def name(self, constant: object) -> str:
+        name = f"constant{len(self.constants)}"
+        self.constants[name] = constant
+        return name
+
+    def add(self, *lines: str) -> None:
+        self.lines.extend("    " * self._depth + line for line in lines)
+
+    @contextmanager
+    def block(self, head: str) -> Iterator[None]:
+        self.add(head)
+        self._depth += 1
+        yield
+        self._depth -= 1
+
+    def take_fields(self, general: Convert, *, optional: Collection[str] = ()) -> None:
+        """Put each entry of the map ``value`` into its variable, or leave a map with other names to ``general``."""
+        self.add(f"if type(value) is not dict: return {self.name(general)}(value)")
+        with self.block("try:"):
+            self.add(f"size = {len(self.slots)}")
+            for field, _, variable, quoted in self.slots:
+                if field.name in optional:
+                    self.add(f"{variable} = value.get({quoted}, MISSING)", f"if {variable} is MISSING: size -= 1")
+                else:
+                    self.add(f"{variable} = value[{quoted}]")
+        self.add("except KeyError: size = -1", f"if len(value) != size: return {self.name(general)}(value)")
+
+    def convert(self, slot: _Slot, *, on_error: str = "") -> None:
+        """Convert the variable of a field in place."""
+        variable = slot.variable
+        shortcuts = shortcuts_of(slot.convert)
+        for number, shortcut in enumerate(shortcuts):
+            names = [self.name(one) for one in shortcut.constants]
+            result = shortcut.result.format(*names, item=variable)
+            with self.block(f"{'elif' if number else 'if'} {shortcut.test.format(*names, item=variable)}:"):
+                self.add("pass" if result == variable else f"{variable} = {result}")
+        with self.block("else:") if shortcuts else nullcontext():
+            self.add(f"try: {variable} = {self.name(slot.convert)}({variable})")
+            with self.block("except ShapeError as error:"):
+                self.add(on_error or f"error.add_path({slot.quoted}); raise")
+
+    def collect(self, *, optional: Collection[str] = ()) -> None:
+        """Make the map ``done`` of all variables, without those of ``optional`` that are missing."""
+        self.add("done = {" + ", ".join(f"{slot.quoted}: {slot.variable}" for slot in self.slots) + "}")
+        for slot in self.slots:
+            if slot.field.name in optional:
+                self.add(f"if {slot.variable} is MISSING: del done[{slot.quoted}]")
+
+    def is_default(self, slot: _Slot, dump: Convert) -> str:
+        """Return the expression for `Field.is_same_as_default`."""
+        field = slot.field
+        if field.factory is None and (field.default is None or type(field.default) is bool):
+            return f"{slot.variable} is {self.name(field.default)}"
+        if type(field.default) in (int, str) or field.factory in (list, dict, set):  # an equal one is the same
+            return f"{self.name(field.is_default)}({slot.variable})"
+        return f"{self.name(field.is_same_as_default)}({slot.variable}, {self.name(dump)})"
+
+
+def _generated(kind: type, fields: _Fields, write: Callable[[_Source], None]) -> Convert:
+    """Return the function whose text ``write`` makes, at its first call.
+
+    Generating takes a millisecond, and most classes are never used in most forms. Other validators hold the function
+    before that call, so it replaces its own code. Two threads may both do so, with the same result.
+    """
+
+    def generate() -> Convert:
+        source = _Source(fields)
+        write(source)
+        names.update(source.constants)
+        exec(compile("\n".join(source.lines), f"<swimring: fields of {kind.__name__}>", "exec"), names)  # noqa: S102
+        function.__code__ = names["convert"].__code__
+        return function
+
+    names: dict[str, Any] = {"generate": generate}
+    function = FunctionType(_FIRST_CALL, names)
+    return function
+
+
+def _is_identifier(name: str) -> bool:
+    # Python normalizes other letters in source text, and would read another attribute.
+    return type(name) is str and name.isascii() and name.isidentifier() and not iskeyword(name)
+
+
+def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omissible: Collection[str] = ()) -> Convert:
+    """Return the function from an object to the map of its fields.
+
+    Args:
+        kind: the class.
+        fields: its fields, each with its ``dump``.
+        general: gets the values of other classes, and the objects that were read with unknown fields.
+        omissible: the fields of a model that are left out if they were not given and have their default.
+    """
+
+    def write(source: _Source) -> None:
+        if general is not None:
+            ids = source.name(IDS_WITH_UNKNOWN)
+            with source.block(f"if type(value) is not {source.name(kind)} or ({ids} and id(value) in {ids}):"):
+                source.add(f"return {source.name(general)}(value)")
+        from_dict = general is not None and _is_quicker_by_dict(kind, [field.name for field, _ in fields])
+        if from_dict:
+            with source.block("try:"):
+                source.add("held = value.__dict__", *(f"{one.variable} = held[{one.quoted}]" for one in source.slots))
+            source.add(f"except KeyError: return {source.name(general)}(value)")
+        for slot in source.slots:
+            name = slot.field.name
+            if not from_dict:
+                attribute = f"value.{name}" if _is_identifier(name) else f"getattr(value, {slot.quoted})"
+                source.add(f"{slot.variable} = {attribute}")
+            if name in omissible:
+                is_unset = (
+                    f"{slot.quoted} not in value.__pydantic_fields_set__ and {source.is_default(slot, slot.convert)}"
+                )
+                source.add(f"if {is_unset}: {slot.variable} = MISSING")
+            with source.block("else:") if name in omissible else nullcontext():
+                source.convert(slot)
+        source.collect(optional=omissible)
+        source.add("return done")
+
+    return _generated(kind, fields, write)
+
+
+def _is_quicker_by_dict(kind: type, names: list[str]) -> bool:
+    """Return whether ``__dict__`` has the same values as the attributes, which a model's ``__getattr__`` makes slow."""
+    defined = {name for base in kind.__mro__[:-1] for name in vars(base)}
+    return {"__getattr__", "__dict__"} <= defined and defined.isdisjoint(["__getattribute__", *names])
+
+
+def dataclass_reader(
+    kind: Any, fields: _Fields, *, general: Convert, refuse: Callable[[BaseException, object], None]
+) -> Convert:
+    """Return the function from a map with all fields to a dataclass. ``refuse`` gets an error of the constructor."""
+
+    def write(source: _Source) -> None:
+        source.take_fields(general)
+        for slot in source.slots:
+            source.convert(slot)
+        if _positional_names(kind) == tuple(field.name for field, _ in fields):
+            arguments = ", ".join(slot.variable for slot in source.slots)
+        else:
+            source.collect()
+            arguments = "**done"
+        source.add(f"try: return {source.name(kind)}({arguments})")
+        source.add(f"except BaseException as error: {source.name(refuse)}(error, value); raise")
+
+    return _generated(kind, fields, write)
+
+
+def _positional_names(kind: Any) -> tuple[str, ...] | None:
+    """Return the parameters that a class takes by position; None if code other than ``__init__`` sees them."""
+    code = getattr(kind.__init__, "__code__", None)
+    if code is None or kind.__new__ is not object.__new__ or type(kind) is not type:
+        return None
+    return tuple(code.co_varnames[1 : code.co_argcount])
+
+
+class PlainModel(NamedTuple):
+    """A model without code of the program, whose validation can be repeated without harm if it changes or refuses."""
+
+    validate: Convert
+    may_change: bool
+    """Whether pydantic may change a field that fits its type, as ``str_strip_whitespace`` does."""
+    unchecked_defaults: Mapping[str, Convert]
+    """The fields that pydantic does not get if they have their default, each with its ``dump``."""
+    maps: Collection[str]
+    """The fields that may hold a deque or a subclass of dict, which pydantic would copy to a plainer one."""
+    check_exit: Callable[[BaseException, object], None]
+
+
+def object_reader(
+    kind: type,
+    fields: _Fields,
+    *,
+    general: Convert,
+    unfit: Callable[[str, object, ShapeError], tuple[str]],
+    finish: Callable[[Any, dict[str, Any], tuple[str, ...]], object],
+    model: PlainModel | None,
+) -> Convert:
+    """Return the function from a map without unknown names to an object of any other class.
+
+    Args:
+        kind: the class.
+        fields: those that its constructor takes, each with its ``load``.
+        general: gets every other value.
+        unfit: gets a field whose conversion has failed. It raises, or returns the name for ``finish``.
+        finish: makes the object from the map, the converted fields, and the names of those that did not fit.
+        model: makes the object in place of ``finish``, if pydantic takes the converted fields as they are.
+    """
+
+    def write(source: _Source) -> None:
+        optional = {field.name for field, _ in fields if not field.required}
+        source.take_fields(general, optional=optional)
+        source.add("unparsed = ()")
+        for slot in source.slots:
+            on_error = f"unparsed += {source.name(unfit)}({slot.quoted}, {slot.variable}, error)"
+            with nullcontext() if slot.field.required else source.block(f"if {slot.variable} is not MISSING:"):
+                source.convert(slot, on_error=on_error)
+        if model is not None:
+            _validate_once(source, model, optional)
+        source.collect(optional=optional)
+        source.add(f"return {source.name(finish)}(value, done, unparsed)")
+
+    return _generated(kind, fields, write)
+
+
+def _validate_once(source: _Source, model: PlainModel, optional: Collection[str]) -> None:
+    copied = source.name((dict, deque))
+    maps = [slot.variable for slot in source.slots if slot.field.name in model.maps]
+    obstacles = ["unparsed", *(f"(type({one}) is not dict and issubclass(type({one}), {copied}))" for one in maps)]
+    with source.block(f"if not ({' or '.join(obstacles)}):"):
+        source.collect(optional=optional)
+        if model.may_change:
+            source.add("whole = done.copy()")
+        for slot in source.slots:
+            if dump := model.unchecked_defaults.get(slot.field.name):
+                source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
+        with source.block("try:"):
+            source.add(f"made = {source.name(model.validate)}(done)")
+            source.add("if whole.items() <= made.__dict__.items(): return made" if model.may_change else "return made")
+        source.add("except Exception: pass")  # `finish` words the error, or tolerates it in a stored value
+        source.add(f"except BaseException as error: {source.name(model.check_exit)}(error, value); raise")

@@ -1,0 +1,553 @@
+"""Validators of classes that do more than hold what their constructor gets.
+
+A constructor may refuse values, change them, or not take some fields at all. Every reader has to run it, but one that
+hashes a password must take effect only once. The rule has three sentences:
+
+1. Web input goes through its class once. It can set no hidden field and no note: those that an answer has are ignored.
+2. A built object comes back equal, or is refused where it is written. The writer runs the constructor on what it has
+   written, and notes under `AS_IS` the fields that change. The reader sets those back, and then the hidden fields.
+3. A stored value goes through the declared upgrades, and then through the present class, whose changes count only if a
+   second run would not repeat them.
+
+The second run is for values without a note, which an earlier class or an earlier release has written::
+
+    stored               constructor                            first run    second run    the reader takes
+    cents=500            cents *= 100                           50000        5000000       500, and warns
+    cents=5, version=1   if version == 1: cents *= 100; ...     500, 2       500, 2        500, 2
+
+Arguments of dataclasses have neither hidden fields nor notes, because older nodes would refuse them. They get the
+second run, too, unless the caller has only a copy of the class: then they are input. See `contract_marks`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from enum import Enum
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
+
+from swimring.codec.native_choice import encode
+from swimring.codec.values.constraints import report
+from swimring.codec.values.containers import MAX_SET_MEMBERS
+from swimring.codec.values.converted import built_fields, has_mark
+from swimring.codec.values.hints import unwrap
+from swimring.codec.values.unknown_fields import AS_IS, MEMBERS, NOTES, VERSION, attach_unknown, attached_unknown
+from swimring.codec.values.validator import (
+    ANYTHING,
+    ARRAY,
+    MAP,
+    Convert,
+    Drift,
+    Form,
+    ShapeError,
+    UnknownName,
+    Validator,
+    Violation,
+    differs,
+    differs_in_notation,
+    distinct_names,
+    mismatch,
+)
+from swimring.errors import LocalProtocolError
+
+from .field_code import PlainModel, object_reader, writer
+from .field_warnings import log_unstable, warn_of_kept, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
+from .upgrades import UpgradedMap, newer_version
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from .struct_types import ClassType, Field
+
+_MISSING: Final = object()
+_MUTABLE: Final = frozenset({list, dict, set, deque, defaultdict, Counter, OrderedDict})
+
+
+def subclass_error(found: ClassType, value: object) -> Violation:
+    """Return the error for an object of a subclass, which would come back as one of its base."""
+    name, base = distinct_names(type(value), found.kind)
+    advice = f"declare {base} | {name}, each with a tag such as `kind: Literal[{name.lower()!r}]`"
+    return Violation(f"{name}, a subclass that would come back as {base}", f"{base} itself: {advice}")
+
+
+class _Parts:
+    """A map from the wire, with its fields loaded."""
+
+    __slots__ = ("declared", "hidden", "inputs", "noted", "unknown", "unparsed", "values")
+
+    def __init__(self) -> None:
+        self.values: dict[str, Any] = {}
+        """What the constructor takes, with the extra fields of a model that allows them."""
+        self.inputs = self.values
+        """`values` for the first run, in which the validators of a model see an int that was written for a float."""
+        self.hidden: dict[str, Any] = {}
+        self.unknown: dict[str, Any] = {}
+        self.unparsed: tuple[str, ...] = ()
+        """The names in `values` that did not fit, and that the constructor may convert."""
+        self.noted: Collection[object] = ()
+        """The names in the note `AS_IS`."""
+        self.declared: Collection[str] = ()
+        """The names whose values come from an upgrade."""
+
+
+class ObjectValidator:
+    """Loads and dumps the objects of one class, in one form."""
+
+    def __init__(
+        self, found: ClassType, fields: list[tuple[Field, Validator]], form: Form, *, versioned: Collection[str]
+    ) -> None:
+        """Take the ``fields`` whose types are supported. Those named in ``versioned`` hold classes with upgrades."""
+        self._type, self._form, self._versioned = found, form, versioned
+        self._is_result = form.trusted and not form.stored
+        self._is_argument = not form.trusted and not form.stored
+        # A model that a caller sends leaves out the fields that were not given, and these are not renamed.
+        self._warns_of_renamed = form.warns_of_renamed and not (self._is_argument and found.parses)
+        self._visible = [(field, part) for field, part in fields if not field.hidden]
+        self._hidden = [(field, part) for field, part in fields if field.hidden]
+        self._names = frozenset(field.name for field, _part in self._visible)
+        self._reserved = NOTES | {field.name for field in found.fields if field.hidden}
+        has_notes = form.keeps_unknown or not (found.is_dataclass or form.web)
+        self._known = {*self._names, *found.ignored, *(self._reserved - {VERSION} if has_notes else ())}
+        if form.web and not form.complete:  # a page sends back what it has got
+            self._known |= {MEMBERS, *(field.name for field, _part in self._hidden)}
+        readable = fields if has_notes else self._visible
+        # Tuples, because the loops over the fields run in every call.
+        self._loads = [(field.name, part.load, field.hidden, field.required) for field, part in readable]
+        self._dump_fields = self._writer()
+        self._containers = [field.name for field, part in self._visible if part.kinds & (ARRAY | MAP | ANYTHING)]
+        # pydantic converts neither defaults nor what is assigned, so such a field holds a value or a member.
+        has_values = getattr(found, "enum_values", False) and form.complete and not found.is_root
+        self._enums = {one.name: kind for one, _ in self._visible if has_values and (kind := _enum_of(one.hint))}
+        validated = [field for field, _part in self._visible if found.parses and found.has_checks]
+        self._converted = [field.name for field in validated if has_mark(field.hint)]
+        self._floats = [field.name for field in validated if _has_float(field.hint)]
+        is_of_copy = form.raw_except is not None and found.name not in form.raw_except
+        # An argument has left out the defaults that were not given, unless it is a contract's dataclass.
+        has_defaults = not self._is_argument or (is_of_copy and found.is_dataclass)
+        self._optional = [(field, part.dump) for field, part in self._visible if has_defaults and not field.required]
+        self._is_raw = form.web or is_of_copy
+        self._is_built_without_note = not self._is_raw and (found.is_dataclass or found.is_root)
+        has_rules = found.has_checks or bool(self._hidden and not form.complete)
+        self._rebuilds = has_rules and (form.stored or (self._is_argument and not found.is_dataclass))
+
+    def validator(self) -> Validator:
+        """Return the validator."""
+        if not self._type.is_root:
+            has_only_fields = not (self._type.takes_extra or self._enums or self._rebuilds or self._hidden)
+            write = self._writer(general=self.dump) if has_only_fields else self.dump
+            return Validator(allowed=self._type.name, load=self._reader(), dump=write, kinds=MAP)
+        ((_field, root),) = self._visible
+
+        def load(wire: object) -> object:
+            return self.load({"root": wire})
+
+        def dump(value: object) -> object:
+            wire = self.dump(value)
+            return wire["root"] if "root" in wire else root.dump(value.root)  # type: ignore[attr-defined]  # checked
+
+        return replace(root, allowed=self._type.name, load=load, dump=dump, transparent=False)
+
+    # ---------------------------------------------------------------------------------------------------------- reading
+
+    def _reader(self) -> Convert:
+        """Return `load`, generated for the maps that have nothing but fields."""
+        found = self._type
+        model = None
+        if (validate := found.plain_validation()) is not None:
+            model = PlainModel(
+                validate=validate,
+                may_change=found.has_checks,
+                unchecked_defaults={field.name: dump for field, dump in self._optional},
+                maps={field.name for field, part in self._visible if part.kinds & (MAP | ANYTHING)},
+                check_exit=found.check_exit,
+            )
+        loads = [(field, part.load) for field, part in self._visible]
+        return object_reader(
+            found.kind, loads, general=self.load, unfit=self._leave_unparsed, finish=self._load_converted, model=model
+        )
+
+    def load(self, wire: Any) -> object:
+        """Return the object of a wire value."""
+        return self._load_parts(self._read(wire), wire)
+
+    def _load_converted(self, wire: Any, values: dict[str, Any], unparsed: tuple[str, ...]) -> object:
+        parts = _Parts()
+        parts.values = parts.inputs = values
+        parts.unparsed = unparsed
+        return self._load_parts(self._with_written_ints(parts, wire), wire)
+
+    def _load_parts(self, parts: _Parts, wire: Any) -> object:
+        found = self._type
+        made = self._make(parts, wire, trusted=self._form.trusted)
+        get = found.get
+        for name, value in parts.values.items():
+            if get(made, name, value) is not value:
+                made = self._set_back(made, parts)
+                break
+        else:
+            if found.reads_input and not self._is_whole(parts.values):
+                made = self._set_back(made, parts)
+        if found.takes_extra and self._form.trusted and not found.reads_input:
+            # pydantic takes an extra field with the name of an alias for the input of a declared field.
+            for name in parts.values:
+                if name in found.aliases and name not in found.extra_fields(made):
+                    found.assign(made, name, parts.values[name])
+        if parts.hidden:
+            for name, value in parts.hidden.items():
+                found.assign(made, name, value)
+        if self._enums and type(noted := wire.get(MEMBERS)) is list:
+            for name in (name for name in self._enums if name in noted):
+                with suppress(ValueError):  # an older release has replaced the value and kept the note
+                    found.assign(made, name, self._enums[name](getattr(made, name)))
+        if parts.unknown and self._form.keeps_unknown:
+            if self._warns_of_renamed:
+                missing = self._names.difference(parts.values, found.given(made))
+                warn_of_renamed(found.kind, missing, parts.unknown, stored=self._form.stored)
+            attach_unknown(made, parts.unknown)
+        elif found.takes_extra and self._warns_of_renamed:
+            missing, extra = self._names.difference(parts.values, found.given(made)), parts.values.keys() - self._names
+            warn_of_renamed(found.kind, missing, extra, fate="stays an extra field", stored=self._form.stored)
+        return made
+
+    def _is_whole(self, values: Mapping[str, Any]) -> bool:
+        return self._names <= values.keys()
+
+    def _read(self, wire: Any) -> _Parts:
+        found = self._type
+        if type(wire) is not dict and not isinstance(wire, Mapping):
+            raise mismatch(wire, found.name)
+        parts = _Parts()
+        if type(wire) is UpgradedMap:
+            parts.declared = wire.declared
+        if not self._known.issuperset(wire):
+            aliases = {alias: name for alias, name in found.aliases.items() if name not in wire}
+            wire = {aliases.get(name, name): item for name, item in wire.items()}
+            self._take_unknown({name: item for name, item in wire.items() if name not in self._known}, parts)
+        if AS_IS in wire and type(wire[AS_IS]) is list:
+            parts.noted = wire[AS_IS]
+        for name, load, is_hidden, is_required in self._loads:
+            item = wire.get(name, _MISSING)
+            if item is _MISSING:
+                if is_required and not found.parses:
+                    raise ShapeError("nothing", f"a value: {found.name} needs it", (name,))
+                continue
+            try:
+                (parts.hidden if is_hidden else parts.values)[name] = load(item)
+            except ShapeError as error:
+                parts.unparsed += self._leave_unparsed(name, item, error)
+                parts.values[name] = item
+        return self._with_written_ints(parts, wire)
+
+    def _leave_unparsed(self, name: str, item: object, error: ShapeError) -> tuple[str]:
+        """Return the name of a field that does not fit, if the constructor may convert it; else raise ``error``."""
+        if name not in self._names or isinstance(error, (UnknownName, Drift)) or not self._may_parse(name, item):
+            error.add_path(name)
+            raise error
+        return (name,)
+
+    def _with_written_ints(self, parts: _Parts, wire: Any) -> _Parts:
+        for name in self._floats:
+            if name in wire and wire[name] is not parts.values[name] and not differs(wire[name], parts.values[name]):
+                parts.inputs = parts.inputs | {name: wire[name]}
+        return parts
+
+    def _take_unknown(self, unknown: dict[str, Any], parts: _Parts) -> None:
+        """Put the entries that are no fields of the class into ``parts``, or refuse them."""
+        found, form = self._type, self._form
+        if VERSION in unknown and not form.web:
+            raise newer_version(found.kind, unknown[VERSION])
+        is_open = form.keeps_unknown or found.takes_extra or found.takes_unknown
+        for name in unknown:
+            if not is_open or (form.web and name in self._reserved):
+                allowed = f"one of {found.name}: {', '.join(sorted(self._names))}"
+                raise UnknownName("an unknown name", allowed, (str(name),))
+        if found.takes_extra:
+            parts.values.update((name, item) for name, item in unknown.items() if name not in NOTES)
+        else:
+            parts.unknown = unknown
+
+    def _may_parse(self, name: str, item: object) -> bool:
+        """Return whether the constructor gets a wire value that does not fit, since pydantic may convert it."""
+        # pydantic would read a map of an earlier version without its upgrades, and ignore the old fields.
+        skips_upgrades = name in self._versioned and isinstance(item, (Mapping, list, tuple))
+        return self._type.parses and not skips_upgrades and _is_small(item)
+
+    def _build(self, parts: _Parts, values: dict[str, Any], *, with_defaults: bool = False) -> object:
+        """Run the constructor on copies of the containers, so that a change in place shows as a change.
+
+        pydantic does not validate defaults. So a model gets a field that has its default only ``with_defaults``.
+        """
+        found, given = self._type, values.copy()
+        for name in self._containers if found.has_checks else ():
+            if type(given.get(name)) in _MUTABLE:
+                given[name] = given[name].copy()
+        if not found.parses:
+            return found.build(given, parts.unknown)
+        unknown = parts.unknown if parts.unknown and not self._is_whole(values) else {}
+        if not with_defaults:
+            given = self._without_defaults(given)
+        while True:
+            try:
+                return self._validate(parts, given, unknown) if self._converted else found.build(given, unknown)
+            except Exception as error:
+                # A default need not fit its own field, as in `name: str = None`.
+                equal = self._equal_to_defaults(given)
+                refused = found.explain(error, given).path[:1] if equal else ()
+                if not (refused and refused[0] in equal):
+                    raise
+                del given[str(refused[0])]
+
+    def _equal_to_defaults(self, values: dict[str, Any]) -> list[str]:
+        return [one.name for one, _dump in self._optional if one.name in values and one.is_default(values[one.name])]
+
+    def _without_defaults(self, values: dict[str, Any]) -> dict[str, Any]:
+        given = values.copy()
+        for field, dump in self._optional:
+            if field.name in given and field.is_same_as_default(given[field.name], dump):
+                del given[field.name]
+        return given
+
+    def _validate(self, parts: _Parts, given: dict[str, Any], unknown: Mapping[str, Any]) -> object:
+        """Return the model of ``given``, without the checks of those `Converted` fields that a built object had."""
+        is_built = self._form.trusted or self._is_built_without_note
+        built = [name for name in self._converted if name in given and (is_built or name in parts.noted)]
+        token = built_fields.set([name for name in built if name not in parts.unparsed])
+        try:
+            return self._type.build(given, unknown)
+        finally:
+            built_fields.reset(token)
+
+    def _make(self, parts: _Parts, wire: object, *, trusted: bool) -> object:
+        found = self._type
+        try:
+            return self._build(parts, parts.inputs)
+        except Exception as error:
+            has_required = all(field.name in parts.values for field, _part in self._visible if field.required)
+            if trusted and has_required and not parts.unparsed and (made := self._force(parts)) is not None:
+                if self._form.stored:
+                    warn_of_unvalidated(found.kind, self._names.difference(parts.values))
+                return made
+            if not isinstance(error, (TypeError, ValueError)) and not (found.parses and type(error) is AttributeError):
+                raise
+            # A value that the constructor refuses is as much the sender's error as one of the wrong type.
+            raise found.explain(error, wire) from error
+        except BaseException as error:
+            found.check_exit(error, wire)
+            raise
+
+    def _force(self, parts: _Parts) -> object | None:
+        try:
+            made = self._type.force(dict(parts.values))
+        except Exception:  # noqa: BLE001 - the caller raises the error of the constructor
+            return None
+        for name, value in parts.values.items() if made is not None else ():
+            self._type.assign(made, name, value)
+        return made
+
+    def _changed(self, made: object, values: Mapping[str, Any]) -> list[str]:
+        get = self._type.get
+        return [name for name, value in values.items() if differs(get(made, name, value), value)]
+
+    def _rewritten(self, made: object, values: Mapping[str, Any], changed: Collection[str]) -> list[str]:
+        """Return the fields that the constructor has replaced by an equal value, as ``quantize`` does."""
+        equal = (name for name in values if name not in changed)
+        return [name for name in equal if differs_in_notation(self._type.get(made, name, None), values[name])]
+
+    def _misread(self, values: dict[str, Any], changed: Collection[str]) -> list[str]:
+        """Return the fields to which an alias has given the value of another field."""
+        read = self._type.misread(self._without_defaults(values))
+        # If both values are equal, a change comes from a validator, and the rules for conversions apply.
+        return [name for name in read if name in values and (name not in changed or differs(read[name], values[name]))]
+
+    def _set_back(self, made: object, parts: _Parts) -> object:
+        """Return the object in which the fields that were converted already have their values from the wire."""
+        found, values = self._type, parts.values
+        changed = self._changed(made, values)
+        back = [name for name in changed if found.has_checks and (self._is_result or name in parts.noted)]
+        was_stored = self._form.stored and not self._is_raw
+        if found.has_checks and was_stored and (len(back) < len(changed) or not self._is_whole(values)):
+            made, changed, back = self._read_earlier_value(made, parts, changed)
+        elif found.has_checks and len(back) < len(changed):
+            # A model's argument without a note is input, except for objects in it, which their own class has built.
+            unsure = changed if self._is_built_without_note else [one for one in changed if one in found.revalidated]
+            back += self._changed_again(made, parts, [name for name in unsure if name not in back])
+        if found.has_checks and self._form.trusted and (self._is_result or parts.noted):
+            rewritten = self._rewritten(made, values, changed)
+            back = back + [name for name in rewritten if self._is_result or name in parts.noted]
+        # No validator has seen the own value of such a field, so a caller could use it to get round them.
+        if found.crossed and not self._is_raw and (self._form.trusted or not found.has_checks):
+            back = back + self._misread(values, changed)
+        # pydantic copies a defaultdict to a plain dict, and a deque to one without its maxlen.
+        for name in self._containers if found.parses else ():
+            if name in values and name not in changed and _is_plainer(getattr(made, name), values[name]):
+                found.assign(made, name, values[name])
+        for name in back:
+            if name not in parts.unparsed:
+                found.assign(made, name, values[name])
+        return made
+
+    def _read_earlier_value(self, made: object, parts: _Parts, first: list[str]) -> tuple[object, list[str], list[str]]:
+        """Apply the third rule to a value that the present class has not written.
+
+        Args:
+            made: the result of the first run.
+            parts: the stored value.
+            first: the fields that the first run has changed.
+
+        Returns:
+            The object, its changed fields, and those among them whose change does not count.
+        """
+        changed, noted = first, parts.noted
+        if self._type.reads_input:  # a validator has to see the stored version number, also if that is the default
+            with suppress(Exception):  # then the first run stands
+                made = self._build(parts, parts.inputs, with_defaults=True)
+            changed = self._changed(made, parts.values)
+        as_stored = [name for name in changed if name in noted or name not in first]
+        back = self._changed_again(made, parts, changed, as_stored)
+        kept = [name for name in back if name in first and name not in noted]
+        # A noted field yields only to an upgrade of other fields. Otherwise a class that gains a flag `is_hashed`
+        # would hash each stored hash again.
+        if all(name in noted or name in back for name in changed):
+            kept += [name for name in changed if name not in back and name not in parts.unparsed]
+            back = changed
+        warn_of_kept(self._type.kind, (name for name in kept if name not in parts.declared))
+        return made, changed, back
+
+    def _changed_again(
+        self, made: object, parts: _Parts, names: list[str], as_stored: Collection[str] = ()
+    ) -> list[str]:
+        """Return those of ``names`` that a second run changes. It gets all fields of ``made``, also the new ones."""
+        found, values = self._type, parts.values
+        names = [name for name in names if name not in parts.unparsed]
+        if not names:
+            return []
+        results = {name: found.get(made, name, values.get(name)) for name in (*values, *self._names)}
+        results |= {name: values[name] for name in names if name in as_stored}
+        try:
+            again = self._changed(self._build(parts, results, with_defaults=found.reads_input), results)
+        except Exception:  # noqa: BLE001 - it refuses its own result, so it has converted once too often
+            return names
+        return [name for name in names if name in again]
+
+    # ---------------------------------------------------------------------------------------------------------- writing
+
+    def _writer(self, general: Convert | None = None) -> Convert:
+        dumps = [(field, part.dump) for field, part in self._visible]
+        omissible = self._type.omissible if self._is_argument else ()
+        return writer(self._type.kind, dumps, general=general, omissible=omissible)
+
+    def dump(self, value: object) -> dict[str, Any]:
+        """Return the wire value of an object."""
+        found, form = self._type, self._form
+        is_exact = type(value) is found.kind
+        if not is_exact and not found.is_instance(value):
+            raise mismatch(value, found.name, found.kind)
+        done: dict[str, Any] = self._dump_fields(value)
+        more = attached_unknown(value) if form.keeps_unknown else None
+        if found.takes_extra:
+            more = found.extra_fields(value)
+            if taken := self._reserved.intersection(more):  # a reader would take it for a note or a hidden field
+                raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (min(taken),))
+        if more:
+            done.update({name: item for name, item in more.items() if name not in done})
+        if self._enums and (members := [name for name in self._enums if self._is_member(getattr(value, name))]):
+            done[MEMBERS] = members
+        rebuilt = self._rebuild(done) if self._rebuilds and not found.surely_keeps(value) else None
+        if self._hidden and (form.complete or rebuilt is not None):
+            self._dump_hidden(value, done, rebuilt)
+        if form.stored and not is_exact and differs(self.load(done), value):
+            raise subclass_error(found, value)
+        return done
+
+    def _is_member(self, item: object) -> bool:
+        """Return whether ``item`` needs the note `MEMBERS`. People read results, so they have none for a StrEnum."""
+        return isinstance(item, Enum) and (self._form.stored or item != item.value)
+
+    def _rebuild(self, done: dict[str, Any]) -> object | None:
+        """Return the object that a reader makes of ``done``, and note in ``done`` the fields that it has to set back.
+
+        Raises:
+            Violation: the constructor refuses the values, and that is not tolerated.
+        """
+        found = self._type
+        takes_note = not found.is_root and (self._form.complete or self._is_argument)
+        if takes_note and self._converted:
+            done[AS_IS] = list(self._converted)
+        parts = self._read(done)
+        try:
+            made = self._make(parts, done, trusted=False)
+        except Exception as error:  # noqa: BLE001 - whatever the constructor raises, a reader could not open the value
+            violation = error if isinstance(error, Violation) else found.explain(error, done)
+            # A validator that cannot read its own result keeps no stored model from opening.
+            is_unreadable = found.parses and isinstance(error.__cause__, (TypeError, AttributeError))
+            if found.has_only_setter and self._form.may_stay_unread:
+                log_unstable(found.kind, violation.path)
+            elif not (is_unreadable and self._form.trusted):
+                if violation.path and violation.path[0] in found.converted_by_validators:
+                    violation.allowed += "; if a validator has made this value, mark the field with swimring.Converted"
+                report(violation)
+            return None
+        changed = self._changed(made, parts.values)
+        if takes_note and self._form.trusted:
+            changed += self._rewritten(made, parts.values, changed)
+            # Release 0.6 also leaves out a field that merely equals its default, so its aliases find other values.
+            if found.crossed and self._equal_to_defaults(self._without_defaults(parts.values)):
+                changed += found.crossed
+        if changed and takes_note:
+            done[AS_IS] = list(dict.fromkeys([*changed, *self._converted]))
+        elif lost := set(changed).difference(self._changed_again(made, parts, changed)):
+            raise Violation(f"a value that {found.name} changes when it is read", "one that it keeps", (min(lost),))
+        return made
+
+    def _dump_hidden(self, value: object, done: dict[str, Any], rebuilt: object | None) -> None:
+        form = self._form
+        for field, part in self._hidden:
+            name = field.name
+            item = getattr(value, name, _MISSING)
+            if item is _MISSING or (not form.complete and not differs(item, getattr(rebuilt, name, _MISSING))):
+                continue
+            if form.stored and not form.complete:
+                if field.compared:
+                    allowed = "what the constructor gives it: members are compared by the fields that it takes"
+                    raise Violation("a changed field", allowed, (name,))
+                continue
+            try:
+                encode(wire := part.dump(item))
+                done[name] = wire
+            except (ShapeError, LocalProtocolError) as error:
+                # A cache, a lock or a placeholder is made again by the constructor. Anything else would be lost.
+                is_data = form.stored and field.compared and "anything" not in part.allowed
+                if is_data and differs(item, getattr(self.load(done), name, _MISSING)):
+                    refusal = error if isinstance(error, ShapeError) else mismatch(item, f"{part.allowed}: {error}")
+                    refusal.add_path(name)
+                    raise refusal from None
+                if form.stored:
+                    warn_of_skipped(self._type.kind, name, error)
+
+
+def _enum_of(hint: object) -> type[Enum] | None:
+    """Return the enumeration that an annotation names, alone or as the only one in a union."""
+    hint = unwrap(hint)
+    parts = map(unwrap, get_args(hint)) if get_origin(hint) in (Union, UnionType) else (hint,)
+    found = [part for part in parts if isinstance(part, type) and issubclass(part, Enum)]
+    return found[0] if len(found) == 1 else None
+
+
+def _has_float(hint: object) -> bool:
+    return unwrap(hint) is float or any(map(_has_float, get_args(unwrap(hint))))
+
+
+def _is_plainer(copied: object, original: object) -> bool:
+    if isinstance(copied, deque):
+        return copied.maxlen is None and isinstance(original, deque)
+    return type(copied) is dict and type(original) is not dict
+
+
+def _is_small(wire: object) -> bool:
+    """Return whether pydantic can make no set or map of ``wire`` that is too large: see `MAX_SET_MEMBERS`."""
+    if not isinstance(wire, (list, tuple, set, frozenset, dict)):
+        return True
+    return len(wire) <= MAX_SET_MEMBERS and all(map(_is_small, wire.values() if isinstance(wire, dict) else wire))

@@ -1,0 +1,441 @@
+"""Models, dataclasses and other types of pydantic 2. Only a program that uses one of them loads this module.
+
+swimring converts each field by its annotation, as that of a dataclass, and then lets pydantic validate the whole.
+pydantic's serializers are not used for models: they exclude, rename and mask fields, which would not come back.
+"""
+
+from __future__ import annotations
+
+import inspect
+import operator
+import sys
+from contextlib import suppress
+from dataclasses import is_dataclass
+from datetime import date, datetime
+from functools import cached_property, reduce
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, Union, get_args, get_origin
+
+import pydantic
+from pydantic_core import ArgsKwargs, PydanticUndefined
+
+from swimring.codec.values.constraints import is_field_info
+from swimring.codec.values.hints import options_of, resolve_hints, split, unwrap
+from swimring.codec.values.validator import (
+    ANYTHING,
+    Compile,
+    Validator,
+    Violation,
+    differs,
+    distinct_names,
+    mismatch,
+    show,
+)
+from swimring.errors import ConfigError
+
+from .struct_types import NO_DEFAULT, ClassType, Field, dataclass_fields
+from .upgrades import writes_older_version
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Mapping
+
+_CHECKING_OPTIONS: Final = ("str_", "allow_inf_nan", "validate_default")
+
+
+class _PydanticType(ClassType):
+    """What models and pydantic's dataclasses have in common."""
+
+    parses = True
+
+    def __init__(self, kind: Any, fields: list[Field], config: Mapping[str, Any]) -> None:
+        super().__init__(kind, fields)
+        self.enum_values: Final = bool(config.get("use_enum_values"))
+        infos = kind.__pydantic_fields__ if self.is_dataclass else kind.model_fields
+        decorators = kind.__pydantic_decorators__
+        names = {name: _input_names(name, info) for name, info in infos.items()}
+        if config.get("validate_by_alias") is False:
+            names = {name: [name] for name in names}
+        self._by_name: Final = not all(names.values())  # a field has only paths as aliases
+        self._inputs: Final = {name: name if self._by_name else found[0] for name, found in names.items()}
+        self._is_aliased: Final = any(name != alias for name, alias in self._inputs.items())
+        self.aliases = {alias: name for name, found in names.items() for alias in found if alias not in infos}
+        if config.get("validate_by_alias") is not False:
+            by_name = bool(self._by_name or config.get("validate_by_name") or config.get("populate_by_name"))
+            self.crossed = _crossed_fields(infos, self._inputs, by_name=by_name)
+        self.ignored = tuple(decorators.computed_fields)
+        model_validators = [*decorators.model_validators.values(), *decorators.root_validators.values()]
+        self.reads_input = self._by_name or any(one.info.mode != "after" for one in model_validators)
+        self.takes_unknown = self.reads_input or config.get("extra") == "ignore"
+        self.revalidated = [name for name, info in infos.items() if _is_revalidated(info.annotation, config)]
+        named = {name for one in decorators.field_validators.values() for name in one.info.fields}
+        self.converted_by_validators = [
+            one.name for one in fields if not named.isdisjoint((one.name, "*")) or _has_validator(one.hint)
+        ]
+        self.has_checks = bool(
+            model_validators
+            or self.revalidated
+            or (self.takes_extra and any("extras_schema" in part for part in _parts(kind.__pydantic_core_schema__)))
+            or decorators.field_validators
+            or decorators.validators
+            or any(info.metadata or _has_checks(info.annotation) for info in infos.values())
+            or any(option.startswith(_CHECKING_OPTIONS) for option in config)
+            or any(getattr(kind, hook, None) for hook in ("__pydantic_post_init__", "__pydantic_custom_init__"))
+            or hasattr(kind, "__post_init__")
+        )
+
+    def _input(self, values: Mapping[str, Any], unknown: Mapping[str, Any]) -> dict[str, Any]:
+        """Return what pydantic validates. A validator that renames old fields sees them while a field is missing."""
+        given = {self._inputs.get(name, name): one for name, one in values.items()} if self._is_aliased else {**values}
+        return {**unknown, **given} if unknown and self.reads_input else given
+
+    def misread(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        # Validating by names alone would avoid this, but refuse models whose __init__ or validators read an alias.
+        inputs = self._input(given, {})
+        wrong = {}
+        for name, paths in self.crossed.items():
+            found = [one for path in paths if (one := path.search_dict_for_path(inputs)) is not PydanticUndefined]
+            if found and found[0] is not given.get(name, PydanticUndefined):
+                wrong[name] = found[0]
+        return wrong
+
+    def _validate(self, given: object, **options: Any) -> Any:
+        if self._by_name:
+            options["by_name"] = True
+        return self.kind.__pydantic_validator__.validate_python(given, **options)
+
+    def explain(self, error: Exception, wire: object) -> Violation:
+        if not isinstance(error, pydantic.ValidationError):
+            violation = super().explain(error, wire)
+            if isinstance(error, (TypeError, AttributeError)):
+                violation.allowed += "; its validators also have to accept the values that they return"
+            return violation
+        problems = error.errors(include_url=False)
+        first = problems[0]
+        found = "nothing" if first["type"] == "missing" else show(first["input"])
+        path = tuple(self.aliases.get(step, step) if isinstance(step, str) else step for step in first["loc"])
+        violation = Violation(found, f"what {self.name} accepts: {first['msg']}", path)
+        violation.marks = frozenset((self.name, one["loc"][:1], one["msg"], repr(one["input"])) for one in problems)
+        return violation
+
+
+def _input_names(name: str, info: Any) -> list[str]:
+    """Return the names under which pydantic looks for a field."""
+    alias = info.validation_alias or info.alias or name
+    return [one for one in getattr(alias, "choices", [alias]) if isinstance(one, str)]
+
+
+def _crossed_fields(infos: Mapping[str, Any], inputs: Mapping[str, str], *, by_name: bool) -> dict[str, list[Any]]:
+    """Return `ClassType.crossed`. With ``by_name``, pydantic looks for the name of a field after its aliases."""
+    crossed = {}
+    for name, info in infos.items():
+        alias = info.validation_alias or info.alias or name
+        choices = [*getattr(alias, "choices", [alias]), *[name] * by_name]
+        paths = [pydantic.AliasPath(one) if isinstance(one, str) else one for one in choices]
+        of_others = {key for other, key in inputs.items() if other != name}
+        if any(path.path[0] in of_others for path in paths):
+            crossed[name] = paths
+    return crossed
+
+
+def _has_checks(hint: object) -> bool:
+    """Return whether pydantic may refuse a value of this type that swimring has loaded."""
+    if get_origin(hint) is Annotated or unwrap(hint) is not hint or get_args(hint):
+        return get_origin(hint) is Annotated or any(map(_has_checks, get_args(hint) or (unwrap(hint),)))
+    # Models and dataclasses check themselves; TypedDicts and NamedTuples leave it to the surrounding model.
+    is_plain_struct = hasattr(hint, "__required_keys__") or hasattr(hint, "_fields")
+    return is_plain_struct or plain_type(hint) is not None
+
+
+def _has_validator(hint: object) -> bool:
+    """Return whether an annotation has a part such as ``AfterValidator``."""
+    bare, metadata = split(hint)
+    return any(hasattr(one, "func") for one in metadata) or any(map(_has_validator, get_args(bare)))
+
+
+def _is_revalidated(hint: Any, config: Mapping[str, Any]) -> bool:
+    """Return whether pydantic validates an object in this annotation again, in a model with ``config``."""
+    hint = unwrap(hint)
+    own = options_of(hint, config if is_dataclass(hint) else {})
+    return own.get("revalidate_instances") == "always" or any(_is_revalidated(one, config) for one in get_args(hint))
+
+
+def _parts(schema: object) -> Iterator[dict[str, Any]]:
+    """Yield the maps in a core schema of pydantic."""
+    if isinstance(schema, dict):
+        yield schema
+        schema = list(schema.values())
+    for part in schema if isinstance(schema, (list, tuple)) else ():
+        yield from _parts(part)
+
+
+def _runs_code(part: Mapping[str, Any]) -> bool:
+    return str(part.get("type")).startswith("function") or bool(part.get("post_init") or part.get("custom_init"))
+
+
+def _with_info(field: Field, info: Any) -> Field:
+    """Return ``field`` with the default that pydantic has for it."""
+    default = NO_DEFAULT if info.default is PydanticUndefined else info.default
+    factory = info.default_factory or (None if default is NO_DEFAULT or default.__hash__ else lambda: default)
+    return field._replace(required=info.is_required() and not field.hidden, default=default, factory=factory)
+
+
+def _without_references(hint: Any, model: Any) -> Any:
+    """Return ``hint`` with ``model`` in the place of the references that pydantic leaves in a recursive generic one."""
+    if type(hint).__name__ == "PydanticRecursiveRef":
+        return model if f":{id(model.__pydantic_generic_metadata__['origin'])}[" in hint.type_ref else hint
+    arguments, origin = get_args(hint), get_origin(hint)
+    replaced = tuple(_without_references(one, model) for one in arguments)
+    if all(map(operator.is_, arguments, replaced)):
+        return hint
+    return reduce(operator.or_, replaced) if origin in (Union, UnionType) else origin[replaced]
+
+
+def _hint(annotation: Any, info: Any) -> Any:
+    return Annotated[annotation, info] if not info.metadata else Annotated[(annotation, *info.metadata, info)]
+
+
+class PydanticDataclassType(_PydanticType):
+    """A dataclass of pydantic."""
+
+    is_dataclass = True
+
+    def __init__(self, hint: Any, where: str) -> None:
+        kind = get_origin(hint) or hint
+        pydantic.dataclasses.rebuild_dataclass(kind, raise_errors=False)
+        fields = []
+        for field in dataclass_fields(hint, where):
+            part = Annotated[field.hint, field.default] if is_field_info(field.default) else field.hint
+            info = kind.__pydantic_fields__.get(field.name)  # pydantic skips one with init=False and no default
+            fields.append(field if info is None else _with_info(field._replace(hint=part), info))
+        super().__init__(kind, fields, getattr(kind, "__pydantic_config__", {}))
+
+    def build(self, values: dict[str, Any], unknown: Mapping[str, Any]) -> object:
+        """Return the object that pydantic makes."""
+        made = self.kind.__new__(self.kind)
+        self._validate(ArgsKwargs((), self._input(values, unknown)), self_instance=made)
+        return made
+
+    def force(self, values: dict[str, Any]) -> object:
+        """Return an object with these values that pydantic has not validated."""
+        made = self.kind.__new__(self.kind)
+        for field in self.fields:
+            if field.name in values:
+                self.assign(made, field.name, values[field.name])
+            elif field.factory or field.default is not NO_DEFAULT:
+                info = self.kind.__pydantic_fields__[field.name]
+                self.assign(made, field.name, info.get_default(call_default_factory=True, validated_data=values))
+        if hasattr(made, "__post_init__"):
+            made.__post_init__()
+        return made
+
+
+class ModelType(_PydanticType):
+    """A BaseModel or a RootModel."""
+
+    def __init__(self, kind: Any, where: str) -> None:
+        try:
+            kind.model_rebuild()
+        except (pydantic.PydanticUndefinedAnnotation, pydantic.PydanticUserError) as error:
+            raise ConfigError(kind.__name__, error.message, "a model that is fully defined") from error
+        if kind.__pydantic_generic_metadata__["parameters"]:
+            raise ConfigError(where, kind, "a generic type needs its arguments")
+        infos = kind.model_fields
+        fields = [
+            _with_info(Field(name, _hint(_without_references(one.annotation, kind), one), required=True), one)
+            for name, one in infos.items()
+        ]
+        # `down` has to see the tag of a union, which is otherwise added to an argument after it is written.
+        sends_tags = writes_older_version(kind)
+        tags = {one.name for one in fields if sends_tags and get_origin(unwrap(one.hint)) is Literal}
+        self.omissible = {one.name for one in fields if not one.required} - tags
+        for name, private in kind.__private_attributes__.items():
+            hint = _private_hint(kind, name)
+            fields.append(Field(name, hint, required=False, factory=private.default_factory, hidden=True))
+        self.is_root = kind.__pydantic_root_model__
+        self.takes_extra = kind.model_config.get("extra") == "allow"
+        super().__init__(kind, fields, kind.model_config)
+        self._origin: Final = kind.__pydantic_generic_metadata__["origin"] or kind
+        if self.takes_extra:  # an extra field may have the name of a method, such as `copy`
+            self.get = lambda made, name, default: made.__dict__.get(name, made.__pydantic_extra__.get(name, default))
+
+    @cached_property
+    def _only_constrains(self) -> bool:
+        """Whether its validation runs no code of the program, which might change the containers that it gets."""
+        is_plain = not (self.is_root or self.takes_extra or self.revalidated or self._by_name)
+        return is_plain and not any(map(_runs_code, _parts(self.kind.__pydantic_core_schema__)))
+
+    @property
+    def runs_code(self) -> bool:
+        """Whether it has more than constraints."""
+        return self.has_checks and not self._only_constrains
+
+    def surely_keeps(self, value: Any) -> bool:
+        """Return whether pydantic takes the fields of ``value`` as they are. It is a third of reading them back."""
+        if not self._only_constrains:
+            return False
+        fields = value.__dict__
+        try:
+            made = self._validate(self._input(fields, {}) if self._is_aliased else fields)
+            return bool(made.__dict__ == fields)
+        except (ValueError, TypeError):
+            return False
+
+    def given(self, made: Any) -> Collection[str]:
+        """Return the fields that the model was given, also by a validator."""
+        return set(made.__pydantic_fields_set__)
+
+    def is_instance(self, value: object) -> bool:
+        """Return whether ``value`` is of this model. A ``Page(...)`` counts as a ``Page[int]``, which it equals."""
+        return isinstance(value, self._origin)
+
+    def build(self, values: dict[str, Any], unknown: Mapping[str, Any]) -> object:
+        """Return the model that pydantic makes."""
+        try:
+            if self.is_root:
+                return self.kind(*values.values())
+            return self._validate(self._input(values, unknown))
+        except Exception:
+            # Base64Bytes, Json and validators with a serializer read another form than they return.
+            with suppress(Exception):
+                made = self.force(values)
+                written = made.model_dump(round_trip=True, by_alias=True, exclude_unset=True, warnings=False)
+                again = self._validate(written)
+                if again == made:
+                    return again
+            raise
+
+    def force(self, values: dict[str, Any]) -> Any:
+        """Return a model with these values that pydantic has not validated."""
+        return self.kind.model_construct(**self._input(values, {}))
+
+    def assign(self, made: Any, name: str, value: object) -> None:
+        """Set a field, an extra field or a private attribute without any check."""
+        if name in self.kind.__private_attributes__:
+            made.__pydantic_private__[name] = value
+        else:
+            (made.__dict__ if name in self._inputs else made.__pydantic_extra__)[name] = value
+
+    def extra_fields(self, value: Any) -> Mapping[str, Any]:
+        """Return the fields that ``extra="allow"`` has let in."""
+        return value.__pydantic_extra__ or {}
+
+    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the function with which `build` begins, if that runs no code of the program."""
+        if self.runs_code or self.reads_input or self.crossed:
+            return None
+        validate: Callable[[object], object] = self.kind.__pydantic_validator__.validate_python
+        return (lambda values: validate(self._input(values, {}))) if self._is_aliased else validate
+
+
+def _private_hint(kind: type, name: str) -> Any:
+    """Return the annotation of a private attribute; its text, which cannot be compiled, if that has no value."""
+    for base in kind.__mro__:
+        with suppress(NameError):  # Python 3.14 evaluates annotations when they are read
+            written = inspect.get_annotations(base)
+            if name in written:
+                return _resolved(written[name], base)
+    return Any
+
+
+def _resolved(annotation: object, owner: type) -> Any:
+    def holder() -> None: ...
+
+    holder.__annotations__ = {"value": annotation}
+    try:
+        return resolve_hints(holder, owner.__name__, names=vars(sys.modules[owner.__module__]))["value"]
+    except (ConfigError, KeyError):
+        return str(annotation)
+
+
+# --------------------------------------------------------------------------------------------------------- other types
+
+
+def plain_type(hint: object) -> type | None:
+    """Return the type of the values of pydantic's classes that only constrain it, such as PastDate."""
+    if hint in (pydantic.AwareDatetime, pydantic.PastDatetime, pydantic.FutureDatetime):
+        return datetime
+    return date if hint in (pydantic.PastDate, pydantic.FutureDate) else None
+
+
+def secret_type(hint: Any) -> Any:
+    """Return the type of the value in a SecretStr or the like; None for other annotations."""
+    kind = get_origin(hint) or hint
+    if not (isinstance(kind, type) and hasattr(kind, "get_secret_value")):
+        return None
+    if issubclass(kind, (pydantic.SecretStr, pydantic.SecretBytes)):
+        return str if issubclass(kind, pydantic.SecretStr) else bytes
+    return (get_args(hint) or get_args(getattr(kind, "__orig_bases__", (None,))[0]) or (Any,))[0]
+
+
+def other_type(hint: Any, where: str, compile_part: Compile) -> Validator | None:
+    """Return the validator of a type that only pydantic knows, such as HttpUrl; None if pydantic does not know it.
+
+    A secret travels as its value. The others travel as pydantic writes them to JSON.
+    """
+    bare = unwrap(hint)
+    name = getattr(bare, "__name__", str(bare))
+    if (plain := plain_type(bare)) is not None:
+        return compile_part(plain, where)
+    if (inner := secret_type(bare)) is not None:
+        return _secret(get_origin(bare) or bare, compile_part(inner, where))
+    schema = json_schema(hint)
+    if schema is None:
+        return None
+    adapter: Any = pydantic.TypeAdapter(_without_fields(hint))
+
+    def load(value: object) -> object:
+        try:
+            return adapter.validate_python(value)
+        except pydantic.ValidationError as error:
+            raise mismatch(value, f"{name}: {error.errors()[0]['msg']}") from error
+
+    def dump(value: object) -> object:
+        try:
+            wire = adapter.dump_python(value, mode="json", round_trip=True, warnings="error")
+        except (ValueError, TypeError, AttributeError) as error:
+            raise mismatch(value, name, get_origin(bare) or bare) from error
+        if differs(load(wire), value):
+            raise mismatch(value, f"{name} that pydantic reads back as it writes it")
+        return wire
+
+    kinds = _JSON_KINDS.get(str(schema.get("type")), ANYTHING)
+    return Validator(allowed=name, load=load, dump=dump, kinds=kinds, weak_hash=True)
+
+
+_JSON_KINDS: Final[Mapping[str, frozenset[type[object]]]] = {"string": frozenset({str}), "integer": frozenset({int})}
+
+
+def _without_fields(hint: Any) -> Any:
+    """Return ``hint`` without what ``Field`` says of its place in a model, such as an alias."""
+    if get_origin(hint) is not Annotated:
+        return hint
+    bare, *metadata = get_args(hint)
+    metadata = [one for one in metadata if not is_field_info(one)]
+    return Annotated[(bare, *metadata)] if metadata else bare
+
+
+def json_schema(hint: Any) -> dict[str, Any] | None:
+    """Return pydantic's schema of the values that it writes for ``hint``; None if it does not know the type."""
+    if not isinstance(get_origin(unwrap(hint)) or unwrap(hint), type):
+        return None
+    try:
+        adapter: Any = pydantic.TypeAdapter(_without_fields(hint))
+    except (pydantic.PydanticUserError, pydantic.PydanticUndefinedAnnotation):
+        return None
+    if adapter.core_schema["type"] in ("callable", "generator", "is-subclass"):
+        return None
+    try:
+        schema: dict[str, Any] = adapter.json_schema(mode="serialization")
+    except pydantic.PydanticUserError:
+        return {}
+    return {} if "$defs" in schema else schema
+
+
+def _secret(kind: Any, inner: Validator) -> Validator:
+    def dump(value: Any) -> object:
+        if not isinstance(value, kind):
+            found, allowed = distinct_names(type(value), kind)
+            raise Violation(found, allowed)  # without the value, which may be the secret
+        return inner.dump(value.get_secret_value())
+
+    return Validator(allowed=kind.__name__, load=lambda value: kind(inner.load(value)), dump=dump, kinds=inner.kinds)

@@ -1,0 +1,302 @@
+"""Descriptions of types with named fields: their fields, and how an object is made from the values of those.
+
+Dataclasses, attrs classes, pydantic models and TypedDicts are maps on the wire, by the names of their fields. So one
+can become another in a new version of a program. NamedTuples are arrays.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+from contextlib import suppress
+from decimal import Decimal
+from types import GetSetDescriptorType, MemberDescriptorType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_origin
+
+from swimring.codec.values.hints import class_hints
+from swimring.codec.values.ordered_sets import PLAIN_KINDS
+from swimring.codec.values.validator import Convert, ShapeError, Violation, check_exit, show
+from swimring.errors import ConfigError
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping
+
+NO_DEFAULT: Final[Any] = dataclasses.MISSING
+
+
+class Field(NamedTuple):
+    """A field as it is declared."""
+
+    name: str
+    hint: Any
+    required: bool
+    default: Any = NO_DEFAULT
+    factory: Callable[[], object] | None = None
+    hidden: bool = False
+    """Whether the constructor does not take it: a field with ``init=False``, or a private attribute of a model."""
+    compared: bool = True
+
+    def is_default(self, value: object) -> bool:
+        """Return whether ``value`` equals what the field has if it is not given. Only built-in factories count."""
+        default = self.factory() if self.factory in (list, dict, set) else self.default
+        try:
+            return PLAIN_KINDS.get(type(value), type(value)) is type(default) and bool(value == default)
+        except (TypeError, ValueError):
+            return False
+
+    def is_same_as_default(self, value: object, dump: Convert) -> bool:
+        """Return whether the default can replace ``value``. The `Decimal` 0.00 equals 0, but is not the same."""
+        if not self.is_default(value):
+            return False
+        if value is self.default or self.default is NO_DEFAULT or type(value) in (int, str):
+            return True
+        if type(value) in (float, Decimal):
+            return str(value) == str(self.default)
+        if type(value).__repr__ is not object.__repr__ and repr(value) != repr(self.default):
+            return False
+        try:  # the wire values also have the fields with repr=False, and unknown ones
+            return repr(dump(value)) == repr(dump(self.default))
+        except ShapeError:  # a default need not fit its own field
+            return True
+
+
+class StructType:
+    """A type with named fields: the source of its validator and of its JSON Schema."""
+
+    as_map = True
+    """Whether its values are maps on the wire, not arrays."""
+    is_root = False
+    """Whether its values are those of its only field on the wire."""
+    takes_extra = False
+    """Whether its objects hold fields that it does not declare."""
+    aliases: Mapping[str, str] = {}
+    """Other names that a reader accepts for fields."""
+    ignored: Collection[str] = ()
+    """Names that a reader drops, such as those of computed fields."""
+
+    def __init__(self, kind: Any, fields: list[Field]) -> None:
+        self.kind: Final = kind
+        self.name: Final[str] = kind.__name__
+        self.fields: Final = fields
+
+    @property
+    def runs_code(self) -> bool:
+        """Whether making a value calls validators, converters or hooks of the program."""
+        return False
+
+
+class TypedDictType(StructType):
+    """A TypedDict, also one of typing_extensions."""
+
+    def __init__(self, hint: Any, where: str) -> None:
+        kind = get_origin(hint) or hint
+        fields = []
+        for name, part in class_hints(hint, where).items():
+            required = name in kind.__required_keys__
+            if (qualifier := getattr(get_origin(part), "_name", None)) in ("Required", "NotRequired"):
+                # The class does not see these in string annotations, so its __required_keys__ may be wrong.
+                required, (part,) = qualifier == "Required", get_args(part)
+            fields.append(Field(name, part, required))
+        super().__init__(kind, fields)
+
+
+class NamedTupleType(StructType):
+    """A NamedTuple."""
+
+    as_map = False
+
+    def __init__(self, hint: Any, where: str) -> None:
+        kind = get_origin(hint) or hint
+        hints, optional = class_hints(hint, where), getattr(kind, "_field_defaults", ())
+        super().__init__(kind, [Field(name, hints.get(name, Any), name not in optional) for name in kind._fields])
+
+
+class ClassType(StructType):
+    """A class whose objects have their fields as attributes."""
+
+    has_checks = False
+    """Whether its constructor runs code that may refuse or change values."""
+    has_only_setter = False
+    """Whether the only code that its constructor runs is a ``__setattr__`` of the program."""
+    descriptors: Collection[str] = ()
+    """The fields that even `assign` cannot set without running code of the program."""
+    is_dataclass = False
+    """Whether every release knows this kind of class, so that its arguments cannot have more on the wire."""
+    parses = False
+    """Whether its constructor converts values of other types, and reports those that are missing."""
+    takes_unknown = False
+    """Whether an argument may have unknown fields, because the class reads or ignores them."""
+    reads_input = False
+    """Whether its code sees the map that it is given, and so which fields are missing."""
+    converted_by_validators: Collection[str] = ()
+    """The fields that have a validator of their own in a model."""
+    revalidated: Collection[str] = ()
+    """The fields with objects whose own validators its constructor runs again."""
+    crossed: Mapping[str, list[Any]] = {}
+    """The fields with an alias that leads to the input of another field, each with all paths that it reads."""
+    omissible: Collection[str] = ()
+    """The fields that an argument leaves out unless they were given, so that ``exclude_unset`` works on arrival."""
+    get: Callable[[Any, str, Any], Any] = getattr
+    """Returns a field of an object, or else a default."""
+
+    @property
+    def runs_code(self) -> bool:
+        """See `StructType.runs_code`."""
+        return self.has_checks
+
+    def surely_keeps(self, value: object) -> bool:  # noqa: ARG002 - for subclasses
+        """Return whether a quick test shows that the constructor neither refuses nor changes a field of ``value``."""
+        return False
+
+    def misread(self, given: Mapping[str, Any]) -> dict[str, Any]:  # noqa: ARG002 - the same
+        """Return the fields that the constructor takes from another field of ``given``, each with that value."""
+        return {}
+
+    def given(self, made: object) -> Collection[str]:  # noqa: ARG002 - the same
+        """Return the fields of which an object records that they do not come from their defaults."""
+        return ()
+
+    def is_instance(self, value: object) -> bool:
+        """Return whether ``value`` is of this class or a subclass."""
+        return isinstance(value, self.kind)
+
+    def build(self, values: dict[str, Any], unknown: Mapping[str, Any]) -> object:  # noqa: ARG002 - for subclasses
+        """Return the object that the constructor makes. Raises what the constructor raises."""
+        return self.kind(**values)
+
+    def force(self, values: dict[str, Any]) -> object | None:  # noqa: ARG002 - the same
+        """Return an object with these values that is not checked; None if only the constructor can make one."""
+        return None
+
+    def assign(self, made: object, name: str, value: object) -> None:
+        """Set a field without any check, also of a frozen object."""
+        object.__setattr__(made, name, value)
+
+    def extra_fields(self, value: object) -> Mapping[str, Any]:  # noqa: ARG002 - the same
+        """Return the fields of an object that the class does not declare: see `takes_extra`."""
+        return {}
+
+    def unset(self, value: object) -> Collection[str]:
+        """Return the fields that were not given, and equal their defaults."""
+        names = set(self.omissible).difference(self.given(value))
+        return [one.name for one in self.fields if one.name in names and one.is_default(getattr(value, one.name))]
+
+    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the function from its fields to a model, if that runs no code of the program."""
+        return None
+
+    def check_exit(self, error: BaseException, wire: object) -> None:
+        """Raise a `ShapeError` if the constructor has tried to end the process with ``error``."""
+        check_exit(error, wire, f"what {self.name} accepts: it raised {type(error).__name__}")
+
+    def explain(self, error: Exception, wire: object) -> Violation:
+        """Return the error for ``wire``, whose values the constructor has refused with ``error``."""
+        violation = Violation(show(wire), f"what {self.name} accepts: {str(error) or type(error).__name__}")
+        violation.marks = frozenset({(self.name, str(error))})
+        return violation
+
+
+class DataclassType(ClassType):
+    """A dataclass."""
+
+    is_dataclass = True
+
+    def __init__(self, hint: Any, where: str) -> None:
+        kind = get_origin(hint) or hint
+        super().__init__(kind, dataclass_fields(hint, where))
+        source = getattr(getattr(kind.__init__, "__code__", None), "co_filename", "<string>")
+        self.has_checks = hasattr(kind, "__post_init__") or source != "<string>"  # or an __init__ that is not generated
+        self.has_only_setter = not (self.has_checks or kind.__dataclass_params__.frozen) and _has_setter(kind)
+        self.descriptors = _described_fields(kind, self.fields)
+
+
+def _has_setter(kind: Any) -> bool:
+    """Return whether a class has a ``__setattr__`` in Python. The constructors of attrs bypass those that it adds."""
+    return inspect.isfunction(kind.__setattr__) and kind.__setattr__.__globals__.get("__package__") != "attr"
+
+
+def _described_fields(kind: type, fields: list[Field]) -> list[str]:
+    """Return the fields that have a descriptor with a setter, other than that of a slot."""
+    found = {one.name: type(inspect.getattr_static(kind, one.name, None)) for one in fields}
+    built_in = (MemberDescriptorType, GetSetDescriptorType)
+    return [name for name, one in found.items() if hasattr(one, "__set__") and one not in built_in]
+
+
+def dataclass_fields(hint: Any, where: str) -> list[Field]:
+    """Return the fields of a dataclass.
+
+    Raises:
+        ConfigError: an annotation cannot be resolved, or is an InitVar.
+    """
+    kind = get_origin(hint) or hint
+    hints = class_hints(hint, where)
+    if any(get_origin(part) is dataclasses.InitVar or isinstance(part, dataclasses.InitVar) for part in hints.values()):
+        raise ConfigError(kind.__name__, "InitVar", "a dataclass that is sent keeps all it was built from")
+    found = []
+    for one in dataclasses.fields(kind):
+        factory = None if one.default_factory is dataclasses.MISSING else one.default_factory
+        required = one.init and one.default is NO_DEFAULT and factory is None
+        found.append(Field(one.name, hints[one.name], required, one.default, factory, not one.init, one.compare))
+    return found
+
+
+class AttrsType(ClassType):
+    """A class of attrs."""
+
+    def __init__(self, hint: Any, where: str) -> None:
+        import attr  # noqa: PLC0415 - the program has imported it
+
+        kind = get_origin(hint) or hint
+        hints, fields = class_hints(hint, where), []
+        self._attributes: Final = attr.fields(kind)
+        for one in self._attributes:
+            factory = getattr(one.default, "factory", None)
+            default = NO_DEFAULT if factory or one.default is attr.NOTHING else one.default
+            required = one.init and one.default is attr.NOTHING
+            part = hints.get(one.name, one.type or Any)
+            fields.append(Field(one.name, part, required, default, factory, not one.init, one.eq))
+        super().__init__(kind, fields)
+        self._parameters: Final = {one.name: one.alias for one in self._attributes}
+        self.aliases = {alias: name for name, alias in self._parameters.items() if alias not in self._parameters}
+        self._converts: Final = any(one.converter for one in self._attributes)
+        runs_code = hasattr(kind, "__attrs_post_init__") or hasattr(kind, "__attrs_init__")
+        self.has_checks = runs_code or self._converts or any(one.validator for one in self._attributes)
+        self.has_only_setter = not self.has_checks and _has_setter(kind)
+        self.descriptors = _described_fields(kind, fields)
+
+    def build(self, values: dict[str, Any], unknown: Mapping[str, Any]) -> object:  # noqa: ARG002 - as the base class
+        """Return the object that the constructor makes, without those converters that refuse their own results."""
+        import attr  # noqa: PLC0415 - the program has imported it
+
+        try:
+            return self.kind(**{self._parameters[name]: value for name, value in values.items()})
+        except (TypeError, AttributeError):
+            if not self._converts:
+                raise
+        made: Any = self._assemble(values, convert=True)
+        attr.validate(made)
+        return made
+
+    def force(self, values: dict[str, Any]) -> object:
+        """Return an object with these values, for which neither converters nor validators have run."""
+        return self._assemble(values, convert=False)
+
+    def _assemble(self, values: dict[str, Any], *, convert: bool) -> object:
+        made = self.kind.__new__(self.kind)
+        for one, field in zip(self._attributes, self.fields, strict=True):
+            if one.name in values:
+                value = values[one.name]
+            elif field.factory:
+                value = field.factory(*[made] * getattr(one.default, "takes_self", False))
+            elif (value := field.default) is NO_DEFAULT:
+                continue
+            if convert and (converter := one.converter):
+                more = [made] * getattr(converter, "takes_self", False) + [one] * getattr(
+                    converter, "takes_field", False
+                )
+                with suppress(TypeError, AttributeError):  # such as converter=date.fromisoformat, which takes no date
+                    value = getattr(converter, "converter", converter)(value, *more)
+            self.assign(made, one.name, value)
+        if hasattr(made, "__attrs_post_init__"):
+            made.__attrs_post_init__()
+        return made

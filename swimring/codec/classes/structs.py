@@ -1,0 +1,349 @@
+"""Validators of types with named fields: see `struct_types`.
+
+A field with a default may be missing. An unknown field is an error or is kept (see `unknown_fields`), as the `Form`
+says: arguments of a call must not lose a misspelt name, while results, items, errors and state may come from a newer
+version of the program.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from copy import copy
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final, TypeAlias, get_args, get_origin
+
+from swimring.codec.values.constraints import constraints_in
+from swimring.codec.values.containers import LISTS, MAPS, SETS, like_default, positions
+from swimring.codec.values.hints import is_from, split, unwrap
+from swimring.codec.values.shortcuts import shortcuts_of, with_shortcuts
+from swimring.codec.values.times import with_zones
+from swimring.codec.values.unknown_fields import (
+    NOTES,
+    VERSION,
+    ExtendedDict,
+    FieldNames,
+    attach_unknown,
+    attached_unknown,
+)
+from swimring.codec.values.validator import (
+    ARRAY,
+    MAP,
+    Convert,
+    Form,
+    ShapeError,
+    UnknownName,
+    Validator,
+    differs,
+    mismatch,
+)
+from swimring.errors import ConfigError
+
+from .descriptors import refusing_drift
+from .drawn_fields import reporting_drawn
+from .field_code import dataclass_reader, writer
+from .field_warnings import warn_of_renamed
+from .objects import ObjectValidator, subclass_error
+from .struct_types import AttrsType, ClassType, DataclassType, Field, NamedTupleType, StructType, TypedDictType
+from .upgrades import WHERE_ALLOWED, newer_version, upgraded, version_of, with_upgrades, writes_older_version
+
+_Fields: TypeAlias = list[tuple[Field, Validator]]
+
+_PLAIN_DEFAULTS: Final = (type(None), bool, int, float, str, bytes, Decimal)
+
+
+def struct_type(hint: object, where: str) -> StructType | None:
+    """Describe a type with named fields, or a generic one with its arguments; None for any other type.
+
+    Raises:
+        ConfigError: an annotation cannot be resolved, or a field cannot be passed to the constructor.
+    """
+    kind: Any = get_origin(hint) or hint
+    if not isinstance(kind, type):
+        return None
+    is_model = is_from(kind, "pydantic") and hasattr(kind, "__pydantic_root_model__")
+    if is_model or (dataclasses.is_dataclass(kind) and "__pydantic_validator__" in vars(kind)):
+        from .pydantic_types import ModelType, PydanticDataclassType  # noqa: PLC0415 - it imports pydantic
+
+        return ModelType(kind, where) if is_model else PydanticDataclassType(hint, where)
+    if dataclasses.is_dataclass(kind):
+        return DataclassType(hint, where)
+    if hasattr(kind, "__attrs_attrs__"):
+        return AttrsType(hint, where)
+    if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
+        return TypedDictType(hint, where)
+    return NamedTupleType(hint, where) if issubclass(kind, tuple) and hasattr(kind, "_fields") else None
+
+
+def field_names(hint: object) -> FieldNames:
+    """Return the field names of a `struct_type`, to find the unknown fields of its values."""
+    found = struct_type(unwrap(hint), str(hint))
+    if found is None or found.is_root or found.takes_extra:
+        return FieldNames(None)
+    if not found.as_map:
+        return FieldNames(len(found.fields))
+    names = frozenset({*(field.name for field in found.fields), *found.aliases, *NOTES})
+    return FieldNames(names, partial(upgraded, found.kind) if version_of(found.kind) > 1 else None)
+
+
+def _parts_of(annotation: object) -> Iterator[tuple[Any, StructType | None]]:
+    """Yield the types in an annotation and in the fields of its classes, each once, with its `struct_type`."""
+    left, seen = [annotation], []
+    while left:
+        hint, described = unwrap(left.pop()), None
+        if hint in seen:  # a list, because a part of an annotation may have no hash
+            continue
+        seen.append(hint)
+        left += get_args(hint)
+        with suppress(ConfigError):  # a registered class, or the type of a hidden field that is not stored
+            if (described := struct_type(hint, "")) is not None:
+                left += (field.hint for field in described.fields)
+        yield hint, described
+
+
+def classes_in(annotation: object) -> list[StructType]:
+    """Return the types with named fields in an annotation, and those in their fields."""
+    return [described for _hint, described in _parts_of(annotation) if described is not None]
+
+
+def allows_anything(annotation: object) -> bool:
+    """Return whether a part of a value may have any type: by ``Any``, ``object``, a bare container or extra fields."""
+    return any(
+        hint in (Any, object)
+        or ((get_origin(hint) or hint) in (*LISTS, *SETS, *MAPS, tuple, deque) and not get_args(hint))
+        or (described is not None and described.takes_extra)
+        for hint, described in _parts_of(annotation)
+    )
+
+
+def upgrade_versions(annotation: object) -> tuple[tuple[str, int], ...]:
+    """Return the names and present versions of the classes with upgrades in an annotation, also of nested ones.
+
+    What a program has derived from stored values, such as an index, is out of date when this changes.
+    """
+    versions = {(one.name, version_of(one.kind)) for one in classes_in(annotation)}
+    return tuple(sorted(one for one in versions if one[1] > 1))
+
+
+def struct(found: StructType, fields: _Fields, form: Form) -> Validator:
+    """Return the validator of a `struct_type`, from those of its fields.
+
+    Raises:
+        ConfigError: a class with upgrades is compared by its bytes, which an upgrade would change.
+    """
+    fields = [(one, _with_default(like_default(part, one.hint, one.factory), one, found)) for one, part in fields]
+    dated = [field.name for field, part in fields if part.has_datetimes]
+    if not found.as_map:
+        return dataclasses.replace(_named_tuple(found.kind, fields, form), has_datetimes=bool(dated))
+    made = _object(found, fields, form) if isinstance(found, ClassType) else _typed_dict(found.kind, fields, form)
+    if found.is_root:
+        return made
+    if form.stored:
+        made = reporting_drawn(made, found.kind, fields)
+    if form.for_digest and isinstance(found, ClassType):
+        return dataclasses.replace(made, dump=partial(_dump_without_defaults, found, fields))
+    if form.has_versions and version_of(found.kind) > 1:
+        if form.stored and not form.complete:
+            raise ConfigError(f"upgrade of {found.name}", "a member of Sets or SortedSets", WHERE_ALLOWED)
+        names = [field.name for field in found.fields]
+        made = with_upgrades(made, found.kind, names=names, takes_extra=found.takes_extra)
+        # The note of the zones names the fields as they are written, so it is applied before the upgrades.
+        return with_zones(made, None if writes_older_version(found.kind) else dated, written=form.writes_zones)
+    return with_zones(made, dated, written=form.writes_zones) if dated else made
+
+
+def _object(found: ClassType, fields: _Fields, form: Form) -> Validator:
+    """Return the validator of the fields of a class."""
+    is_stored_or_result = form.trusted and not (form.web or form.for_digest)
+    if found.has_only_setter and is_stored_or_result:
+        found = copy(found)  # arguments, contracts and schemas do not count a setter as a check
+        found.has_checks = True
+    if type(found) is DataclassType and not found.has_checks and not any(field.hidden for field in found.fields):
+        made = _plain_dataclass(found, fields, form)
+    else:
+        versioned = [field.name for field, _part in fields if found.parses and upgrade_versions(field.hint)]
+        made = ObjectValidator(found, fields, form, versioned=versioned).validator()
+    return refusing_drift(made, found, fields, form) if found.descriptors and is_stored_or_result else made
+
+
+def _dump_without_defaults(found: ClassType, fields: _Fields, value: object) -> dict[str, Any]:
+    """Return the fields that the constructor takes and that differ from their defaults: see `Form.for_digest`."""
+    if not found.is_instance(value):
+        raise mismatch(value, found.name, found.kind)
+    items = ((field, part, getattr(value, field.name)) for field, part in fields if not field.hidden)
+    done = {field.name: part.dump(item) for field, part, item in items if not field.is_default(item)}
+    return {**found.extra_fields(value), **done} if found.takes_extra else done
+
+
+def has_unchecked_default(field: Field, found: StructType) -> bool:
+    """Return whether a field may have its default although that does not fit, as in pydantic's ``name: str = None``."""
+    is_plain = type(field.default) in _PLAIN_DEFAULTS or field.factory in (list, dict)
+    return is_plain and bool(getattr(found, "parses", False) or constraints_in(split(field.hint)[1]))
+
+
+def _with_default(part: Validator, field: Field, found: StructType) -> Validator:
+    """Return ``part``, which also accepts a default that is not checked."""
+    if not has_unchecked_default(field, found):
+        return part
+
+    def load(value: object) -> object:
+        try:
+            return part.load(value)
+        except ShapeError:
+            if field.is_default(value):
+                return copy(value)
+            raise
+
+    def dump(value: object) -> object:
+        try:
+            return part.dump(value)
+        except ShapeError:
+            if field.is_default(value) and not differs(load(value), value):
+                return copy(value)
+            raise
+
+    with_shortcuts(load, *shortcuts_of(part.load))
+    with_shortcuts(dump, *shortcuts_of(part.dump))
+    return dataclasses.replace(part, load=load, dump=dump)
+
+
+def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator:
+    """Return the validator of a dataclass that only holds its fields, as most do. It is `ObjectValidator`, faster."""
+    kind, stored = found.kind, form.stored
+    dumps = [(field, part.dump) for field, part in fields]
+    dump_fields = writer(kind, dumps)
+    load_fields = _map_fields(fields, kind, [part.load for _field, part in fields], strict=not form.keeps_unknown)
+
+    def refuse(error: BaseException, value: object) -> None:
+        if isinstance(error, (TypeError, ValueError)):  # of a descriptor or of __setattr__
+            raise found.explain(error, value) from error
+        found.check_exit(error, value)
+
+    def load(value: Any) -> object:
+        arguments = load_fields(value)
+        try:
+            made = kind(**arguments)
+        except BaseException as error:
+            refuse(error, value)
+            raise
+        if len(arguments) != len(value):
+            unknown = _without(value, arguments)
+            if form.warns_of_renamed:
+                missing = [field.name for field, _part in fields if field.name not in arguments]
+                warn_of_renamed(kind, missing, unknown, stored=stored)
+            attach_unknown(made, unknown)
+        return made
+
+    def dump(value: object) -> object:
+        if type(value) is not kind and not isinstance(value, kind):
+            raise mismatch(value, found.name, kind)
+        done = dump_fields(value)
+        if stored and type(value) is not kind and differs(load(done), value):
+            raise subclass_error(found, value)
+        return done
+
+    return Validator(
+        allowed=found.name,
+        load=dataclass_reader(kind, [(field, part.load) for field, part in fields], general=load, refuse=refuse),
+        dump=writer(kind, dumps, general=_with_unknown(dump) if form.keeps_unknown else dump),
+        kinds=MAP,
+    )
+
+
+def _typed_dict(kind: type, fields: _Fields, form: Form) -> Validator:
+    name = kind.__name__
+    load_fields = _map_fields(fields, kind, [part.load for _field, part in fields], strict=not form.keeps_unknown)
+    dump = _map_fields(fields, kind, [part.dump for _field, part in fields], strict=True)
+
+    def load(value: Any) -> object:
+        done = load_fields(value)
+        if len(done) == len(value):
+            return done
+        extended = ExtendedDict(done)
+        attach_unknown(extended, _without(value, done))
+        return extended
+
+    return Validator(allowed=name, load=load, dump=_with_unknown(dump) if form.keeps_unknown else dump, kinds=MAP)
+
+
+def _map_fields(
+    fields: _Fields, kind: type, converts: list[Convert], *, strict: bool
+) -> Callable[[object], dict[str, Any]]:
+    """Return a function that converts the named fields of a map. If ``strict``, it refuses other names."""
+    table = [(field.name, convert, field.required) for (field, _part), convert in zip(fields, converts, strict=True)]
+    known = frozenset(field.name for field, _part in fields)
+    allowed, missing = kind.__name__, object()
+
+    def check(value: object) -> dict[str, Any]:
+        if type(value) is not dict and not isinstance(value, Mapping):
+            raise mismatch(value, allowed)
+        if VERSION in value and not strict:  # first, because a newer version may have any fields
+            raise newer_version(kind, value[VERSION])
+        done = {}
+        for name, convert, required in table:
+            item = value.get(name, missing)
+            if item is not missing:
+                try:
+                    done[name] = convert(item)
+                except ShapeError as error:
+                    error.add_path(name)
+                    raise
+            elif required:
+                raise ShapeError("nothing", f"a value: {allowed} needs it", (name,))
+        if strict and len(done) != len(value):
+            unknown = next(name for name in value if name not in known)
+            raise UnknownName("an unknown name", f"one of {allowed}: {', '.join(sorted(known))}", (str(unknown),))
+        return done
+
+    return check
+
+
+def _without(value: Mapping[str, Any], known: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: item for name, item in value.items() if name not in known}
+
+
+def _with_unknown(dump: Convert) -> Convert:
+    """Return ``dump`` of a map, with the unknown fields that were read with the value."""
+
+    def dump_all(value: object) -> object:
+        done = dump(value)
+        unknown = attached_unknown(value)
+        return {**done, **_without(unknown, done)} if unknown else done
+
+    return dump_all
+
+
+def _named_tuple(kind: type[Any], fields: _Fields, form: Form) -> Validator:
+    name = kind.__name__
+    required = sum(field.required for field, _part in fields)
+
+    def build(items: list[Any]) -> object:
+        return kind(*items)
+
+    def restore(items: list[Any]) -> object:
+        """Keep the items that ``__new__`` would convert at each load, as the reader of a dataclass does."""
+        made = kind(*items)
+        kept = list(made)
+        changed = [at for at, item in enumerate(items) if differs(kept[at], item)]
+        try:
+            again = kind(*made) if changed else made
+            back = [at for at in changed if differs(again[at], kept[at])]
+        except Exception:  # noqa: BLE001 - it refuses its own result, so it has converted once too often
+            back = changed
+        if not back:
+            return made
+        for at in back:
+            kept[at] = items[at]
+        restored = tuple.__new__(kind, kept)
+        getattr(restored, "__dict__", {}).update(getattr(made, "__dict__", {}))
+        return restored
+
+    # Only a subclass of a NamedTuple can have a __new__ of the program.
+    may_convert = "_fields" not in vars(kind) and form.trusted and not form.web
+    loads = [part.load for _field, part in fields]
+    load = positions(loads, name, restore if may_convert else build, required=required, ignore_more=form.keeps_unknown)
+    dump = positions([part.dump for _field, part in fields], name)
+    return Validator(allowed=name, load=load, dump=dump, kinds=ARRAY)

@@ -1,0 +1,249 @@
+"""Validators of unions. The type of a wire value selects the member, and among maps a field with a `Literal` does.
+
+Members that neither distinguishes are refused where they are declared. A pydantic model may have them, because its
+users expect that. There each value is read back when it is written, and refused if it would become another member.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import combinations
+from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
+
+from swimring.codec.values.hints import unwrap
+from swimring.codec.values.shortcuts import NONE_STAYS, shortcuts_of, with_shortcuts
+from swimring.codec.values.validator import (
+    MAP,
+    Convert,
+    Form,
+    Namesake,
+    ShapeError,
+    Validator,
+    Violation,
+    differs,
+    distinct_names,
+    mismatch,
+    show,
+)
+from swimring.errors import ConfigError
+
+from .struct_types import ClassType
+from .upgrades import upgraded, version_of, writes_older_version
+
+if TYPE_CHECKING:
+    from .struct_types import StructType
+
+NONE: Final[frozenset[type[object]]] = frozenset({type(None)})
+_PRECISE: Final = (Violation, Namesake)
+"""Errors of one member that say more than the list of all members."""
+_TAG: Final = 'a field with a Literal tag, such as `kind: Literal["cat"]`'
+
+
+def optional(some: Validator) -> Validator:
+    """Return the validator of None or one type with parts, whose own error is more precise than that of a union."""
+    load, dump = _unless_none(some.load), _unless_none(some.dump)
+    return replace(some, allowed=f"{some.allowed} | None", load=load, dump=dump, kinds=some.kinds | NONE)
+
+
+def _unless_none(convert: Convert) -> Convert:
+    return with_shortcuts(lambda value: None if value is None else convert(value), NONE_STAYS, *shortcuts_of(convert))
+
+
+def is_open_enum(parts: list[object], form: Form) -> bool:
+    """Return whether a union is like ``Status | str``: a known value becomes the member, and any other stays."""
+    some = [one for one in parts if one is not type(None)]
+    others = [one for one in some if one not in (str, int)]
+    if len(others) != 1 or len(some) == 1 or not isinstance(others[0], enum.EnumType):
+        return False
+    # Stored values must not change: such a hidden field is not stored, and `str | Status` in a model is text.
+    return not form.in_hidden and (some[0] is others[0] or not form.in_model)
+
+
+def alternatives(
+    members: list[Validator], hint: object, where: str, form: Form, *, may_overlap: bool = False
+) -> Validator:
+    """Return the validator of members that the types of their wire values distinguish.
+
+    If they ``may_overlap``, the first member that accepts a wire value reads it, whichever has written it.
+
+    Raises:
+        ConfigError: two members look alike.
+    """
+    allowed = " | ".join(member.allowed for member in members)
+    kinds = frozenset().union(*(member.kinds for member in members))
+    by_kind = {kind: _choose([member for member in members if kind in member.kinds], kind) for kind in kinds}
+    overlaps = (able for able in by_kind.values() if len(able) > 1 and not all(one.transparent for one in able))
+    alike = None if may_overlap else next(overlaps, None)
+    if alike and not form.in_model:
+        names = " and ".join(member.allowed for member in alike)
+        raise ConfigError(where, hint, f"{names} look alike on the wire: wrap one of them, or use two parameters")
+    load_other = _first([member.load for member in members], allowed)
+    loaders = {kind: _first([member.load for member in able], allowed) for kind, able in by_kind.items()}
+
+    def load(value: object) -> object:
+        return loaders.get(type(value), load_other)(value)
+
+    # A float also accepts an int, but only if no other member of the union does. None is tried below, before all.
+    in_order = sorted(members, key=lambda one: (one.kinds == NONE, one.kinds == {int, float}))
+    dump = _first([member.dump for member in in_order], allowed)
+    if kinds >= NONE:  # the usual default of an argument, for which each member before it would raise an error
+        dump = _unless_none(dump)
+    if len(members) == 2 and in_order[1].kinds == NONE and in_order[1].transparent:  # such as `str | None`
+        with_shortcuts(load, NONE_STAYS, *shortcuts_of(in_order[0].load))
+        with_shortcuts(dump, NONE_STAYS, *shortcuts_of(in_order[0].dump))
+    return Validator(
+        allowed=allowed,
+        load=load,
+        dump=_read_back(dump, load, f"one that no other member of {allowed} reads") if alike else dump,
+        kinds=kinds,
+        transparent=all(member.transparent for member in members),
+        has_datetimes=any(member.has_datetimes for member in members),
+        weak_hash=any(member.weak_hash for member in members),
+    )
+
+
+def _choose(able: list[Validator], kind: type[object]) -> list[Validator]:
+    """Return the members that may accept a wire value of type ``kind``, in the order in which to try them."""
+    return [member for member in able if not (kind is int and member.kinds == {int, float})] or able
+
+
+def _first(converts: list[Convert], allowed: str) -> Convert:
+    """Return a conversion that uses the first that fits. Its error is that with the longest path, the most precise."""
+    if len(converts) == 1:
+        return converts[0]
+
+    def check(value: object) -> object:
+        errors = []
+        for convert in converts:
+            try:
+                return convert(value)
+            except ShapeError as error:
+                errors.append(error)
+        raise max(mismatch(value, allowed), *errors, key=lambda one: (len(one.path), isinstance(one, _PRECISE)))
+
+    return check
+
+
+def _read_back(dump: Convert, load: Convert, allowed: str) -> Convert:
+    def check(value: object) -> object:
+        wire = dump(value)
+        back = load(wire)
+        if type(back) is not type(value) and differs(back, value):
+            name, other = distinct_names(type(value), type(back))
+            shown = show(value).replace(type(value).__name__, name, 1)
+            raise Violation(f"{shown}, which would come back as {other}", allowed)
+        return wire
+
+    return check
+
+
+class _Member:
+    """A member of a union that is a map with named fields."""
+
+    def __init__(self, found: StructType, validator: Validator) -> None:
+        self.type, self.validator = found, validator
+        self.names = {field.name for field in found.fields}
+        literals = [field for field in found.fields if get_origin(unwrap(field.hint)) is Literal and not field.hidden]
+        self.tags = {field.name: [_tag(one) for one in get_args(unwrap(field.hint))] for field in literals}
+        self.optional = {field.name for field in literals if not field.required}
+
+    def has_tags_of(self, value: Mapping[str, object], names: list[str]) -> bool:
+        """Return whether ``value`` has this member's value for each of its tags among ``names``."""
+        return all(name in value and _tag(value[name]) in self.tags[name] for name in names if name in self.tags)
+
+    def differs_by(self, other: _Member) -> list[str]:
+        """Return the fields whose values distinguish the two."""
+        shared = [name for name in self.tags if name in other.tags]
+        return [name for name in shared if not any(tag in other.tags[name] for tag in self.tags[name])]
+
+
+def _tag(value: object) -> tuple[type, object]:
+    plain = value.value if isinstance(value, enum.Enum) else value
+    return type(plain), plain  # with the type, because True == 1
+
+
+def tagged(found: list[tuple[StructType, Validator]], hint: object, where: str, form: Form) -> Validator:
+    """Return the validator of several types with named fields, which their tags distinguish.
+
+    A value without a tag is one of the first member, which lets a union replace that type in a new version.
+
+    Raises:
+        ConfigError: two members have no field whose values differ.
+    """
+    union = _TaggedUnion([_Member(*one) for one in found], form)
+    if union.alike and not form.in_model:
+        raise ConfigError(where, hint, f"{union.alike} look alike on the wire: give each {_TAG}")
+    dump = _read_back(union.dump, union.load, f"a union whose members have {_TAG}") if union.alike else union.dump
+    return Validator(allowed=union.allowed, load=union.load, dump=dump, kinds=MAP)
+
+
+class _TaggedUnion:
+    """Selects among types with named fields."""
+
+    def __init__(self, members: list[_Member], form: Form) -> None:
+        self._members = members
+        self.allowed = " | ".join(member.type.name for member in members)
+        pairs = [(one.type.name, other.type.name, one.differs_by(other)) for one, other in combinations(members, 2)]
+        self.alike = next((f"{one} and {other}" for one, other, names in pairs if not names), None)
+        self._tags = list(dict.fromkeys(names[0] for _one, _other, names in pairs if names))
+        self._aliases = {alias: name for one in members for alias, name in one.type.aliases.items()}
+        self._by_class = {member.type.kind: member for member in members}
+        # In an argument a missing tag is a mistake, unless the first member is the base class of the others.
+        first = members[0].type
+        is_base = isinstance(first, ClassType) and all(issubclass(one.type.kind, first.kind) for one in members)
+        self._untagged = members[0] if is_base or form.trusted else None
+        self._has_upgrades = form.has_versions and any(version_of(one.type.kind) > 1 for one in members)
+
+    def _select(self, value: Mapping[str, object]) -> list[_Member]:
+        """Return the members that the tags of ``value`` allow, those with the most similar names first."""
+        if self._aliases:
+            value = {self._aliases.get(name, name): item for name, item in value.items()}
+        able = self._members
+        for name in self._tags:
+            if name in value:
+                left = [one for one in able if name not in one.tags or _tag(value[name]) in one.tags[name]]
+            else:
+                left = [one for one in able if name not in one.tags or (one is self._untagged and name in one.optional)]
+            if not left:
+                choices = " or ".join(repr(tag) for one in able for _kind, tag in one.tags[name])
+                raise ShapeError(show(value[name]) if name in value else "nothing", choices, (name,))
+            able = left
+        return able if len(able) == 1 else sorted(able, key=lambda one: len(one.names.symmetric_difference(value)))
+
+    def _select_of_any_version(self, value: Mapping[str, object]) -> list[_Member]:
+        """Return what `_select` does, for a value whose tags or names an upgrade may still have to change."""
+        if not self.alike and any(one.has_tags_of(value, self._tags) for one in self._members):
+            return self._select(value)
+        present = {}
+        for one in self._members:
+            with suppress(ShapeError):  # the upgrades of one member cannot read the values of another
+                if one.has_tags_of(fields := upgraded(one.type.kind, value), self._tags):
+                    present[one] = fields
+        if len(present) > 1 and not self.alike:
+            names = " and ".join(one.type.name for one in present)
+            raise ShapeError(f"a value to which the upgrades of {names} give their tags", "one of a single member")
+        return sorted(present, key=lambda one: len(one.names.symmetric_difference(present[one]))) or self._select(value)
+
+    def load(self, value: object) -> object:
+        if type(value) is not dict and not isinstance(value, Mapping):
+            raise mismatch(value, self.allowed)
+        able = self._select_of_any_version(value) if self._has_upgrades else self._select(value)
+        return _first([member.validator.load for member in able], self.allowed)(value)
+
+    def dump(self, value: object) -> object:
+        member = next((self._by_class[kind] for kind in type(value).__mro__ if kind in self._by_class), None)
+        if member is None:
+            able = self._select(value) if isinstance(value, Mapping) else self._members
+            return _first([one.validator.dump for one in able], self.allowed)(value)
+        wire = member.validator.dump(value)
+        if self._has_upgrades and writes_older_version(member.type.kind):
+            if member not in self._select_of_any_version(wire):
+                raise ShapeError(f"{member.type.name}, which down turns into another member", self.allowed)
+            return wire
+        for name in self._tags:  # an argument of a model leaves out the fields that were not given
+            if name in member.tags and name not in wire:
+                wire[name] = _tag(getattr(value, name))[1]
+        return wire

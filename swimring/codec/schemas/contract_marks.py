@@ -1,0 +1,204 @@
+"""The marks that stand in a contract for code of the service, and the search for such code.
+
+A contract copies a class without its code. Without a mark, each side would rely on the other one::
+
+    the caller's copy    Login("tulip")    has no __post_init__, so it hashes nothing
+    the service          Login("tulip")    takes it for a built object, and discards the hash: see `objects`
+
+The invariant: code that converts input runs once, and a value that code would mask reaches no web client. The marks are
+text in an `Annotated`, so that every release can import a contract that has them.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args, get_origin
+
+from swimring.codec.classes.input_validators import is_validator
+from swimring.codec.classes.struct_types import ClassType
+from swimring.codec.classes.structs import struct_type
+from swimring.codec.classes.web_answers import is_withheld
+from swimring.codec.compiler import marked_form, registered_schema
+from swimring.codec.values.constraints import is_field_info
+from swimring.codec.values.hints import is_from, options_of, split
+from swimring.codec.values.validator import ARGUMENT
+from swimring.errors import ConfigError
+
+from .program_code import is_of_program
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator
+
+    from swimring.codec.classes.struct_types import Field, StructType
+    from swimring.codec.values.validator import Form
+
+SERIALIZED: Final = "swimring: the service has a serializer for this"
+_CONVERTED: Final = "swimring: the service converts this"
+_EXCEPT: Final = ", except "
+
+
+class _Part(NamedTuple):
+    """A type at any depth of an annotation."""
+
+    hint: Any
+    metadata: list[object]
+    struct: StructType | None
+    form: Form
+    """How it travels if the annotation is that of a parameter."""
+
+
+def _parts(annotation: object, enters: Callable[[Field, StructType], bool] | None = None) -> Iterator[_Part]:
+    """Yield the types in an annotation and in the fields of its classes; ``enters`` selects among those fields."""
+    left = [(annotation, ARGUMENT)]
+    seen = []  # a list, because a part of an annotation may have no hash
+    while left:
+        annotation, form = left.pop()
+        hint, metadata = split(annotation)
+        form = marked_form(form, metadata)
+        struct = None  # also for a class that was yielded before
+        if (hint, form) not in seen and registered_schema(hint) is None:
+            seen.append((hint, form))
+            left += ((one, form) for one in get_args(hint))
+            with suppress(ConfigError):  # the type of a hidden field that is not sent
+                struct = struct_type(hint, "")
+        if struct is not None:
+            left += ((one.hint, form) for one in struct.fields if enters is None or enters(one, struct))
+        yield _Part(hint, metadata, struct, form)
+
+
+def modules_in(annotation: object) -> set[str]:
+    """Return the modules that define the classes in an annotation."""
+    kinds = (get_origin(part.hint) or part.hint for part in _parts(annotation, _is_not_private))
+    return {kind.__module__ for kind in kinds if isinstance(kind, type)}
+
+
+def _is_not_private(field: Field, _struct: StructType) -> bool:
+    return not (field.hidden and field.name.startswith("_"))
+
+
+def _has_own_schema(owner: object) -> bool:
+    """Return whether a class or a part of an `Annotated` tells pydantic by its own code how to read and write."""
+    hook = getattr(owner, "__get_pydantic_core_schema__", None)
+    return hook is not None and is_of_program(hook) and not hook.__module__.startswith("swimring.")
+
+
+# ------------------------------------------------------------------------------------------------------------- input
+
+
+def input_mark(excepted: Collection[str]) -> str:
+    """Return the mark of a parameter. Objects of the ``excepted`` classes may be results, which are converted."""
+    return _EXCEPT.join([_CONVERTED, *sorted(excepted)])
+
+
+def read_input_mark(annotation: object) -> list[str] | None:
+    """Return the classes that the mark of a parameter excepts; None if it has no mark."""
+    marks = [one for one in split(annotation)[1] if type(one) is str and one.startswith(_CONVERTED)]
+    return marks[-1].split(_EXCEPT)[1:] if marks else None
+
+
+class InputClasses:
+    """The classes in the annotation of a parameter, by what their copies lack.
+
+    Attributes:
+        has_validators: whether the annotation has validators outside of its classes.
+        with_code: the classes whose code may convert input. Bounds are copied, and so do not count.
+        needing_mark: the names of those that convert only with a mark. Built objects of models and attrs classes say
+            so themselves, by ``$as_is``, but the lack of that means nothing in a stored value.
+        strict: the names of the classes whose unknown fields a caller leaves out.
+    """
+
+    def __init__(self, annotation: object) -> None:
+        """Search ``annotation`` at any depth."""
+        self.has_validators: Final = any(map(_has_validator, _parts(annotation, lambda _field, _struct: False)))
+        self.with_code: Final[set[type]] = set()
+        self.needing_mark: Final[set[str]] = set()
+        self.strict: Final[set[str]] = set()
+        for _hint, _metadata, struct, form in _parts(annotation, lambda field, _struct: not field.hidden):
+            if struct is None:
+                continue
+            if not (struct.is_root or struct.takes_extra or (form.keeps_unknown and struct.as_map)):
+                self.strict.add(struct.name)
+            if _has_code(struct):
+                self.with_code.add(struct.kind)
+                if form.stored or struct.is_root or not isinstance(struct, ClassType) or struct.is_dataclass:
+                    self.needing_mark.add(struct.name)
+
+
+def _has_validator(part: _Part) -> bool:
+    return any(map(is_validator, part.metadata))
+
+
+def _has_code(struct: StructType) -> bool:
+    is_of_pydantic = isinstance(struct, ClassType) and struct.parses
+
+    def is_checked_here(_field: Field, inner: StructType) -> bool:
+        return is_of_pydantic and not isinstance(inner, ClassType)  # such as a TypedDict in a model
+
+    parts = [part for field in struct.fields for part in _parts(field.hint, is_checked_here)]
+    if any(map(_has_validator, parts)):
+        return True
+    if not is_of_pydantic:
+        return struct.runs_code
+    methods = struct.kind.__pydantic_decorators__
+    hooks = (getattr(struct.kind, name, None) for name in ("__post_init__", "model_post_init"))
+    return (
+        any((methods.field_validators, methods.validators, methods.model_validators, methods.root_validators))
+        or getattr(struct.kind, "__pydantic_custom_init__", False)
+        or any(map(is_of_program, hooks))
+        or any(_has_own_schema(one) for part in parts for one in part.metadata)
+    )
+
+
+# ------------------------------------------------------------------------------------------------------------ output
+
+
+def has_serializer(annotation: object, *, is_copied: bool = True) -> bool:
+    """Return whether code decides what web clients get of a value. That of its class counts if it ``is_copied``."""
+    hint, metadata = split(annotation)
+    return any(map(_is_serializer, metadata)) or (is_copied and _has_own_schema(hint))
+
+
+def _is_serializer(part: object) -> bool:
+    if type(part) is str:
+        return part == SERIALIZED
+    if is_field_info(part):
+        return getattr(part, "exclude_if", None) is not None
+    return _has_own_schema(part) or (is_from(type(part), "pydantic") and hasattr(part, "when_used"))
+
+
+def marked_fields(struct: StructType) -> list[Field]:
+    """Return the fields of a class, with all that hides one from web clients moved into its annotation."""
+    names = set(_serialized_names(struct.kind))
+    fields = []
+    for field in struct.fields:
+        marks: list[object] = [field.default] if is_field_info(field.default) else []
+        if not names.isdisjoint((field.name, "*")):
+            marks.append(SERIALIZED)
+        fields.append(field._replace(hint=Annotated[field.hint, *marks]) if marks else field)
+    return fields
+
+
+def _serialized_names(kind: type) -> Iterator[str]:
+    """Yield the fields for which a class has a method or an option that serializes them; ``*`` stands for all."""
+    if options_of(kind, {}).get("json_encoders"):
+        yield "*"
+    for base in getattr(kind, "__orig_bases__", ()):  # those of a TypedDict are not in its __mro__
+        if hasattr(parent := get_origin(base) or base, "__required_keys__"):
+            yield from _serialized_names(parent)
+    # pydantic also obeys its decorators and options in a plain dataclass, but does not collect them in the class.
+    for name, field in getattr(kind, "__dataclass_fields__", {}).items():
+        if field.metadata.get("exclude") or field.metadata.get("exclude_if"):
+            yield name
+    members = (one for base in kind.__mro__ for one in vars(base).values())
+    decorators = [getattr(one, "decorator_info", None) for one in members if is_from(type(one), "pydantic")]
+    if (methods := getattr(kind, "__pydantic_decorators__", None)) is not None:
+        decorators += [one.info for one in (methods.field_serializers | methods.model_serializers).values()]
+    for one in decorators:
+        if hasattr(one, "when_used"):
+            yield from getattr(one, "fields", "*")
+
+
+def lacks_serializer(annotation: object) -> bool:
+    """Return whether web clients would get a value that has the mark `SERIALIZED`."""
+    shown = _parts(annotation, lambda field, struct: not is_withheld(field, struct))
+    return any(type(one) is str and one == SERIALIZED for part in shown for one in part.metadata)

@@ -1,0 +1,80 @@
+"""Whether the conversion of a type calls code of the program. Only one that does not may run in a worker thread.
+
+A validator or a constructor may use the event loop, a connection that belongs to its thread, or data that handlers
+change without a lock. In a thread it would then fail, and only for large values. So each doubt counts as code.
+"""
+
+from __future__ import annotations
+
+import sys
+from enum import Enum
+from typing import Any, Final, Literal, get_args, get_origin
+
+from swimring.codec.classes.structs import struct_type
+from swimring.codec.classes.upgrades import version_of
+from swimring.codec.compiler import registered_schema
+from swimring.codec.values.hints import split
+from swimring.errors import ConfigError
+
+_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "annotated_types", "attr", "pydantic", "typing_extensions"})
+_HOOKS: Final = (
+    "__new__", "__init__", "__setattr__", "__getattribute__", "__getattr__", "__hash__", "__eq__", "_missing_",
+    "__get_pydantic_core_schema__",
+)  # fmt: skip
+_PLAIN_FACTORIES: Final = (None, list, dict, set)
+
+
+def runs_program_code(annotation: object) -> bool:
+    """Return False only if reading and writing values of ``annotation`` certainly calls no code of the program."""
+    left, seen = [annotation], []
+    while left:
+        hint, marks = split(left.pop())
+        if any(map(_has_hooks, [*marks, *(inner for one in marks for inner in getattr(one, "metadata", ()))])):
+            return True
+        kind: Any = get_origin(hint) or hint
+        if hint in seen or kind is Literal:  # a list, because a part of an annotation may have no hash
+            continue
+        seen.append(hint)
+        left += get_args(hint)
+        if not isinstance(kind, type):
+            continue
+        if registered_schema(kind) is not None or version_of(kind) > 1 or _has_hooks(kind):
+            return True
+        try:
+            found = struct_type(hint, "")
+        except ConfigError:  # the type of a hidden field that is not stored
+            return True
+        if found is None:
+            if not (kind.__module__.partition(".")[0] in sys.stdlib_module_names or issubclass(kind, Enum)):
+                return True
+        elif found.runs_code or any(_is_computed(kind, one.name, one.factory) for one in found.fields):
+            return True
+        else:
+            left += (field.hint for field in found.fields)
+    return False
+
+
+def _has_hooks(owner: object) -> bool:
+    """Return whether a class or a part of an `Annotated`, such as a validator or a ``Field``, has code of its own."""
+    if not isinstance(owner, type):
+        functions = (getattr(owner, name, None) for name in ("func", "discriminator"))
+        if any(map(callable, functions)) or getattr(owner, "default_factory", None) not in _PLAIN_FACTORIES:
+            return True
+    return any(is_of_program(getattr(owner, name)) for name in _HOOKS if callable(getattr(owner, name, None)))
+
+
+def is_of_program(function: Any) -> bool:
+    """Return whether a function is neither generated nor a part of a library."""
+    is_generated = getattr(getattr(function, "__code__", None), "co_filename", "").startswith(("<string>", "<attrs"))
+    return (
+        not is_generated and (getattr(function, "__module__", None) or "builtins").partition(".")[0] not in _LIBRARIES
+    )
+
+
+def _is_computed(kind: type, name: str, factory: object) -> bool:
+    """Return whether a field has a factory or a descriptor of the program."""
+    described = getattr(kind, name, None)
+    has_descriptor = hasattr(described, "__set__") and (
+        isinstance(described, property) or is_of_program(type(described))
+    )
+    return has_descriptor or factory not in _PLAIN_FACTORIES

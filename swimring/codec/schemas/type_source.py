@@ -1,0 +1,539 @@
+"""Python source for annotations, with copies of the classes that they name, so that a module needs none of the program.
+
+A copy has the fields, defaults, bounds and upgrades of its class, and no methods or validators. A pydantic model stays
+a model: it leaves fields that were not given out of an argument, and a handler may act on that. A dataclass would send
+its defaults instead.
+
+The invariant: text of the program stays text. Each string passes `quoted` or `docstring`, each name `is_bare`, and each
+value `TypeSource.value`. Otherwise the key ``"x: int = launch() #"`` of a TypedDict would run when callers import it.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import dis
+import enum
+import inspect
+import keyword
+import os
+import sys
+import textwrap
+import types
+import unicodedata
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from itertools import chain
+from typing import TYPE_CHECKING, Any, Final, Literal, Never, NoReturn, Union, get_args, get_origin
+
+from swimring._internal.signatures import signature_of
+from swimring.codec.classes.struct_types import NO_DEFAULT, ClassType, Field, StructType
+from swimring.codec.classes.structs import struct_type
+from swimring.codec.classes.upgrades import upgrades_of, version_of
+from swimring.codec.classes.web_answers import is_excluded
+from swimring.codec.compiler import Compiler, KeepUnknown, Stored, compile_validator, registered_schema
+from swimring.codec.values.constraints import Constraint, constraints_in, is_field_info
+from swimring.codec.values.hints import resolve_hints, split, unwrap
+from swimring.codec.values.validator import HIDDEN_FIELD, Form, ShapeError
+from swimring.errors import ConfigError
+
+from .contract_marks import SERIALIZED, has_serializer, input_mark, marked_fields, read_input_mark
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Iterator, Sequence
+
+_LIBRARIES: Final = ("swimring", "pydantic", "pydantic_core")
+_BOUNDS: Final = {
+    "gt": "Gt", "ge": "Ge", "lt": "Lt", "le": "Le", "multiple_of": "MultipleOf", "min_length": "MinLen",
+    "max_length": "MaxLen",
+}  # fmt: skip
+_MODEL_OPTIONS: Final = ("extra", "frozen", "regex_engine", "str_min_length", "str_max_length")
+_ENUM_BASES: Final = {enum.IntFlag: "IntFlag", enum.Flag: "Flag", int: "IntEnum", str: "StrEnum", object: "Enum"}
+_ADVICE: Final = "move it to a module that callers can import, and name that module with --import"
+_WIDTH: Final = 88
+
+
+def quoted(text: str | bytes) -> str:
+    """Return the ``repr`` of text, in the double quotes that formatters prefer."""
+    found = bytes.__repr__(text) if isinstance(text, bytes) else str.__repr__(text)
+    return found if '"' in found else found.replace("'", '"')
+
+
+def docstring(text: str) -> str:
+    """Return the source of a docstring."""
+    text = inspect.cleandoc(text)
+    if not text.replace("\n", "").isprintable() or not {'"', "\\"}.isdisjoint(text):
+        return quoted(text)
+    return f'"""{text}\n"""' if "\n" in text else f'"""{text}"""'
+
+
+def is_bare(name: str) -> bool:
+    """Return whether ``name`` can stand in source as it is. Python normalises identifiers, and mangles ``__x``."""
+    is_word = name.isidentifier() and not keyword.iskeyword(name) and not name.startswith("__")
+    return is_word and unicodedata.normalize("NFKC", name) == name
+
+
+def block(head: str, lines: Sequence[str], about: str | None = None) -> str:
+    """Return a class or a function with the statements ``lines`` and the docstring ``about``."""
+    parts = [docstring(about)] if about and about.strip() else []
+    parts += ["\n".join(lines)] if lines else []
+    body = ("\n" if head.startswith(("def ", "async def ")) else "\n\n").join(parts)
+    return f"{head}\n{textwrap.indent(body or 'pass', '    ')}"
+
+
+def listed(opening: str, items: Sequence[str], closing: str) -> str:
+    """Return ``items`` between brackets: on one line, or else on one line each."""
+    line = f"{opening}{', '.join(items)}{closing}"
+    return line if len(line) <= _WIDTH else "\n".join([opening, *(f"    {one}," for one in items), closing])
+
+
+class TypeSource:
+    """Collects the imports and the classes of one module.
+
+    A name must not hide another that is written later. So a module is written twice, the second time with the first
+    as its ``draft``, which has found all names of fields and of imported modules.
+
+    Attributes:
+        blocks: its classes and functions, each behind those that it needs when it is defined.
+    """
+
+    def __init__(self, shared: Collection[str], *, errors: Collection[type], draft: TypeSource | None = None) -> None:
+        """Import the classes of the modules and packages ``shared``. ``errors`` are those that the service declares."""
+        self.blocks: Final[list[str]] = []
+        self._shared = tuple(f"{name}." for name in shared)
+        self._errors = errors
+        self._imports: dict[str, str] = {}
+        self._field_names: set[str] = set(draft._field_names) if draft else set()  # noqa: SLF001 - of this class
+        modules = [name.partition(".")[0] for name in (draft._imports if draft else ())]  # noqa: SLF001 - the same
+        self._taken = {*vars(builtins), "builtins", *modules, *(kind.__name__ for kind in errors)}
+        self._names: list[tuple[object, str]] = []  # no dict: an argument of a generic class may have no hash
+        self._unfinished: set[str] = set()
+        self._forward_references = 0
+        self._compiler: Compiler = draft._compiler if draft else Compiler()  # noqa: SLF001 - the same
+
+    @property
+    def imports(self) -> str:
+        """The import statements, in the order of isort. Whole modules are imported, so that few names are taken."""
+        groups: tuple[list[str], list[str]] = [], []
+        for module, alias in sorted(self._imports.items()):
+            line = f"import {module}" if alias == module else f"import {module} as {alias}"
+            groups[module.partition(".")[0] not in sys.stdlib_module_names].append(line)
+        return "\n\n".join("\n".join(group) for group in groups if group)
+
+    def name(self, module: str, name: str) -> str:
+        """Return the source of a name in another module."""
+        if module == "builtins" and name not in self._field_names:
+            return name
+        if module not in self._imports:
+            is_hidden = module.partition(".")[0] in self._field_names
+            self._imports[module] = self.new_name(f"{module}_") if is_hidden else module
+        return f"{self._imports[module]}.{name}"
+
+    def new_name(self, wanted: str, *, is_type: bool = True) -> str:
+        """Return a name like ``wanted`` that hides no other. If it ``is_type``, no field hides it either."""
+        letters = (one if f"_{one}".isidentifier() else "_" for one in unicodedata.normalize("NFKC", wanted))
+        name = "".join(letters).lstrip("_")
+        name = name if is_bare(f"{name}_") and name else f"_{name}" if is_bare(f"_{name}") else "unnamed"
+        while name in self._taken or keyword.iskeyword(name) or (is_type and name in self._field_names):
+            name += "_"
+        self._taken.add(name)
+        return name
+
+    # ------------------------------------------------------------------------------------------- annotations and values
+
+    def of(self, annotation: object) -> str:
+        """Return the source of an annotation.
+
+        Raises:
+            ConfigError: a part of it can be neither copied nor imported.
+        """
+        before = self._forward_references
+        try:
+            found = self._annotated(annotation)
+        except RecursionError:
+            raise ConfigError(f"contract: {annotation}", "an alias that contains itself", "a class, or Any") from None
+        return found if self._forward_references == before else quoted(found)
+
+    def _annotated(self, annotation: object) -> str:
+        hint, metadata = split(annotation)
+        plain = self._plain(hint)
+        marks = [self._bound(one) for one in constraints_in(metadata) if one.name not in ("func", "tz")]
+        for one in (one() if one is Stored or one is KeepUnknown else one for one in metadata):
+            if isinstance(one, KeepUnknown):
+                marks.append(self.name("swimring", "KeepUnknown"))
+            elif isinstance(one, Stored):
+                marks.append(f"{self.name('swimring.codec', 'Stored')}(canonical={bool(one.canonical)})")
+            elif is_field_info(one) and (text := getattr(one, "description", None)):
+                marks.append(f"{self.name('pydantic', 'Field')}(description={quoted(text)})")
+        if (excepted := read_input_mark(annotation)) is not None:
+            marks.append(quoted(input_mark(excepted)))
+        if is_excluded(annotation):
+            marks.append(f"{self.name('pydantic', 'Field')}(exclude=True)")
+        if has_serializer(annotation, is_copied=self.is_copied(get_origin(hint) or hint)):
+            marks.append(quoted(SERIALIZED))
+        return f"{self.name('typing', 'Annotated')}[{', '.join([plain, *dict.fromkeys(marks)])}]" if marks else plain
+
+    def _bound(self, constraint: Constraint) -> str:
+        bound = self._needed(constraint.bound, "a bound")
+        if constraint.name in _BOUNDS:
+            return f"{self.name('annotated_types', _BOUNDS[constraint.name])}({bound})"
+        if constraint.name == "uuid_version":
+            return f"{self.name('pydantic.types', 'UuidVersion')}({bound})"
+        return f"{self.name('pydantic', 'Field')}({constraint.name}={bound})"
+
+    def _plain(self, hint: Any) -> str:
+        origin, arguments = get_origin(hint), get_args(hint)
+        if hint is None or hint is type(None) or hint is ...:
+            return "..." if hint is ... else "None"
+        if hint is Any or hint is Never or hint is NoReturn:
+            return self.name("typing", "Any" if hint is Any else "Never")
+        if origin in (Union, types.UnionType):
+            return " | ".join(map(self._annotated, arguments))
+        if origin is Literal:
+            return f"{self.name('typing', 'Literal')}[{', '.join(self._needed(one, 'a Literal') for one in arguments)}]"
+        kind = origin or hint
+        imported = self._imported(kind)
+        if imported is None:
+            before = self._forward_references  # those in the fields of a copy are quoted there
+            name = next((name for known, name in self._names if known == hint), None) or self._copy(hint)
+            self._forward_references = before + (name in self._unfinished)
+            return name
+        if not arguments and hint is not kind and repr(hint).endswith("[()]"):
+            return f"{imported}[()]"
+        arguments = arguments or self._implied_arguments(kind)
+        return f"{imported}[{', '.join(map(self._annotated, arguments))}]" if arguments else imported
+
+    @staticmethod
+    def _implied_arguments(kind: type) -> tuple[object, ...]:
+        """Return what a container without arguments means, which ``mypy --strict`` wants to see."""
+        if kind.__module__ not in ("builtins", "collections", "collections.abc") or issubclass(kind, BaseException):
+            return ()
+        if hasattr(kind, "keys"):
+            return (str | bytes,) if hasattr(kind, "most_common") else (str | bytes, Any)
+        return (Any, ...) if kind is tuple else (Any,) * hasattr(kind, "__class_getitem__")
+
+    def is_copied(self, kind: object) -> bool:
+        """Return whether callers get a copy of a class, without its code."""
+        return self._module_of(kind) is None
+
+    def _imported(self, named: Any) -> str | None:
+        """Return the source of a class or function of a library or a shared module; None if it has to be copied."""
+        module = self._module_of(named)
+        return None if module is None else self.name(module, named.__name__)
+
+    def _module_of(self, named: object) -> str | None:
+        module, name = getattr(named, "__module__", None) or "", getattr(named, "__name__", "")
+        is_shared = f"{module}.".startswith(self._shared)
+        if not is_shared and (registered_schema(named) is not None or not is_of_library(module)):
+            return None
+        parts = module.split(".")
+        for path in (".".join(parts[:end]) for end in range(1, len(parts) + 1)):
+            found = sys.modules.get(path)
+            is_open = f"{path}.".startswith(self._shared) if is_shared else name in getattr(found, "__all__", [name])
+            is_private = parts[0] == "swimring" and not hasattr(found, "__all__")
+            if is_open and not is_private and is_bare(name) and getattr(found, name, None) is named:
+                return path
+        return None
+
+    def value(self, value: Any) -> str | None:
+        """Return the source of a value; None if it cannot be written."""
+        if isinstance(value, enum.Enum):
+            kind, name = self._plain(type(value)), value._name_
+            if name not in type(value).__members__:  # several flags
+                flags = list(value) if isinstance(value, enum.Flag) else []
+                is_sum = flags and sum(one.value for one in flags) == value.value
+                return " | ".join(str(self.value(one)) for one in flags) if is_sum else f"{kind}({int(value.value)})"
+            return f"{kind}.{name}" if is_bare(name) else f"{kind}[{quoted(name)}]"
+        if type(value) is Decimal:
+            return f"{self.name('decimal', 'Decimal')}({quoted(str(value))})"
+        if type(value) in (date, time, datetime, timedelta):
+            if isinstance(zone := getattr(value, "tzinfo", None), timezone):
+                value = value.replace(tzinfo=timezone(value.utcoffset()))  # without its name, which is text
+            text = repr(value).replace("timezone.utc", "UTC").replace("datetime.", self.name("datetime", ""))
+            return text if isinstance(zone, timezone | None) else None
+        if type(value) in (list, tuple, set, frozenset, dict):
+            with suppress(RecursionError):
+                return self._collection(value)
+            return None
+        with suppress(ValueError, SyntaxError, TypeError):
+            if type(back := ast.literal_eval(repr(value))) is type(value) and back == value:
+                return quoted(back) if isinstance(back, str | bytes) else repr(back)
+        return None
+
+    def _collection(self, value: Collection[object]) -> str | None:
+        """Return the source of a built-in collection, the same in each process; None if an item cannot be written."""
+        parts = [self.value(one) for one in (chain(*value.items()) if isinstance(value, dict) else value)]
+        items = [one for one in parts if one is not None]
+        if len(items) < len(parts):
+            return None
+        match value:
+            case list():
+                return f"[{', '.join(items)}]"
+            case tuple():
+                return f"({', '.join(items)}{',' * (len(items) == 1)})"
+            case dict():
+                return f"{{{', '.join(f'{key}: {one}' for key, one in zip(items[::2], items[1::2], strict=True))}}}"
+            case _:
+                members = f"{{{', '.join(sorted(items))}}}" if items else ""
+                if members and type(value) is set:
+                    return members
+                return f"{self.name('builtins', type(value).__name__)}({members})"
+
+    def _needed(self, value: object, use: str) -> str:
+        if (found := self.value(value)) is None:
+            raise ConfigError(f"contract: {use}", f"a {type(value).__name__}, which cannot be written", _ADVICE)
+        return found
+
+    def declared(self, field: Field, *, in_dataclass: bool = False) -> str:
+        """Return a field or a parameter. One whose default is computed becomes required."""
+        if not is_bare(field.name):
+            raise ConfigError("contract: a field", field.name, f"a name that Python can spell; or {_ADVICE}")
+        line = f"{field.name}: {self.of(field.hint)}"
+        if field.hidden:
+            return f"{line} = {self.name('dataclasses', 'field')}(init=False)"
+        default = _default_of(field)
+        text = None if default is NO_DEFAULT else self.value(default)
+        if text is None:
+            return line
+        if in_dataclass and type(default) in (list, dict, set):
+            factory = f"lambda: {text}" if default else self.name("builtins", type(default).__name__)
+            text = f"{self.name('dataclasses', 'field')}(default_factory={factory})"
+        if not _fits(default, field.hint, self._compiler):  # as in `name: str = None`
+            text = f"{self.name('typing', 'cast')}({quoted(self.name('typing', 'Any'))}, {text})"
+        return f"{line} = {text}"
+
+    def parameters(self, function: Callable[..., Any], hints: dict[str, Any]) -> list[str]:
+        """Return the parameters of a handler or a constructor, without the first one."""
+        found: list[str] = []
+        follows_default = False
+        for one in list(signature_of(function).parameters.values())[1:]:
+            field = Field(one.name, hints.get(one.name, Any), required=False, default=one.default)
+            if one.kind is one.VAR_KEYWORD:
+                found.append(f"**{self.declared(field)}")
+                continue
+            if is_field_info(one.default):
+                field = field._replace(default=one.default.default, factory=one.default.default_factory)
+            has_default = self._has_default(field)
+            if (one.kind is one.KEYWORD_ONLY or (follows_default and not has_default)) and "*" not in found:
+                found.append("*")
+            follows_default |= has_default
+            found.append(self.declared(field))
+        return found
+
+    def _has_default(self, field: Field) -> bool:
+        return (default := _default_of(field)) is not NO_DEFAULT and self.value(default) is not None
+
+    # ---------------------------------------------------------------------------------------------------------- classes
+
+    def _copy(self, hint: Any) -> str:
+        kind = get_origin(hint) or hint
+        where = f"contract: {getattr(kind, '__module__', '')}.{getattr(kind, '__qualname__', kind)}"
+        if not isinstance(kind, type) or registered_schema(hint) is not None:
+            raise ConfigError(where, "a registered type, which only its own code can read", _ADVICE)
+        name = self._class_name(hint, where)
+        self._names.append((hint, name))
+        self._unfinished.add(name)
+        found = struct_type(hint, where)
+        if issubclass(kind, enum.Enum):
+            source = self._enum(kind, name)
+        elif issubclass(kind, BaseException):
+            source = self._error(kind, name, found)
+            if _composes_text(kind):
+                source = self._with_remote_text(source)
+        elif found is not None:
+            source = self._struct(found, name)
+        else:
+            raise ConfigError(where, "a type that only its own code can read", _ADVICE)
+        inherited = max(map(version_of, kind.__bases__)) - 1 if issubclass(kind, BaseException) else 0
+        for step in upgrades_of(kind)[inherited:]:
+            up, down = self._function(step.up, where), f", down={self._function(step.down, where)}" if step.down else ""
+            source = f"@{self.name('swimring', 'upgrade')}({step.version}, {up}{down})\n{source}"
+        self._unfinished.remove(name)
+        self.blocks.append(source)
+        return name
+
+    def _class_name(self, hint: Any, where: str) -> str:
+        kind = get_origin(hint) or hint
+        if kind not in self._errors:
+            words = " ".join(getattr(one, "__name__", "") for one in (kind, *get_args(hint)))
+            first, *rest = words.replace("[", " ").replace("]", " ").replace(",", " ").split() or [""]
+            return self.new_name(first + "".join(word[0].upper() + word[1:] for word in rest))
+        name: str = kind.__qualname__.rpartition("<locals>.")[2]  # it is sent, so it cannot change
+        if not is_bare(name) or name in {*vars(builtins), "api", *(one.partition(".")[0] for one in self._imports)}:
+            raise ConfigError(where, "an error whose name is nested or taken", _ADVICE)
+        return name
+
+    def _enum(self, kind: type[enum.Enum], name: str) -> str:
+        base = self.name("enum", next(text for base, text in _ENUM_BASES.items() if issubclass(kind, base)))
+        use = f"a value of {kind.__name__}"
+        members = {label: self._needed(member.value, use) for label, member in kind.__members__.items()}
+        if not all(is_bare(label) and not label.startswith("_") for label in members):
+            entries = [f"{quoted(label)}: {value}" for label, value in members.items()]
+            return f"{name} = {base}({quoted(name)}, {{{', '.join(entries)}}})"
+        self._field_names.update(members)
+        return block(f"class {name}({base}):", [f"{label} = {value}" for label, value in members.items()], _about(kind))
+
+    def _struct(self, found: StructType, name: str, bases: str = "") -> str:
+        kind, about = found.kind, _about(found.kind)
+        fields = [one for one in marked_fields(found) if not one.hidden or _is_public(one)]
+        self._field_names.update(one.name for one in fields)
+        if found.is_root:
+            return block(f"class {name}({self.name('pydantic', 'RootModel')}[{self.of(fields[0].hint)}]):", [], about)
+        if not found.as_map:
+            defaults = getattr(kind, "_field_defaults", {})
+            fields = [one._replace(default=defaults.get(one.name, NO_DEFAULT)) for one in fields]
+            last = max((index for index, one in enumerate(fields) if not self._has_default(one)), default=0)
+            fields[:last] = [one._replace(default=NO_DEFAULT) for one in fields[:last]]  # positions cannot be skipped
+            return block(f"class {name}({self.name('typing', 'NamedTuple')}):", [*map(self.declared, fields)], about)
+        if not isinstance(found, ClassType):
+            return self._typed_dict(found, name)
+        if found.parses and not found.is_dataclass:
+            config = {option: self.value(kind.model_config.get(option)) for option in _MODEL_OPTIONS}
+            options = "".join(f", {option}={text}" for option, text in config.items() if text not in (None, "None"))
+            head = f"class {name}({self.name('pydantic', 'BaseModel')}{options}):"
+            return block(head, [*map(self.declared, fields)], about)
+        head = f"@{self._dataclass(found, is_error=bool(bases))}\nclass {name}{bases}:"
+        return block(head, [self.declared(one, in_dataclass=True) for one in fields], about)
+
+    def _dataclass(self, found: ClassType, *, is_error: bool) -> str:
+        """Return the decorator of a dataclass. Its fields can be given by position if those of the original can."""
+        is_frozen = found.kind.__hash__ not in (None, object.__hash__)
+        options = ["eq=False"] if is_error else ["frozen=True"] * is_frozen
+        defaults = [self._has_default(one) for one in found.fields if not one.hidden]
+        parameters = signature_of(found.kind).parameters.values()
+        if defaults != sorted(defaults) or any(one.kind is one.KEYWORD_ONLY for one in parameters):
+            options.append("kw_only=True")
+        decorator = self.name("pydantic.dataclasses" if found.parses else "dataclasses", "dataclass")
+        return f"{decorator}({', '.join(options)})" if options else decorator
+
+    def _typed_dict(self, found: StructType, name: str) -> str:
+        # pydantic accepts only that of typing_extensions before Python 3.12.
+        base = self.name("typing_extensions" if type(found.kind).__module__ != "typing" else "typing", "TypedDict")
+        hints = {one.name: self.of(one.hint) for one in marked_fields(found)}
+        hints |= {
+            one.name: f"{self.name('typing', 'NotRequired')}[{hints[one.name]}]"
+            for one in found.fields
+            if not one.required
+        }
+        if all(map(is_bare, hints)):
+            return block(f"class {name}({base}):", [f"{key}: {one}" for key, one in hints.items()], _about(found.kind))
+        return (
+            f"{name} = {base}({quoted(name)}, {{{', '.join(f'{quoted(key)}: {one}' for key, one in hints.items())}}})"
+        )
+
+    def _error(self, kind: type[BaseException], name: str, found: StructType | None) -> str:
+        bases = f"({', '.join(self._plain(one) for one in kind.__bases__ if issubclass(one, BaseException))})"
+        if found is not None:
+            return self._struct(found, name, bases)
+        if kind not in self._errors or not inspect.isfunction(kind.__init__):
+            return block(f"class {name}{bases}:", [], _about(kind))
+        me, *names = signature_of(kind.__init__).parameters
+        me = "self" if "self" not in names else self.new_name(me)
+        parameters = [me, *self.parameters(kind.__init__, resolve_hints(kind.__init__, name))]
+        lines = [f"{me}.args = ({', '.join(names)}{',' * (len(names) == 1)})", *(f"{me}.{x} = {x}" for x in names)]
+        constructor = block(listed("def __init__(", parameters, ") -> None:"), lines)
+        return block(f"class {name}{bases}:", [constructor], _about(kind))
+
+    def _with_remote_text(self, error: str) -> str:
+        """Return the source of an error with a ``__str__`` that returns the text which the service has sent."""
+        lines = [
+            f"if isinstance(self.__cause__, {self.name('swimring', 'HandlerFailed')}):",
+            "    return self.__cause__.message",
+            "return super().__str__()",
+        ]
+        method = textwrap.indent(block(f"def __str__(self) -> {self.name('builtins', 'str')}:", lines), "    ")
+        return error.removesuffix("    pass") + method if error.endswith("\n    pass") else f"{error}\n\n{method}"
+
+    def _function(self, function: Callable[..., Any], where: str) -> str:
+        """Return the name of an upgrade, which is copied if it needs nothing but Python itself."""
+        known = self._imported(function) or next((name for one, name in self._names if one is function), None)
+        if known is not None:
+            return known
+        tree = _self_contained(function)
+        if tree is None:
+            found = f"the upgrade {getattr(function, '__name__', function)!r:.60}, which needs more than its own source"
+            raise ConfigError(where, found, f"a plain `def` with one parameter that uses no globals; or {_ADVICE}")
+        tree.name = self.new_name(tree.name)
+        self._names.append((function, tree.name))
+        anything = ast.Name(self.name("typing", "Any"))
+        for node in ast.walk(tree):  # annotations may name what the program has imported
+            if isinstance(node, (ast.arg, ast.AnnAssign)) and (node.annotation or node in tree.args.args):
+                node.annotation = anything
+            elif isinstance(node, ast.FunctionDef):
+                node.returns = anything
+        self.blocks.append(ast.unparse(tree))
+        return tree.name
+
+
+def is_of_library(module: str) -> bool:
+    """Return whether callers have ``module``, too. One of the program may have the name of a standard module."""
+    package = module.partition(".")[0]
+    file = getattr(sys.modules.get(package), "__file__", None) or os.__file__
+    return package in _LIBRARIES or (
+        package in sys.stdlib_module_names and file.startswith(os.__file__[: -len("os.py")])
+    )
+
+
+def _composes_text(kind: type[BaseException]) -> bool:
+    """Return whether code of an error makes its text.
+
+    Otherwise the text only lists its arguments. A copy does that itself, without those that a newer service has added.
+    """
+    methods = (getattr(kind, name, None) for name in ("__init__", "__post_init__", "__attrs_post_init__"))
+    written = [one.__code__ for one in methods if inspect.isfunction(one) and "<attrs" not in one.__code__.co_filename]
+    return inspect.isfunction(kind.__str__) or any({"__init__", "args"}.intersection(one.co_names) for one in written)
+
+
+def _about(kind: type) -> str | None:
+    """Return the docstring of a class itself. Dataclasses and NamedTuples make up one that begins with their name."""
+    text = vars(kind).get("__doc__")
+    return text if isinstance(text, str) and not text.startswith((f"{kind.__name__}(", "An enumeration.")) else None
+
+
+def _is_public(hidden: Field) -> bool:
+    """Return whether callers can read a field that the constructor does not take."""
+    with suppress(ConfigError):
+        return not hidden.name.startswith("_") and compile_validator(hidden.hint, form=HIDDEN_FIELD) is not None
+    return False
+
+
+def _default_of(field: Field) -> object:
+    """Return the default of a field. Other factories than these may return something new each time, such as an id."""
+    return field.factory() if field.factory in (list, dict, set, tuple) else field.default
+
+
+def _fits(default: object, hint: object, compiler: Compiler) -> bool:
+    try:
+        compiler.compile(unwrap(hint), "a default", Form(in_model=True, keeps_unknown=True, trusted=True)).dump(default)
+    except ShapeError:
+        return False
+    return not (type(default) is tuple and get_origin(unwrap(hint)) is list)  # the codec takes it, type checkers do not
+
+
+def _self_contained(function: Callable[..., Any]) -> ast.FunctionDef | None:
+    """Return the source of a function that runs as it is in any module, and runs nothing when it is defined."""
+    if not inspect.isfunction(function) or function.__closure__ or function.__name__ == "<lambda>":
+        return None
+    for step in _instructions(function.__code__):
+        if step.opname == "IMPORT_NAME" and step.argval.partition(".")[0] not in sys.stdlib_module_names:
+            return None
+        is_global = step.opname.endswith("_GLOBAL") or step.opname == "LOAD_NAME"
+        if is_global and (step.argval in function.__globals__ or step.argval not in vars(builtins)):
+            return None
+    try:
+        source = inspect.getsource(function.__code__)
+    except OSError:
+        return None
+    # Indented source is parsed inside a block, because `textwrap.dedent` would change strings of several lines.
+    (tree,) = ast.parse(f"if 1:\n{source}" if source[0].isspace() else source).body
+    tree = tree.body[0] if isinstance(tree, ast.If) else tree
+    has_defaults = function.__defaults__ or function.__kwdefaults__
+    return tree if isinstance(tree, ast.FunctionDef) and not (tree.decorator_list or has_defaults) else None
+
+
+def _instructions(code: types.CodeType) -> Iterator[dis.Instruction]:
+    yield from dis.get_instructions(code)
+    for inner in code.co_consts:
+        if isinstance(inner, types.CodeType):
+            yield from _instructions(inner)

@@ -1,0 +1,362 @@
+"""Validators of containers: list, tuple, set, dict, their abstract base classes, and those of `collections`.
+
+An array is loaded as the type that the annotation names, a Sequence as a list. A set is an array on the wire. That of a
+frozenset is sorted, so that equal ones are equal bytes: a `Sets` of the recipes compares its members by them. The error
+of an item has its index or key in its path.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, OrderedDict, abc, defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, Final, get_args, get_origin
+from uuid import UUID
+
+from swimring.codec.cbor import MAX_DECIMAL_DIGITS
+from swimring.codec.native_choice import encode
+from swimring.errors import ConfigError
+
+from .hints import unwrap
+from .scalars import UNCHANGED_BY, as_is
+from .shortcuts import Shortcut, with_shortcuts
+from .validator import ARRAY, MAP, Compile, Convert, ShapeError, Validator, mismatch
+
+MAX_SET_MEMBERS: Final = 4096
+"""Limit for sets and maps whose members or keys are no text, because an attacker can make numbers collide.
+
+4096 colliding numbers cost about 0.1 s."""
+
+LISTS: Final = (list, abc.Sequence, abc.MutableSequence, abc.Collection, abc.Iterable)
+SETS: Final[Mapping[object, type[set[Any] | frozenset[Any]]]] = {
+    set: set,
+    abc.MutableSet: set,
+    frozenset: frozenset,
+    abc.Set: frozenset,
+}
+MAPS: Final = (dict, abc.Mapping, abc.MutableMapping, defaultdict, OrderedDict, Counter)
+_TEXT: Final[frozenset[type[object]]] = frozenset({str})
+_TEXT_TO_ANYTHING: Final = ((str, object), (str, Any))
+_HASHED_WITH_A_SECRET: Final[frozenset[type[object]]] = frozenset({str, bytes})
+_ORDERED: Final[frozenset[type[object]]] = frozenset({str, bytes, int})
+
+
+def container(hint: object, where: str, compile_part: Compile, *, sorts_sets: bool = False) -> Validator | None:
+    """Return the validator of a container; None for other annotations. ``sorts_sets`` treats a set as a frozenset.
+
+    Raises:
+        ConfigError: the type of the items is not supported, or the keys of a map cannot be text or bytes.
+    """
+    parts: list[Validator] = []
+
+    def compile_noted(part: object, where: str) -> Validator:
+        parts.append(compile_part(part, where))
+        return parts[-1]
+
+    made = _container(hint, where, compile_noted, sorts_sets=sorts_sets)
+    return made and replace(made, has_datetimes=any(part.has_datetimes for part in parts))
+
+
+def _container(hint: object, where: str, compile_part: Compile, *, sorts_sets: bool) -> Validator | None:
+    origin = get_origin(hint) or hint
+    arguments = get_args(hint)
+    if origin is deque:
+        (item,) = arguments or (Any,)
+        return _deque(compile_part(item, where))
+    if origin in LISTS:
+        (item,) = arguments or (Any,)
+        return _list(compile_part(item, where))
+    if origin is tuple:
+        return _tuple(hint, arguments, where, compile_part)
+    if origin in SETS:
+        (item,) = arguments or (Any,)
+        return _set(frozenset if sorts_sets else SETS[origin], compile_part(item, where))
+    if origin in MAPS:
+        key, item = map_arguments(hint)
+        return _map(compile_part(key, where), compile_part(item, where), hint, where)
+    return None
+
+
+def map_arguments(hint: object) -> tuple[Any, Any]:
+    """Return the annotations of the keys and of the values of a map."""
+    key, item, *_ = *(get_args(hint) or (str | bytes,)), int if (get_origin(hint) or hint) is Counter else Any
+    return key, item
+
+
+def can_collide(member: Validator) -> bool:
+    """Return whether a sender can make the hashes of such values collide, so that `MAX_SET_MEMBERS` applies."""
+    return member.weak_hash or not member.kinds <= _HASHED_WITH_A_SECRET
+
+
+def _convert_items(value: Iterable[object], convert: Convert) -> list[Any]:
+    done: list[Any] = []
+    try:
+        for item in value:
+            done.append(convert(item))  # noqa: PERF401 (its length is the index of the item that fails)
+    except ShapeError as error:
+        error.add_path(len(done))
+        raise
+    return done
+
+
+def _array(convert: Convert, allowed: str, build: Callable[[list[Any]], Any] | None = None) -> Convert:
+    unchanged = UNCHANGED_BY.get(convert)
+
+    def check(value: object) -> object:
+        if type(value) is not list and not isinstance(value, (list, tuple)):
+            raise mismatch(value, allowed)
+        # A look at the types takes a fifth of the time of a call for each item.
+        is_done = convert is as_is or (unchanged is not None and unchanged.issuperset(map(type, value)))
+        done = list(value) if is_done else _convert_items(value, convert)
+        return done if build is None else build(done)
+
+    if unchanged is not None and build is None:
+        test = "type({item}) is list and {0}(map(type, {item}))"
+        with_shortcuts(check, Shortcut(test, "[*{item}]", (unchanged.issuperset,)))
+    return check
+
+
+def _list(item: Validator) -> Validator:
+    allowed = f"list[{item.allowed}]"
+    return Validator(allowed=allowed, load=_array(item.load, allowed), dump=_array(item.dump, allowed), kinds=ARRAY)
+
+
+def _tuple(hint: object, arguments: tuple[Any, ...], where: str, compile_part: Compile) -> Validator:
+    if hint is tuple or (len(arguments) == 2 and arguments[1] is Ellipsis):
+        item = compile_part(arguments[0] if arguments else Any, where)
+        allowed = f"tuple[{item.allowed}, ...]"
+        load = _array(item.load, allowed, tuple)
+        return Validator(allowed=allowed, load=load, dump=_array(item.dump, allowed), kinds=ARRAY)
+    parts = [compile_part(argument, where) for argument in arguments]
+    allowed = f"tuple[{', '.join(part.allowed for part in parts) or '()'}]"
+    load = positions([part.load for part in parts], allowed, tuple)
+    return Validator(allowed=allowed, load=load, dump=positions([part.dump for part in parts], allowed), kinds=ARRAY)
+
+
+def positions(
+    parts: list[Convert],
+    allowed: str,
+    build: Callable[[list[Any]], Any] | None = None,
+    *,
+    required: int | None = None,
+    ignore_more: bool = False,
+) -> Convert:
+    """Return the conversion of an array with one type for each position.
+
+    The first ``required`` positions are mandatory, by default all. Further items are an error unless ``ignore_more``.
+    """
+    least = len(parts) if required is None else required
+    most = math.inf if ignore_more else len(parts)
+
+    def check(value: object) -> object:
+        if not isinstance(value, (list, tuple)) or not least <= len(value) <= most:
+            raise mismatch(value, allowed)
+        done: list[Any] = []
+        try:
+            for convert, item in zip(parts, value, strict=False):
+                done.append(convert(item))
+        except ShapeError as error:
+            error.add_path(len(done))
+            raise
+        return done if build is None else build(done)
+
+    return check
+
+
+def _deque(item: Validator) -> Validator:
+    """Return the validator of a deque: an array, or with a ``maxlen`` a map of that and the array."""
+    allowed = f"deque[{item.allowed}]"
+    load_items = _array(item.load, allowed)
+
+    def load(value: object) -> object:
+        match value:
+            case {"maxlen": None, "items": items}:
+                return deque(load_items(items))
+            case {"maxlen": int(most), "items": list(items)} if len(items) <= most < 2**31:
+                return deque(load_items(items), most)
+            case _:
+                return deque(load_items(value))
+
+    def dump(value: object) -> object:
+        if not isinstance(value, (deque, list, tuple)):
+            raise mismatch(value, allowed)
+        items, most = _convert_items(value, item.dump), getattr(value, "maxlen", None)
+        return items if most is None else {"maxlen": most, "items": items}
+
+    return Validator(allowed=allowed, load=load, dump=dump, kinds=ARRAY | MAP)
+
+
+def _set(build: type[set[Any] | frozenset[Any]], item: Validator) -> Validator:
+    allowed = f"{build.__name__}[{item.allowed}]"
+    most = MAX_SET_MEMBERS if can_collide(item) else None
+    order = (
+        None if len(item.kinds) == 1 and item.kinds <= _ORDERED else encode
+    )  # its own order takes a tenth of the time
+
+    def load(value: object) -> object:
+        if not isinstance(value, (list, tuple, set, frozenset)):
+            raise mismatch(value, allowed)
+        if most is not None and len(value) > most:
+            raise mismatch(value, f"{allowed} with at most {most} members")
+        done = _convert_items(value, item.load)
+        try:
+            return build(done)
+        except TypeError:
+            raise mismatch(value, f"{allowed} with hashable members") from None
+
+    def dump(value: object) -> object:
+        if not isinstance(value, (set, frozenset)):
+            raise mismatch(value, allowed)
+        if most is not None and len(value) > most:
+            raise mismatch(value, f"{allowed} with at most {most} members")
+        done = _convert_items(value, item.dump)
+        return sorted(done, key=order) if build is frozenset else done
+
+    return Validator(allowed=allowed, load=load, dump=dump, kinds=ARRAY | {set, frozenset})
+
+
+def _map(key: Validator, item: Validator, hint: object, where: str) -> Validator:
+    allowed = f"dict[{key.allowed}, {item.allowed}]"
+    load_key, dump_key = _as_text(key, hint, where)
+    load = _entries(load_key, item.load, allowed)
+    dump = _entries(dump_key, item.dump, allowed)
+    if get_args(hint) in _TEXT_TO_ANYTHING and item.load is as_is:
+        load, dump = _copied(load), _copied(dump)
+    if can_collide(key):
+        load, dump = _bounded(load, allowed), _bounded(dump, allowed)
+    build = _map_builder(hint)
+    return Validator(allowed=allowed, load=(lambda value: build(load(value))) if build else load, dump=dump, kinds=MAP)
+
+
+def _as_text(key: Validator, hint: object, where: str) -> tuple[Convert, Convert]:
+    """Return `load` and `dump` for the keys of a map, which are text or bytes on the wire."""
+    if key.kinds <= _HASHED_WITH_A_SECRET:
+        return key.load, key.dump
+    if len(key.kinds) > 1 or not key.kinds <= {int, UUID}:
+        allowed = "the keys of a map are str, bytes, choices among these, or one of int, UUID, date and an enumeration"
+        raise ConfigError(where, hint, allowed)
+    (kind,) = key.kinds
+    parse: Convert = kind
+
+    def load(text: object) -> object:
+        # A key has one spelling, or "1" and "01" would replace each other.
+        try:
+            if type(text) is str and len(text) <= MAX_DECIMAL_DIGITS and str(found := parse(text)) == text.lower():
+                return key.load(found)
+        except ShapeError:
+            raise
+        except ValueError:
+            pass
+        raise mismatch(text, f"{key.allowed} as text")
+
+    def dump(value: object) -> object:
+        wire = key.dump(value)
+        if isinstance(wire, int) and abs(wire) >= _LONGEST_KEY:
+            raise mismatch(value, f"a key of less than {MAX_DECIMAL_DIGITS} digits")
+        return str(wire)
+
+    return load, dump
+
+
+_LONGEST_KEY: Final[int] = 10 ** (MAX_DECIMAL_DIGITS - 1)
+
+
+def _bounded(convert: Convert, allowed: str) -> Convert:
+    def check(value: object) -> object:
+        if isinstance(value, Mapping) and len(value) > MAX_SET_MEMBERS:
+            raise mismatch(value, f"{allowed} with at most {MAX_SET_MEMBERS} keys; a larger one needs keys of str")
+        return convert(value)
+
+    return check
+
+
+def _map_builder(hint: object) -> Convert | None:
+    """Return the function that turns a dict into the map that ``hint`` names; None if a dict is one."""
+    origin: Any = get_origin(hint) or hint
+    if origin is defaultdict:
+        return partial(defaultdict, _empty_value(map_arguments(hint)[1]))
+    return origin if origin in (OrderedDict, Counter) else None
+
+
+def _empty_value(hint: object) -> Callable[[], object] | None:
+    """Return the factory of a defaultdict whose values are of type ``hint``: that type, called without arguments."""
+    hint = unwrap(hint)
+    origin = get_origin(hint) or hint
+    if origin is defaultdict:
+        return partial(defaultdict, _empty_value(map_arguments(hint)[1]))
+    is_class = isinstance(origin, type) and origin.__module__ not in ("typing", "types", "collections.abc")
+    return origin if is_class else None  # type: ignore[return-value]  # a class
+
+
+def like_default(field: Validator, hint: object, factory: Callable[[], object] | None) -> Validator:
+    """Return the validator of a field whose default shows what its annotation cannot.
+
+    That is the ``maxlen`` of a deque, the factory of a defaultdict, and that a ``dict`` is a Counter or an OrderedDict.
+    """
+    hint = unwrap(hint)
+    origins = {get_origin(part) or part for part in (hint, *get_args(hint)[:1]) if isinstance(part, abc.Hashable)}
+    if factory is None or factory is dict or origins.isdisjoint((*MAPS, deque)):
+        return field
+
+    @cache  # not before the first value: a factory may need what the program sets up later
+    def default() -> Any:
+        try:
+            return factory()
+        except Exception:  # noqa: BLE001 - such as one that takes the other fields; it shows nothing then
+            return None
+
+    def load(value: object) -> object:
+        made = field.load(value)
+        if isinstance(made, deque):
+            return made if type(value) is dict else deque(made, getattr(default(), "maxlen", None))
+        return _like(default(), made)
+
+    def dump(value: object) -> object:
+        wire = field.dump(value)
+        if not isinstance(value, deque):
+            return wire
+        items = wire["items"] if type(wire) is dict else wire
+        return items if value.maxlen == getattr(default(), "maxlen", None) else {"maxlen": value.maxlen, "items": items}
+
+    return replace(field, load=load, dump=dump if deque in origins else field.dump)
+
+
+def _like(default: object, made: object) -> object:
+    if not isinstance(made, dict):
+        return made
+    if isinstance(default, defaultdict):
+        factory = default.default_factory
+        inner = factory() if factory and any(isinstance(item, dict) for item in made.values()) else None
+        if isinstance(inner, dict):
+            made = {key: _like(inner, item) for key, item in made.items()}
+        return defaultdict(factory, made)
+    kind: Any = type(default)
+    return kind(made) if kind in (Counter, OrderedDict) and type(made) is dict else made
+
+
+def _copied(check: Convert) -> Convert:
+    """Return ``check`` for a map of text to any values, with a shortcut for plain dicts."""
+
+    def take(value: object) -> object:
+        return dict(value) if type(value) is dict and _TEXT.issuperset(map(type, value)) else check(value)
+
+    return take
+
+
+def _entries(convert_key: Convert, convert_item: Convert, allowed: str) -> Convert:
+    def check(value: object) -> object:
+        if type(value) is not dict and not isinstance(value, Mapping):
+            raise mismatch(value, allowed)
+        done: dict[Any, Any] = {}
+        key: object = None
+        try:
+            for key, item in value.items():
+                done[convert_key(key)] = convert_item(item)
+        except ShapeError as error:
+            error.add_path(key if isinstance(key, str) else repr(key))
+            raise
+        return done
+
+    return check

@@ -1,0 +1,79 @@
+"""One call for each of many keys, a bounded number at a time."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final, ParamSpec, TypeVar
+from uuid import UUID
+
+from swimring.errors import ConfigError
+from swimring.service.handlers.endpoint import KeyResult
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from swimring.identity import KeyLike
+    from swimring.service.handlers.endpoint import Caller, Endpoint
+
+K = TypeVar("K", bound="KeyLike")
+P = ParamSpec("P")
+R = TypeVar("R")
+
+AT_ONCE: Final = 64
+"""Calls that run at the same time by default. Those to one node share packets."""
+
+
+class ManyCalls:
+    """Makes calls for many keys. ``node.at_once(8)`` returns one."""
+
+    def __init__(self, caller: Caller, at_once: int = AT_ONCE) -> None:
+        """Let at most ``at_once`` calls of ``caller`` run at a time.
+
+        Raises:
+            ConfigError: ``at_once`` is no number of calls.
+        """
+        if type(at_once) is not int or at_once < 1:
+            raise ConfigError("at_once", at_once, "a whole number of calls, 1 or more")
+        self._caller = caller
+        self._at_once = at_once
+
+    async def call_many(
+        self, endpoint: Endpoint[P, R], keys: Iterable[K], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[K, KeyResult[R]]:
+        """Run ``endpoint`` for each of ``keys``: see `TypedCaller.call_many`."""
+
+        async def call(key: K) -> KeyResult[R]:
+            try:
+                return KeyResult(await self._caller.call(endpoint, key, *args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - it is the outcome of this key
+                return KeyResult(error=error)
+
+        return await self.for_each(keys, call)
+
+    async def for_each(self, keys: Iterable[K], function: Callable[[K], Awaitable[R]], /) -> dict[K, R]:
+        """Return the result of ``function(key)`` for each key, in the order of ``keys``: for calls that differ.
+
+        Raises:
+            ConfigError: ``keys`` is one key.
+            Exception: the first one that ``function`` has raised. The other calls are cancelled.
+        """
+        if isinstance(keys, str | bytes | int | UUID):
+            raise ConfigError("keys", keys, "give a list of keys, even if it is one")
+        results: dict[K, R] = {}
+        failures: list[Exception] = []
+        ordered = list(dict.fromkeys(keys))
+        waiting = iter(ordered)
+
+        async def work() -> None:
+            try:
+                for key in waiting:
+                    results[key] = await function(key)
+            except Exception as error:  # noqa: BLE001 - it is raised again below, without the group of a nursery
+                failures.append(error)
+                nursery.cancel_scope.cancel()
+
+        async with self._caller.event_loop.nursery() as nursery:
+            for _ in range(min(self._at_once, len(ordered))):
+                nursery.start_soon(work)
+        if failures:
+            raise failures[0]
+        return {key: results[key] for key in ordered}

@@ -1,0 +1,96 @@
+"""`find` and `count` on the side of the caller: one range of an index, in as many calls as its page needs."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from swimring._internal.key_lines import to_key
+from swimring.errors import ConfigError, LocalProtocolError, NoSuchHandler
+from swimring.service.builtin_api import find_keys, find_states, send
+from swimring.service.keys.indexes import Found
+from swimring.service.keys.keyed_state import OwnedKeys
+from swimring.service.keys.records import check_limit, load_page
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Mapping
+
+    from swimring.state import Span
+
+
+S = TypeVar("S")
+
+
+async def find(
+    request: Callable[..., Awaitable[Any]],
+    owned: OwnedKeys[S],
+    where: Mapping[str, object],
+    *,
+    order: str,
+    start: object,
+    stop: object,
+    limit: int,
+    after: str | None,
+) -> Found[S]:
+    """Return one page: see `TypedCaller.find`."""
+
+    def load(state: bytes) -> S:
+        if not state:
+            raise LocalProtocolError("its row is damaged, or a later release of swimring has written it")
+        return owned.form.load(state)
+
+    index, span = _plan(owned, where, order=order, start=start, stop=stop, limit=limit)
+    stored, after = await read_range(request, owned.service, index, span, after=after)
+    states = {to_key(key): state for key, state in stored.items()}
+    return Found(load_page(states, load, what=f"in {owned.service}, key", after=after), after)
+
+
+async def count(
+    request: Callable[..., Awaitable[Any]], owned: OwnedKeys[Any], where: Mapping[str, object], **search: Any
+) -> int:
+    """Return the number of keys that `find` would return: see `TypedCaller.count`."""
+    index, span = _plan(owned, where, **search)
+    return len((await read_range(request, owned.service, index, replace(span, needs_values=False), after=None))[0])
+
+
+def _plan(owned: OwnedKeys[Any], where: Mapping[str, object], *, limit: int, **search: Any) -> tuple[str, Span]:
+    if not isinstance(owned, OwnedKeys):
+        raise ConfigError("find", owned, "give the result of own_keys")
+    if owned.indexes is None:
+        raise ConfigError(f"own_keys of {owned.service}: find_by", None, "name the attributes by which keys are found")
+    check_limit(limit)
+    return owned.indexes.plan(where, limit=limit, **search)
+
+
+async def read_range(
+    request: Callable[..., Awaitable[Any]], service: str, index: str, span: Span, *, after: str | None
+) -> tuple[dict[bytes, bytes], str | None]:
+    """Return the encoded states of ``span`` by key, and the ``after`` of the next page; raises as `find`."""
+    last, limit = _read_after(after), span.limit
+    states: dict[bytes, bytes] = {}
+    ask = partial(request, idempotent=True)
+    while True:  # an answer has a bounded size, and leaves out the entries of keys that have expired
+        span = span if last is None else span.behind(last, limit=limit - len(states))
+        command = find_states if span.needs_values else find_keys
+        try:
+            page = await send(
+                ask, command, service, index, first=span.first, end=span.end, limit=span.limit, reverse=span.reverse
+            )
+        except NoSuchHandler:
+            if span.needs_values:
+                raise
+            span = replace(span, needs_values=True)  # an earlier release sends the states, too
+            continue
+        states.update(page.items)
+        last = page.after
+        if last is None or len(states) == limit:
+            return states, None if last is None else base64.urlsafe_b64encode(last).decode().rstrip("=")
+
+
+def _read_after(after: str | None) -> bytes | None:
+    try:
+        return base64.b64decode(after + "=" * (-len(after) % 4), b"-_", validate=True) if after else None
+    except (ValueError, TypeError):
+        raise ConfigError("after", after, "the `after` of the last page") from None

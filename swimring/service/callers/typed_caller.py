@@ -1,0 +1,506 @@
+"""Typed calls on the side of the caller: arguments become a message, and the answer a result."""
+
+# ruff: noqa: SLF001 - its subclasses here call methods of their own base class
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, overload
+
+from swimring._internal.block_context import BlockContext
+from swimring.calls import NO_STREAMS, POSITION, AttemptedCall, give_meaning, outgoing
+from swimring.codec import decode, json_form
+from swimring.errors import HandlerFailed, InvalidRequest, InvalidResult
+from swimring.identity import CALLER_ID_SIZE, FIRST_NAMED, GENERATION, CallId, key_bytes, to_key
+from swimring.mux import ITEMS, VERSIONS
+from swimring.service.handlers.declared_errors import UNDECLARED, raise_as_declared
+from swimring.service.handlers.endpoint import (
+    BaseEndpoint,
+    Endpoint,
+    TalkingEndpoint,
+    WithStreams,
+    YieldingEndpoint,
+    meaning_of,
+    streams_of_call,
+)
+from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, StreamingEndpoint
+
+from .key_pages import list_keys
+from .many_calls import ManyCalls
+from .searches import count, find
+from .typed_calls import wrap_open_call
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+    from contextlib import AbstractAsyncContextManager
+
+    from swimring._internal.durations import Duration
+    from swimring.calls import CallSender, EventLoop, FollowedStream, OutgoingCall, StreamSource
+    from swimring.identity import Key, KeyLike
+    from swimring.service.handlers.endpoint import KeyResult
+    from swimring.service.host_interfaces import Turn
+    from swimring.service.keys.indexes import Found
+    from swimring.service.keys.keyed_state import OwnedKeys
+    from swimring.service.service import Service
+
+    from .typed_calls import ChannelCall, ItemsCall, OpenedCall, TypedCall
+
+_MOST_GENERATIONS = 2**28
+_P = ParamSpec("_P")
+_R = TypeVar("_R")
+_T = TypeVar("_T")
+_In = TypeVar("_In")
+_Out = TypeVar("_Out")
+_E = TypeVar("_E", bound="BaseEndpoint[...]")
+_K = TypeVar("_K", bound="KeyLike")
+
+Unary: TypeAlias = Endpoint[_P, _R] | WithStreams[Endpoint[_P, _R]]
+"""An endpoint with one result, with or without streams."""
+Streaming: TypeAlias = YieldingEndpoint[_P, _T] | WithStreams[StreamingEndpoint[_P, _T]]
+"""An endpoint that yields items."""
+ChannelEndpoints: TypeAlias = TalkingEndpoint[_P, _In, _Out, _R] | WithStreams[ChannelEndpoint[_P, _In, _Out, _R]]
+"""An endpoint with a channel."""
+
+
+Streams: TypeAlias = "Mapping[str, StreamSource]"
+"""The source of each stream of a call, by name."""
+
+Asked: TypeAlias = "tuple[_E, dict[str, Any], Streams]"
+"""A typed call before it is sent: the endpoint, the message, and the source of each stream."""
+
+
+_OPEN: Final = "write `async with node.open(...) as call:`, and use the call inside"
+_FOLLOW: Final = "write `async with node.follow(...) as items:`, and iterate inside"
+
+
+def read_call(
+    kind: type[_E], endpoint: object, key: KeyLike | None, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Asked[_E]:
+    """Read the arguments of a call of an endpoint of that ``kind``, with or without streams.
+
+    Raises:
+        InvalidRequest: it is no such endpoint, or the arguments do not fit its handler.
+    """
+    plain, streams = (endpoint.endpoint, endpoint.streams) if type(endpoint) is WithStreams else (endpoint, NO_STREAMS)
+    if not isinstance(plain, kind):
+        raise _wrong_endpoint(plain)
+    try:
+        message = plain.message(args, kwargs)
+    except InvalidRequest as error:
+        raise plain._with_key_advice(error, key, args, kwargs) from error.__cause__
+    if key is not None:
+        message["key"] = key
+    return plain, message, streams_of_call(plain, streams) if streams or plain.has_items else streams
+
+
+def read_open(
+    endpoint: object, key: KeyLike | None, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+) -> Asked[BaseEndpoint[...]]:
+    """Read the arguments of a call of any endpoint; raises as `read_call`."""
+    return read_call(BaseEndpoint, endpoint, key, args, kwargs)
+
+
+def _wrong_endpoint(endpoint: object) -> InvalidRequest:
+    if isinstance(endpoint, BaseEndpoint):
+        return InvalidRequest(f"{endpoint}: {endpoint.usage_hint}")
+    cmd = endpoint if isinstance(endpoint, str) else getattr(endpoint, "__name__", "greet")
+    by_name = f"by name: request({{'ns': ..., 'cmd': {cmd!r}, 'key': ..., ...}})"
+    return InvalidRequest(f"{endpoint!r:.80} is no handler: pass the function that `@app.on` decorates, or {by_name}")
+
+
+@asynccontextmanager
+async def _typed(endpoint: BaseEndpoint[...], opening: AbstractAsyncContextManager[OpenedCall]) -> AsyncIterator[Any]:
+    """Open the call of ``opening``, with the types of ``endpoint``."""
+    async with opening as call:
+        yield wrap_open_call(endpoint, call)
+
+
+class TypedCaller:
+    """Makes calls with types: a node, one member as a node sees it, a client.
+
+    The deadline is that of the surrounding cancel scope, and travels with the call. `within` gives each call a time
+    limit of its own instead. A subclass supplies the router that sends the calls.
+    """
+
+    async def call(
+        self, endpoint: Unary[_P, _R], key: KeyLike | None = None, /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> _R:
+        """Run ``endpoint`` where ``key`` lives and return its result; without a key on any node that offers it.
+
+        Each attempt sends the streams that `Endpoint.with_streams` has given.
+
+        Raises:
+            CallError: it did not return. The class gives the reason, ``maybe_executed`` whether it may have run.
+            Exception: the handler raised it, of a built-in or declared type. Its ``__cause__`` is a `HandlerFailed`.
+            NodeClosed: the node has left, or the block of the client was.
+        """
+        target, message, streams = read_call(Endpoint, endpoint, key, args, kwargs)
+        try:
+            call = self._new_call(message, idempotent=target.idempotent, streams=streams)
+            router = self._router_for(call)
+            if target.once:
+                value = await router.request_once(give_meaning(call, partial(meaning_of, target, args, kwargs)))
+            else:
+                call.relies = call.idempotent
+                value = await router.request(call)
+        except HandlerFailed as failed:
+            raise_as_declared(failed, target.errors)
+        try:
+            result: _R = target.load_result(value)
+        except InvalidResult as error:
+            error.key = None if key is None else to_key(key)
+            router.report_unreadable(call, error)
+            raise
+        return result
+
+    async def call_many(
+        self, endpoint: Endpoint[_P, _R], keys: Iterable[_K], /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> dict[_K, KeyResult[_R]]:
+        """Run ``endpoint`` once for each of ``keys``, 64 at a time; return the outcomes in the order of the keys.
+
+        Each call is made as by `call`, so it follows its key if that moves. One that fails does not stop the others.
+        `within` gives each call a time limit, and `at_once` sets their number: ``node.within(2).at_once(8)``. A scope
+        around it cancels all, and there is no outcome.
+
+        Raises:
+            ConfigError: ``keys`` is one key.
+        """
+        return await ManyCalls(self).call_many(endpoint, keys, *args, **kwargs)
+
+    def at_once(self, calls: int, /) -> ManyCalls:
+        """Return a caller for many keys that runs at most that many ``calls`` at a time.
+
+        Raises:
+            ConfigError: ``calls`` is no whole number above 0.
+        """
+        return ManyCalls(self, calls)
+
+    async def request(
+        self,
+        message: Mapping[str, Any],
+        /,
+        *,
+        idempotent: bool = False,
+        once: bool = False,
+        within: Duration | None = None,
+    ) -> Any:
+        """Send any message to where its ``key`` lives, without one to any node that offers its service.
+
+        The answer is made of plain wire values. Set ``idempotent`` or ``once`` if the handler is registered with it, so
+        that the call is repeated after a lost connection.
+
+        Raises:
+            InvalidRequest: this is no message. Nothing was sent.
+            CallError: as for `call`.
+            NodeClosed: as for `call`.
+            TooSlowError: Trio's, from a node: no answer came ``within`` the limit. A client raises TimeoutError.
+        """
+        call = self._new_call(message, idempotent=idempotent)
+        if within is not None:
+            call.within = _checked(within)
+        router = self._router_for(call)
+        try:
+            return await (router.request_once(give_meaning(call, None)) if once else router.request(call))
+        except HandlerFailed as failed:
+            raise_as_declared(failed, UNDECLARED)
+
+    async def cast(self, message: Mapping[str, Any], /, *, within: Duration | None = None) -> None:
+        """Send ``message`` to where its ``key`` lives. It has no answer, and nothing is promised about its arrival.
+
+        Raises:
+            InvalidRequest: this is no message. Nothing was sent.
+            CallError: it could not be sent.
+            NodeClosed: as for `call`.
+            TooSlowError: as for `request`: it could not be sent ``within`` the limit.
+        """
+        call = self._new_call(message, idempotent=False)
+        if within is not None:
+            call.within = _checked(within)
+        await self._router_for(None).cast(call)
+
+    @overload
+    def open(
+        self, endpoint: Streaming[_P, _T], key: KeyLike | None = None, /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> AbstractAsyncContextManager[ItemsCall[_T]]: ...
+
+    @overload
+    def open(
+        self,
+        endpoint: ChannelEndpoints[_P, _In, _Out, _R],
+        key: KeyLike | None = None,
+        /,
+        *args: _P.args,
+        **kwargs: _P.kwargs,
+    ) -> AbstractAsyncContextManager[ChannelCall[_In, _Out, _R]]: ...
+
+    @overload
+    def open(
+        self, endpoint: Unary[_P, _R], key: KeyLike | None = None, /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> AbstractAsyncContextManager[TypedCall[_R]]: ...
+
+    def open(self, endpoint: Any, key: KeyLike | None = None, /, *args: Any, **kwargs: Any) -> Any:
+        """Make a call and hold it open, with its items and streams. Leaving the block before its end cancels it.
+
+        The block gets what the handler has: items if it yields, both ends if it has a channel, and all named streams.
+
+        Raises:
+            CallError: as for `call`, from the block or from the ``result`` of the call.
+            NodeClosed: as for `call`.
+        """
+        target, message, streams = read_call(BaseEndpoint, endpoint, key, args, kwargs)
+        call = self._new_call(message, idempotent=target.idempotent, streams=streams)
+        return BlockContext(_typed(target, self._router_for(call).open(call)), "open", _OPEN)
+
+    def keys(self, service: OwnedKeys[Any] | Service | str, /, *, prefix: KeyLike = "") -> AsyncIterator[Key]:
+        """Iterate over the keys of a service that have a state: ``async for key in node.keys(links, prefix="user:")``.
+
+        Each key that exists the whole time comes exactly once, in the order of the ring, also while nodes come and go.
+        A key exists from its first checkpoint on. Keys are read from all nodes in pages, so leaving the loop early
+        saves the rest. A key comes as text unless it is not UTF-8.
+
+        Args:
+            service: an `own_keys`, or a service for the keys of all its states.
+            prefix: leave out keys that do not begin with it.
+
+        Raises:
+            ConfigError: ``prefix`` is not text or bytes.
+            InvalidRequest: no member offers the service, or one of them runs a release that cannot list keys.
+            CallError: as for `call`.
+            NodeClosed: as for `call`.
+        """
+        return list_keys(self.request, service, prefix=prefix)
+
+    async def find(
+        self,
+        owned: OwnedKeys[_T],
+        where: Mapping[str, object] | None = None,
+        /,
+        *,
+        order: str = "",
+        start: object = None,
+        stop: object = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> Found[_T]:
+        """Return a page of durable keys with their states: ``await node.find(events, {"city": "Oslo"}, order="day")``.
+
+        The search is one range of one index in ``find_by``, and sees every checkpoint that was acknowledged before it
+        began. It passes no middleware, like `keys`.
+
+        Args:
+            owned: the `own_keys`.
+            where: the values of the leading fields of an index.
+            order: the next field of that index; with ``-`` before its name, from the greatest value on. Ties go by the
+                further fields, and then by key.
+            start: the least value of that field.
+            stop: the first value of that field that is left out.
+            limit: the most keys, from 1 to 1,000.
+            after: `Found.after` of the previous page of the same search.
+
+        Raises:
+            ConfigError: no index begins with these fields, a value does not fit its field, or an argument is wrong.
+            UnreadableValues: some states of the page do not fit their type. It has the others, and ``after``.
+            StateUnavailable: for 30 s or until the deadline, a member has lacked the index, the stored keys were being
+                indexed, or the storage has not answered.
+            CallError: as for `call`.
+            NodeClosed: as for `call`.
+        """
+        return await find(
+            self.request, owned, where or {}, order=order, start=start, stop=stop, limit=limit, after=after
+        )
+
+    async def count(
+        self, owned: OwnedKeys[Any], where: Mapping[str, object] | None = None, /, *, order: str = "",
+        start: object = None, stop: object = None, limit: int = 1_000,
+    ) -> int:  # fmt: skip
+        """Return the number of keys that `find` would return, without reading their states; raises as `find`."""
+        return await count(self.request, owned, where or {}, order=order, start=start, stop=stop, limit=limit)
+
+    def follow(
+        self, endpoint: YieldingEndpoint[_P, _T], key: KeyLike | None = None, /, *args: _P.args, **kwargs: _P.kwargs
+    ) -> AbstractAsyncContextManager[FollowedStream[_T]]:
+        """Iterate over what a handler yields, and go on when its key moves or its node dies.
+
+        The handler is then called again, with back-off, so it should only read. If it yields from `KeyState.changes`,
+        the caller gets the newest state after each such break and never an older one. If it yields from
+        `KeyRecords.follow`, it goes on behind the last record. From any other handler, items can be missed: ``gaps`` of
+        the stream counts how often that may have happened.
+
+        Raises:
+            CallError: as for `call`, from the block or from the iteration. Lost and refused calls are repeated. It is
+                `NodesLost` if two nodes in succession died at once under the handler.
+            NodeClosed: as for `call`.
+        """
+        position = kwargs.pop(POSITION, None)  # the route for browsers has it from the header Last-Event-ID
+        target, message, _ = read_call(BaseEndpoint, endpoint, key, args, kwargs)
+        if position is not None:
+            message[POSITION] = position
+        if not isinstance(target, StreamingEndpoint):
+            raise InvalidRequest(f"{target}: only a handler that yields can be followed")
+        streams: Streams = {ITEMS: None} if key is None else {ITEMS: None, VERSIONS: None}
+
+        @asynccontextmanager
+        async def open_items(call: OutgoingCall) -> AsyncIterator[Any]:
+            async with self._router_for(call).open(call) as opened:
+                entries = opened.streams.get(VERSIONS)
+                yield wrap_open_call(target, opened), None if entries is None else entries.objects()
+
+        call = self._new_call(message, idempotent=target.idempotent, streams=streams)
+        return BlockContext(self._router_for(None).follow(call, open_items), "follow", _FOLLOW)
+
+    def detach(self, function: Callable[[], Awaitable[object]], /) -> None:
+        """Run ``function`` in a task of this node or client, for a clean-up that must outlive a cancelled block.
+
+        The task is cancelled when the node or client ends; a client whose block has ended well first waits for it, up
+        to ``idle_patience`` of its limits. ``function`` has to catch its errors, which would end the node or client.
+
+        Raises:
+            NodeClosed: as for `call`.
+        """
+        self._router_for(None).detach(function)
+
+    def within(self, seconds: Duration, /, *, attempt: Duration | None = None) -> TypedCaller:
+        """Return the same caller, each of whose calls has a time limit of ``seconds``; for `open` it covers the block.
+
+        It can be kept: the time of each call begins with the call. A scope around the call that ends earlier still
+        counts. Past the limit a node raises `trio.TooSlowError` and a client TimeoutError. It costs a fraction of a
+        cancel scope.
+
+        With ``attempt``, an idempotent call without a key gives up a node after so many seconds, and tries another one.
+
+        Raises:
+            ValueError: one of them is negative or not a number.
+        """
+        return _CallerWithin(self, _checked(seconds), None if attempt is None else _checked(attempt))
+
+    def repeated_as(
+        self, name: str, /, *, compare_fields: bool = True, age: Duration | None = None, stored_errors: int = 0
+    ) -> TypedCaller:
+        """Return the same caller for a call of a handler with ``once=True`` that another process may repeat.
+
+        The same call under the same ``name`` counts once within a minute, from whichever node or client. A repetition
+        gets the first answer, or `Overloaded` with ``maybe_executed`` if the key had no capacity to keep that. A call
+        with another handler or key is another call, and so is one whose arguments mean something else, unless
+        ``compare_fields`` is false.
+
+        A caller that knows whether it repeats the call passes ``age``: 0 the first time, and later the seconds since
+        then. The call then counts once however late it is repeated, or raises that `Overloaded`. A durable key gives
+        the first answer for seven days. An error that `HandlerFailed.is_stored` is such an answer too. For a further
+        try after it, count it in ``stored_errors``: the handler runs again, and the calls that it has made count once.
+
+        Raises:
+            ValueError: ``age`` is negative or not a number, or ``stored_errors`` is given without it.
+        """
+        seconds = None if age is None else _checked(age, "an age")
+        if seconds == math.inf:
+            raise ValueError("an age is a finite number of seconds")
+        if stored_errors and (age is None or not 0 < stored_errors < _MOST_GENERATIONS):
+            raise ValueError(f"stored_errors is a count, and needs an age; found {stored_errors!r}")
+        # With an age it is like a derived call. Without one the owner cannot recognise a repetition as such.
+        number = FIRST_NAMED if age is None else 1 + stored_errors * GENERATION
+        return _CallerNamed(self, name, compare_fields=compare_fields, number=number, age=seconds or None)
+
+    @property
+    def origin(self) -> TypedCaller:
+        """The node or client from which `within` or `repeated_as` has made this caller; else the caller itself."""
+        return self
+
+    def _report_unreadable(self, message: Mapping[str, Any], error: InvalidResult) -> None:
+        """Report that the answer of `request` does not fit its type, as `call` does."""
+        self._router_for(None).report_unreadable(self._new_call(message, idempotent=False), error)
+
+    # ----------------------------------------------------------------------------------------- what a subclass supplies
+
+    @property
+    def event_loop(self) -> EventLoop:
+        """The functions of the event loop that it runs on, for code that runs on Trio and on asyncio."""
+        raise NotImplementedError
+
+    def _new_call(self, message: Mapping[str, Any], *, idempotent: bool, streams: Streams = NO_STREAMS) -> OutgoingCall:
+        """Make a call of ``message``; raises `InvalidRequest`."""
+        return outgoing(message, idempotent=idempotent, streams=streams)
+
+    def _router_for(self, call: OutgoingCall | None) -> CallSender:
+        """Return the router. ``call`` is the call that is sent next, if the caller will wait for its handler."""
+        raise NotImplementedError
+
+    def _rights_in(self, service: str, identity: str) -> frozenset[str] | None:  # noqa: ARG002 - for subclasses
+        """Return the result of `recipe_interface.rights_in`."""
+        return frozenset()
+
+    def _new_turn(self, owned: OwnedKeys[Any], key: Key) -> Turn:
+        """Return the result of `recipe_interface.new_turn`. Only a node has turns."""
+        raise NotImplementedError
+
+    def _failover_time(self) -> float:
+        """Return the result of `recipe_interface.failover_within`."""
+        return 0.0
+
+
+class _DerivedCaller(TypedCaller):
+    """A caller that changes the calls of another one."""
+
+    _caller: TypedCaller
+
+    @property
+    def origin(self) -> TypedCaller:
+        return self._caller.origin
+
+    @property
+    def event_loop(self) -> EventLoop:
+        return self._caller.event_loop
+
+    def _router_for(self, call: OutgoingCall | None) -> CallSender:
+        return self._caller._router_for(call)
+
+
+class _CallerWithin(_DerivedCaller):
+    """A caller whose calls have a time limit."""
+
+    def __init__(self, caller: TypedCaller, seconds: float, attempt: float | None) -> None:
+        self._caller = caller
+        self._attempt = attempt
+        self._seconds = seconds
+
+    def __repr__(self) -> str:
+        return f"<{self._caller!r} within {self._seconds:g} s>"
+
+    def _new_call(self, message: Mapping[str, Any], *, idempotent: bool, streams: Streams = NO_STREAMS) -> OutgoingCall:
+        call = self._caller._new_call(message, idempotent=idempotent, streams=streams)
+        call.within = self._seconds
+        if self._attempt is not None:
+            call.options = call.options._replace(attempt_within=self._attempt)
+        return call
+
+
+class _CallerNamed(_DerivedCaller):
+    """A caller whose calls have an id that follows from a name and from their content."""
+
+    def __init__(self, caller: TypedCaller, name: str, *, compare_fields: bool, number: int, age: float | None) -> None:
+        self._caller = caller
+        self._number, self._age = number, age
+        self._name = name
+        self._compare_fields = compare_fields
+
+    def _new_call(self, message: Mapping[str, Any], *, idempotent: bool, streams: Streams = NO_STREAMS) -> OutgoingCall:
+        call = self._caller._new_call(message, idempotent=idempotent, streams=streams)
+        fields = json_form(decode(call.encoded())) if self._compare_fields else None
+        content = json.dumps([self._name, call.ns, call.cmd, key_bytes(call.key or b"").hex(), fields], sort_keys=True)
+        digest = hashlib.blake2b(content.encode(), digest_size=CALLER_ID_SIZE).digest()
+        call_id = CallId(caller=digest, number=self._number, age=self._age)
+        call.once = AttemptedCall(call_id, began=self.event_loop.now())
+        call.once.is_repeated_outside, call.once.is_harmless = True, idempotent
+        call.once.name = self._name if self._compare_fields else None
+        return call
+
+
+def _checked(within: object, what: str = "a time limit") -> float:
+    if isinstance(within, timedelta):
+        within = within.total_seconds()
+    if not (isinstance(within, (int, float)) and within >= 0):
+        raise ValueError(f"{what} is a number of seconds from 0 on, or a timedelta, not {within!r}")
+    return within

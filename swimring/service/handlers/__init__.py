@@ -1,0 +1,3 @@
+"""What a service declares for its calls: endpoints, errors, limits, middleware and resources."""
+
+__all__: list[str] = []

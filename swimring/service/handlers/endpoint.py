@@ -1,0 +1,884 @@
+"""Registered handlers, the request they receive, and the node they can call.
+
+These types name each other: a request gives a handler its node, and the node calls endpoints, which wrap handlers.
+The node is a Protocol, because a module that defines a service is imported without an event loop.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+from collections.abc import Callable, Coroutine, Mapping
+from dataclasses import dataclass, field, replace
+from types import GenericAlias, MappingProxyType
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    ClassVar,
+    Concatenate,
+    Final,
+    Generic,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypeAlias,
+    TypeVar,
+    cast,
+    get_args,
+    get_origin,
+    overload,
+)
+
+from swimring.calls import POSITION, NotedMessage
+from swimring.codec import Namesake, ShapeError, allows_anything, compile_validator, json_form, runs_program_code, show
+from swimring.errors import ConfigError, InvalidRequest, InvalidResult, LocalProtocolError, was_raised
+from swimring.identity import to_key
+from swimring.mux import ITEMS, RESERVED_STREAM
+from swimring.service.input_notes import write_input_note
+from swimring.service.keys.keyed_state import KeyedRequest
+from swimring.service.parameters import ASYNC_ITERATORS, Parameters, Signature, parameter_hints
+
+from .declared_errors import UNDECLARED, ErrorTypes, argument_hints, is_of_other_key
+from .message_schema import MessageSchema
+from .reply import Reply
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Sequence
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
+    from datetime import datetime
+
+    from swimring._internal.durations import Duration
+    from swimring.calls.event_loop import EventLoop
+    from swimring.calls.followed_stream import FollowedStream
+    from swimring.calls.item_stream import ByteStream
+    from swimring.calls.stream_sources import StreamSource
+    from swimring.codec import JsonSchema, Schemas, Validator
+    from swimring.identity import Key, KeyLike
+    from swimring.mux import Declared
+    from swimring.patterns import Pattern
+    from swimring.service.host_interfaces import Machine, Store
+    from swimring.service.keys.indexes import Found
+    from swimring.service.keys.keyed_state import KeyState, OwnedKeys
+    from swimring.swim import Member
+
+_S = TypeVar("_S")
+K = TypeVar("K", bound="KeyLike")
+P = ParamSpec("P")
+R = TypeVar("R")
+T = TypeVar("T")
+In = TypeVar("In")
+In_contra = TypeVar("In_contra", contravariant=True)
+Out = TypeVar("Out")
+Out_co = TypeVar("Out_co", covariant=True)
+R_co = TypeVar("R_co", covariant=True)
+E_co = TypeVar("E_co", bound="BaseEndpoint[...]", covariant=True)
+
+_NOTHING: Mapping[Any, Any] = MappingProxyType({})
+
+
+# ------------------------------------------------------------------------------------- the node, as handlers see it
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Answer:
+    """The answer of one member to a query, or the reason why there is none.
+
+    Attributes:
+        member: the name of the member.
+        value: the result of its handler.
+        error: why there is no value: `Unreachable`, `HandlerFailed` and so on; None if there is one.
+    """
+
+    member: str
+    value: Any = None
+    error: Exception | None = None
+
+
+class KeyResult(Generic[R_co]):
+    """The outcome of the call of one key.
+
+    Attributes:
+        error: what `Caller.call` would have raised; None if the call returned.
+    """
+
+    __slots__ = ("_value", "error")
+
+    def __init__(self, value: R_co | None = None, *, error: Exception | None = None) -> None:
+        """Store a result, or the error in its place."""
+        self._value = value
+        self.error: Final = error
+
+    def __repr__(self) -> str:
+        return f"KeyResult({self._value!r})" if self.error is None else f"KeyResult(error={self.error!r})"
+
+    @property
+    def value(self) -> R_co:
+        """The result of the handler. Reading it raises `error`, if the call failed."""
+        if self.error is not None:
+            raise self.error
+        return cast("R_co", self._value)
+
+
+class AnswerStream(Protocol):
+    """The answers to one query, in the order of their arrival. It ends when every member has answered."""
+
+    @property
+    def unanswered(self) -> Collection[str]:
+        """The names of the members whose answer has not been taken yet."""
+        ...
+
+    def __aiter__(self) -> Self:
+        """Iterate once."""
+        ...
+
+    async def __anext__(self) -> Answer:
+        """Return the next answer."""
+        ...
+
+
+class OpenChannel(Protocol[In_contra, Out_co, R_co]):
+    """The caller's end of a channel: see `ChannelCall`."""
+
+    async def send(self, item: In_contra, /) -> None:
+        """Send one item, waiting while the handler does not read."""
+
+    async def send_eof(self) -> None:
+        """End the sending direction, and so the iteration of the handler."""
+
+    def __aiter__(self) -> Self:
+        """Iterate once."""
+        ...
+
+    async def __anext__(self) -> Out_co:
+        """Return the next item of the handler."""
+        ...
+
+    async def result(self) -> R_co:
+        """End the sending direction, and wait for the result of the handler."""
+        ...
+
+
+class _ManyCalls(Protocol):
+    """The methods of `ManyCalls`, whose module builds on this one."""
+
+    async def call_many(
+        self, endpoint: Endpoint[P, R], keys: Iterable[K], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[K, KeyResult[R]]:
+        """Run ``endpoint`` for each of ``keys`` and return the outcomes: see `TypedCaller.call_many`."""
+        ...
+
+    async def for_each(self, keys: Iterable[K], function: Callable[[K], Awaitable[R]], /) -> dict[K, R]:
+        """Return the result of ``function(key)`` for each key."""
+        ...
+
+
+class Caller(Protocol):
+    """An object that sends calls to the cluster: a node, or a client.
+
+    All methods route by the key. Without a key, any member that offers the service answers. The surrounding
+    cancel scope is the deadline.
+    """
+
+    async def call(
+        self, endpoint: Endpoint[P, R], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Run ``endpoint`` on the owner of ``key`` and return its result.
+
+        Raises:
+            CallError: there is no result. The class gives the reason, ``maybe_executed`` whether the handler may have
+                run.
+            Exception: the handler raised it, of a built-in or declared type; its ``__cause__`` is a `HandlerFailed`.
+        """
+        ...
+
+    async def call_many(
+        self, endpoint: Endpoint[P, R], keys: Iterable[K], /, *args: P.args, **kwargs: P.kwargs
+    ) -> dict[K, KeyResult[R]]:
+        """Run ``endpoint`` for each of ``keys`` and return the outcomes: see `TypedCaller.call_many`."""
+        ...
+
+    def at_once(self, calls: int, /) -> _ManyCalls:
+        """Return a caller for many keys that runs at most that many ``calls`` at a time."""
+        ...
+
+    def within(self, seconds: Duration, /, *, attempt: Duration | None = None) -> Caller:
+        """Return the same caller, each of whose calls has a time limit: see `TypedCaller.within`."""
+        ...
+
+    def repeated_as(
+        self, name: str, /, *, compare_fields: bool = True, age: Duration | None = None, stored_errors: int = 0
+    ) -> Caller:
+        """Return a caller for a call that another process may repeat: see `TypedCaller.repeated_as`."""
+        ...
+
+    async def request(
+        self,
+        message: Mapping[str, Any],
+        /,
+        *,
+        idempotent: bool = False,
+        once: bool = False,
+        within: Duration | None = None,
+    ) -> Any:
+        """Send any message and return the answer as plain wire values.
+
+        Raises:
+            CallError: as for ``call``.
+        """
+        ...
+
+    async def cast(self, message: Mapping[str, Any], /, *, within: Duration | None = None) -> None:
+        """Send a message without an answer. Returns when it may be sent; its arrival is not confirmed."""
+        ...
+
+    def follow(
+        self, endpoint: YieldingEndpoint[P, T], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractAsyncContextManager[FollowedStream[T]]:
+        """Iterate over what ``endpoint`` yields, and go on when the key moves: see `TypedCaller.follow`.
+
+        Raises:
+            CallError: as for ``call``.
+        """
+        ...
+
+    @overload
+    def open(
+        self, endpoint: YieldingEndpoint[P, T], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractAsyncContextManager[AsyncIterator[T]]: ...
+
+    @overload
+    def open(
+        self, endpoint: TalkingEndpoint[P, In, Out, R], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractAsyncContextManager[OpenChannel[In, Out, R]]: ...
+
+    def open(self, endpoint: Any, key: KeyLike | None = None, /, *args: Any, **kwargs: Any) -> Any:
+        """Iterate over what ``endpoint`` yields, or use its channel: see `TypedCaller.open`.
+
+        Leaving the block ends the handler.
+
+        Raises:
+            CallError: as for ``call``.
+        """
+        ...
+
+    def keys(self, service: OwnedKeys[Any] | str, /, *, prefix: KeyLike = "") -> AsyncIterator[Key]:
+        """Iterate over the keys of a service that have a state, each once: see `TypedCaller.keys`."""
+        ...
+
+    async def find(
+        self,
+        owned: OwnedKeys[_S],
+        where: Mapping[str, object] | None = None,
+        /,
+        *,
+        order: str = "",
+        start: object = None,
+        stop: object = None,
+        limit: int = 100,
+        after: str | None = None,
+    ) -> Found[_S]:
+        """Return a page of durable keys with their states: see `TypedCaller.find`."""
+        ...
+
+    async def count(
+        self, owned: OwnedKeys[Any], where: Mapping[str, object] | None = None, /, *, order: str = "",
+        start: object = None, stop: object = None, limit: int = 1_000,
+    ) -> int:  # fmt: skip
+        """Return the number of keys that `find` would return: see `TypedCaller.count`."""
+        ...
+
+    def detach(self, function: Callable[[], Awaitable[object]], /) -> None:
+        """Run a clean-up in a task of the node or client: see `TypedCaller.detach`."""
+        ...
+
+    @property
+    def event_loop(self) -> EventLoop:
+        """The functions of the event loop that the caller runs on, for code that runs on Trio and on asyncio."""
+        ...
+
+
+class Attempt(Protocol):
+    """One attempt of work that is repeated: see `Node.attempt`."""
+
+    def __enter__(self) -> Self:
+        """Give the calls of this task and its children the ids that they have in every attempt."""
+        ...
+
+    def __exit__(self, *error: object) -> None:
+        """End that."""
+
+    def notes(self) -> bytes:
+        """Return up to 4 KiB about the calls of this attempt and the earlier ones, to be stored for the next."""
+        ...
+
+
+class NodeView(Caller, Protocol):
+    """The part of a node that handlers use."""
+
+    @property
+    def name(self) -> str:
+        """The node's name, unique in its cluster."""
+        ...
+
+    @property
+    def host(self) -> Machine:
+        """The clocks and the random numbers of the machine."""
+        ...
+
+    @property
+    def store(self) -> Store:
+        """The node's files.
+
+        Raises:
+            ConfigError: the node was opened without ``state``.
+        """
+        ...
+
+    @property
+    def members(self) -> Sequence[Member]:
+        """All known members, this node included."""
+        ...
+
+    @property
+    def partition_ended(self) -> datetime | None:
+        """When this node and members that were cut off last found each other again: see `Node.partition_ended`."""
+        ...
+
+    def lookup(self, key: KeyLike, /, *, service: str | None = None) -> Member:
+        """Return the owner of ``key`` in the ring of ``service``, as far as this node knows.
+
+        Without ``service``, the service of the handler is meant.
+        """
+        ...
+
+    def owns(self, key: KeyLike, /, *, service: str | None = None) -> bool:
+        """Return whether this node owns ``key`` of ``service``, as far as it knows."""
+        ...
+
+    def replicas(self, key: KeyLike, n: int, /, *, service: str | None = None) -> Sequence[Member]:
+        """Return the ``n`` members that follow the owner of ``key`` on the ring; fewer if the ring is smaller."""
+        ...
+
+    def attempt(
+        self,
+        name: str,
+        /,
+        *,
+        age: float,
+        notes: bytes = b"",
+        has_all_notes: bool = False,
+        is_sole: Callable[[], bool] = ...,
+    ) -> Attempt:
+        """Return a block whose calls count once over all attempts of the work ``name``: see `Node.attempt`."""
+        ...
+
+    def delay_leaving(self) -> AbstractContextManager[None]:
+        """Keep this node in the cluster during a block: see `Node.delay_leaving`."""
+        ...
+
+    @property
+    def hand_over_within(self) -> float:
+        """Seconds that this node has for its hand-off and for `delay_leaving` when it leaves."""
+        ...
+
+    def span(
+        self, service: str, name: str, /, *, key: KeyLike | None = None, attempt: int = 0, parent: str = ""
+    ) -> AbstractContextManager[None]:
+        """Report a block to observers as a span: see `Node.span`."""
+        ...
+
+    def peer(self, name: str) -> Caller:
+        """Return a caller that addresses one member, whatever the ring says.
+
+        Raises:
+            Unreachable: the cluster has no active member of that name.
+        """
+        ...
+
+    async def broadcast(self, name: str, payload: object = None, /) -> None:
+        """Send a small message to every member once, this node included, by gossip.
+
+        Raises:
+            LocalProtocolError: name and payload have more than 512 bytes encoded, or cannot be encoded.
+            NodeClosed: this node has left.
+        """
+        ...
+
+    def broadcasts(self) -> AbstractAsyncContextManager[AsyncIterator[Any]]:
+        """Receive what `broadcast` sends, each a `Broadcast`, or a `Missed` in place of those that were not read."""
+        ...
+
+    def events(self) -> AbstractAsyncContextManager[AsyncIterator[Any]]:
+        """Listen to changes of the membership and of the keys that this node owns: see `Node.events`.
+
+        The opener of a resource gets its node before that has joined. A task that it starts waits here until then.
+        """
+        ...
+
+    def query(
+        self,
+        name: str,
+        payload: Mapping[str, Any] | None = None,
+        /,
+        *,
+        service: str | None = None,
+        to: Iterable[str] | None = None,
+        tags: Mapping[str, object] | None = None,
+    ) -> AbstractAsyncContextManager[AnswerStream]:
+        """Ask every member that offers ``service``, this one included, and iterate over the answers as they arrive.
+
+        Without ``service``, the service of the handler is meant. ``to`` names the members to ask instead; ``tags``
+        selects among them.
+
+        Raises:
+            InvalidRequest: this cannot be a message; it was not sent.
+            ConfigError: the service is ambiguous, or ``to`` or ``tags`` is malformed.
+            NodeClosed: this node has left.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request(KeyedRequest):
+    """The message that a handler answers. Only ``node`` has no default, so a unit test creates one in a line.
+
+    Attributes:
+        key: the key that the message was routed by, or None.
+        own: the state of the key, if the service keeps one: see `OwnedKeys.of`.
+    """
+
+    node: NodeView
+    """The node that runs the handler."""
+    message: Mapping[str, Any] = field(default_factory=lambda: _NOTHING)
+    """The whole message in plain wire values, including ns, cmd and key."""
+    peer: str = ""
+    """The name that the sending node or client gives itself. It is not verified: decide by `caller`."""
+    caller: str = ""
+    """The identity of the sender, verified by its certificate; empty on a node without an access file."""
+    deadline: float = math.inf
+    """When the caller stops waiting, on the clock of the event loop. The handler is cancelled then."""
+    streams: Mapping[str, ByteStream] = field(default_factory=lambda: _NOTHING)
+    """The named streams that came with the call."""
+
+
+class _UnfrozenRequest(KeyedRequest):
+    """A request while its fields are set. A frozen dataclass takes three times as long to make."""
+
+    __slots__ = Request.__slots__
+    __init__, __setattr__, __delattr__ = object.__init__, object.__setattr__, object.__delattr__
+
+
+def make_request(
+    node: NodeView,
+    key: Key | None,
+    message: Mapping[str, Any],
+    peer: str,
+    deadline: float,
+    streams: Mapping[str, ByteStream],
+    own: KeyState[Any] | None,
+    caller: str = "",
+) -> Request:
+    """Return a `Request` with these fields: what its constructor does, in a third of the time."""
+    request: Any = _UnfrozenRequest()
+    request.node, request.key, request.message, request.peer = node, key, message, peer
+    request.deadline, request.streams, request.own, request.caller = deadline, streams, own, caller
+    request.__class__ = Request  # both have the same slots
+    made: Request = request
+    return made
+
+
+Handler: TypeAlias = Callable[Concatenate[Request, P], Coroutine[Any, Any, R]]
+
+
+# -------------------------------------------------------------------------------------------------------- endpoints
+
+
+class BaseEndpoint(Generic[P]):
+    """A registered handler of any kind, made by `Service.on`.
+
+    Attributes:
+        service: the name of the service, which is the ``ns`` of its messages.
+        pattern: the pattern of its messages.
+        idempotent: whether a call may be repeated when it may have run already.
+        once: whether a repeated call gets the answer of the first one.
+        pure: whether such a handler touches nothing but the state of its key, so that its writes are merged.
+        shared: whether it takes no turn, and only reads the last committed state.
+        confirmed: whether the storage of a durable key confirms each answer.
+        function: the undecorated handler.
+        errors: the types of errors that are raised as themselves at its callers.
+    """
+
+    has_items: ClassVar[bool] = False
+    """Whether its calls have a stream of items."""
+    usage_hint: ClassVar[str] = "it returns one value: call it, or open it as what it is declared"
+    """The advice for a call of the wrong kind.
+
+    `swimring call` finds out the kind of a handler from this text in the error, also of nodes of other versions. So the
+    texts of all kinds stay as they are.
+    """
+    way_to_call = property(lambda self: self.usage_hint, doc="An older name of `usage_hint`.")
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        *,
+        service: str,
+        pattern: Pattern,
+        idempotent: bool,
+        once: bool = False,
+        pure: bool = False,
+        shared: bool = False,
+        confirmed: bool = True,
+        lenient: bool = False,
+        errors: ErrorTypes = UNDECLARED,
+        schema: Mapping[str, Any] | None = None,
+    ) -> None:
+        """Wrap ``function``; with ``lenient``, a message may have fields that are not parameters.
+
+        Messages are validated against ``schema`` as well.
+
+        Raises:
+            ConfigError: this is no JSON Schema.
+            MissingExtra: there is a schema, and jsonschema is not installed.
+        """
+        self.service: Final = service
+        self.pattern: Final = pattern
+        self.idempotent: Final = idempotent
+        self.once: Final = once
+        self.pure: Final = pure
+        self.shared: Final = shared
+        self.confirmed: Final = confirmed
+        self.function: Final = function
+        self.errors: Final = errors
+        # Each subclass is callable. No attributes are copied: ``function`` may have those of an endpoint that it wraps.
+        functools.update_wrapper(cast("Callable[..., Any]", self), function, updated=())
+        self._setting: Final = f"handler {getattr(function, '__qualname__', repr(function))}"
+        self._lenient: Final = lenient
+        self._schema = None if schema is None else MessageSchema(schema, setting=f"{self._setting}: schema")
+        self._literals: Final = pattern.literals
+
+    def compile(self) -> None:
+        """Check and compile the function; else the first call does it.
+
+        Raises:
+            ConfigError: the function cannot be a handler, or an annotation is not supported.
+        """
+        _ = self._parameters
+        if self.once and self.idempotent:
+            raise ConfigError(f"{self._setting}: once", "idempotent=True", "a handler has one of both")
+        if self.once and self.shared:
+            raise ConfigError(f"{self._setting}: once", "shared=True", "a shared handler cannot write: remove one")
+        if self.pure and not self.once:
+            raise ConfigError(f"{self._setting}: pure", "no once=True", "only writes with once=True are merged")
+        if self.once and self._has_streams:
+            raise ConfigError(f"{self._setting}: once", "a handler with streams", "it returns one value")
+
+    @functools.cached_property
+    def _parameters(self) -> Parameters:
+        consumed = self._pattern_fields | {POSITION} if self.has_items else self._pattern_fields
+        return Parameters(self.function, setting=self._setting, consumed=consumed, lenient=self._lenient)
+
+    @functools.cached_property
+    def _input_note(self) -> bytes:
+        return write_input_note(parameter_hints(self._parameters.signature))
+
+    @functools.cached_property
+    def _must_be_matched(self) -> bool:
+        # A message with the literals matches a pattern of ns and cmd by construction.
+        fields = self._pattern_fields
+        return fields != self._literals.keys() or not fields.isdisjoint(self._parameters.names)
+
+    @property
+    def _has_streams(self) -> bool:
+        """Whether its answers may come with streams."""
+        return self.has_items
+
+    @property
+    def _pattern_fields(self) -> frozenset[str]:
+        return frozenset(name for name, _condition in self.pattern.fields)
+
+    @property
+    def cmd(self) -> str | None:
+        """The command of its messages, if the pattern has one."""
+        cmd = self._literals.get("cmd")
+        return cmd if isinstance(cmd, str) else None
+
+    @property
+    def signature(self) -> Signature:
+        """The annotations of its parameters, its result and its items."""
+        return self._parameters.signature
+
+    @functools.cached_property
+    def runs_program_code(self) -> bool:
+        """Whether the conversion of what callers send may call code of the program, and so needs the event loop."""
+        signature = self.signature
+        return any(map(runs_program_code, (*signature.fields.values(), signature.further, signature.receives)))
+
+    def with_streams(self, **sources: StreamSource) -> WithStreams[Self]:
+        """Return this endpoint with named streams for one call, each fed by its source: see `StreamSource`."""
+        return WithStreams(endpoint=self, streams=sources)
+
+    async def run(
+        self,
+        request: Request,
+        arguments: Mapping[str, Any],
+        items: ByteStream | None = None,
+        versions: ByteStream | None = None,
+    ) -> Any:
+        """Run the handler and return its result as a wire value.
+
+        ``items`` is the stream of items, if it has one. ``versions`` is the stream for their versions, if the caller
+        wants them.
+
+        Raises:
+            LocalProtocolError: the result or an item does not fit its annotation.
+            Exception: whatever the handler raises.
+        """
+        raise NotImplementedError
+
+    # ------------------------------------------------------------------------------------------- the side of the caller
+
+    def message(self, args: tuple[Any, ...] = (), kwargs: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """Return the message of a call with these arguments in plain wire values, without its key.
+
+        Raises:
+            InvalidRequest: the arguments do not fit the handler, or the message would not match its pattern.
+        """
+        try:
+            message = {**self._literals, **self._parameters.dump(args, kwargs or {})}
+        except ShapeError as error:
+            raise InvalidRequest(f"{self}: {_with_advice(error)}") from error
+        if self._must_be_matched and not self.pattern.matches(message):
+            raise InvalidRequest(f"{self}: {'; '.join(self.pattern.differences(message))}")
+        return NotedMessage(message, self._input_note) if self._input_note else message
+
+    def _with_key_advice(
+        self, error: InvalidRequest, key: Any, args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> InvalidRequest:
+        """Return the ``error`` of `message`, or a better one if the caller seems to have left out the key."""
+        if key is None:
+            return error
+        try:
+            to_key(key)
+            self.message((key, *args), kwargs)
+        except InvalidRequest:
+            return error
+        except ConfigError:
+            reason = f"{self}: key: found {show(key)}, allowed is str, bytes, int or UUID"
+        else:
+            reason = str(error)  # the key may as well be meant, and an argument be missing
+        return InvalidRequest(f"{reason}. The key comes before the arguments: pass None for no key")
+
+    # ------------------------------------------------------------------------------------------ the side of the handler
+
+    def load_arguments(self, message: Mapping[str, Any], input_note: bytes = b"") -> dict[str, Any]:
+        """Return the keyword arguments for the handler, from a message that matches the pattern.
+
+        Raises:
+            InvalidRequest: a field is missing, unknown or does not fit; the text names it.
+        """
+        try:
+            if self._schema is not None:
+                self._schema.check(message)
+            return (self._parameters.for_note(input_note) if input_note else self._parameters).load(message)
+        except ShapeError as error:
+            raise InvalidRequest(f"{self}: {error}", key=message.get("key")) from error
+
+    def _describe_error(self, error: BaseException) -> Declared | None:
+        """Describe an error of the handler, with its declared bases, or with a mark if it is the handler's own mistake.
+
+        That is a `TypeError` of an operation on values whose types were checked. Callers then avoid this node.
+        """
+        if is_of_other_key(error):
+            return None
+        descriptions = self.errors._descriptions(error)  # noqa: SLF001 - programs have no use for it
+        found = next(descriptions, None)
+        if found is not None and (bases := list(descriptions)):
+            return *found, False, bases
+        is_mistake = type(error) is TypeError and not was_raised(error) and self._checks_all_types
+        return (*found, True) if found is not None and is_mistake else found
+
+    @functools.cached_property
+    def _checks_all_types(self) -> bool:
+        signature = self.signature
+        return not any(map(allows_anything, (*signature.fields.values(), signature.further, signature.receives)))
+
+    # ----------------------------------------------------------------------------------------------------- for people
+
+    def describe(self, schemas: Schemas) -> JsonSchema:
+        """Return its pattern, parameters and result as JSON Schemas that share the definitions of ``schemas``."""
+        found: JsonSchema = {
+            "handler": str(self),
+            "pattern": {
+                name: {"const": json_form(self._literals[name])}
+                if name in self._literals
+                else {"description": str(condition)}
+                for name, condition in self.pattern.fields
+            },
+            "idempotent": self.idempotent,
+            "parameters": self._parameters.schema(schemas),
+            **self.describe_answer(schemas),
+        }
+        if self.once:
+            found["once"] = True
+        return found if self._schema is None else {**found, "schema": self._schema.source}
+
+    def describe_answer(self, schemas: Schemas) -> JsonSchema:
+        """Return the JSON Schemas of its output under ``result``, ``items`` and ``receives``."""
+        raise NotImplementedError
+
+    def __str__(self) -> str:
+        return f"{self.service}:{self.cmd or self.pattern}"
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self}>"
+
+
+class ResultEndpoint(BaseEndpoint[P], Generic[P, R_co]):
+    """An endpoint whose handler returns one value at its end."""
+
+    def compile(self) -> None:
+        """Check and compile the function with its result."""
+        super().compile()
+        _ = self._result
+
+    @functools.cached_property
+    def _returns(self) -> Any:
+        returns = self._parameters.returns
+        return (*get_args(returns), Any)[0] if self._returns_reply else returns
+
+    @functools.cached_property
+    def _returns_reply(self) -> bool:
+        returns = self._parameters.returns
+        return (get_origin(returns) or returns) is Reply
+
+    @property
+    def _has_streams(self) -> bool:
+        return self.has_items or self._returns_reply
+
+    @functools.cached_property
+    def _result(self) -> Validator:
+        if get_origin(self._returns) in ASYNC_ITERATORS:
+            allowed = "a handler that is annotated as an iterator yields its items: write `yield item`"
+            raise ConfigError(self._setting, "an async function without yield", allowed)
+        return compile_validator(self._returns, setting=f"{self._setting} -> result", keep_unknown=True)
+
+    @property
+    def signature(self) -> Signature:
+        """The annotations of its parameters and its result."""
+        return replace(super().signature, result=self._returns, returns_streams=self._returns_reply)
+
+    def describe_answer(self, schemas: Schemas) -> JsonSchema:
+        """Return the JSON Schema of the result."""
+        return {"result": schemas.of(self._returns)}
+
+    def load_result(self, value: Any, opened: Mapping[str, ByteStream] | None = None) -> R_co:
+        """Return the handler's result, from the received wire value and the streams that were ``opened`` with it.
+
+        Raises:
+            InvalidResult: it does not fit the annotation of the result.
+        """
+        try:
+            result: Any = self._result.load(value)
+        except ShapeError as error:
+            raise InvalidResult(f"{self} returned a value that does not fit its annotation: {error}") from error
+        answer: Any = Reply(result, opened=opened or {}) if self._returns_reply else result
+        return cast("R_co", answer)
+
+    def dump_result(self, value: object) -> Any:
+        """Return the wire value of the handler's result; with streams, a `Reply` that contains it.
+
+        Raises:
+            LocalProtocolError: it does not fit the annotation of the result: a bug in the handler.
+        """
+        try:
+            if self._returns_reply and isinstance(value, Reply):
+                return Reply(self._result.dump(value.value), value.sources)
+            return self._result.dump(value)
+        except ShapeError as error:
+            raise LocalProtocolError(
+                f"{self} returned a value that does not fit its annotation: {_with_advice(error)}"
+            ) from error
+
+
+class YieldingEndpoint(BaseEndpoint[P], Generic[P, T]):
+    """An endpoint whose handler yields items."""
+
+
+class TalkingEndpoint(ResultEndpoint[P, R_co], Generic[P, In, Out, R_co]):
+    """An endpoint whose handler exchanges items with its caller."""
+
+
+class Endpoint(ResultEndpoint[P, R_co]):
+    """A handler that takes one message and returns one result."""
+
+    __wrapped__: Handler[P, R_co]
+
+    def __call__(self, request: Request, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
+        """Run the handler in this task, as if it were not decorated."""
+        answer: Coroutine[Any, Any, R_co] = self.function(request, *args, **kwargs)
+        return answer
+
+    async def run(
+        self,
+        request: Request,
+        arguments: Mapping[str, Any],
+        _items: ByteStream | None = None,
+        _versions: ByteStream | None = None,
+    ) -> Any:
+        """Run the handler and return its result as a wire value."""
+        return self.dump_result(await self.function(request, **arguments))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class WithStreams(Generic[E_co]):
+    """An endpoint with the named streams of one call to it."""
+
+    endpoint: E_co
+    """The endpoint to call."""
+    streams: Mapping[str, StreamSource]
+    """The source of each stream, by name."""
+
+
+def _with_advice(error: ShapeError) -> str:
+    """Return why a value of this program cannot be sent."""
+    if not isinstance(error, Namesake):
+        return str(error)
+    return f"{error}. Contracts share a class with `swimring contract write --import`"
+
+
+def outputs_of(endpoint: BaseEndpoint[...]) -> object:
+    """Return one annotation with all that a handler may send: its result, its items and its errors."""
+    arguments = [hint for kind in endpoint.errors.declared for hint in (argument_hints(kind) or {}).values()]
+    return GenericAlias(
+        tuple, (endpoint.signature.result, endpoint.signature.items, *endpoint.errors.declared, *arguments)
+    )
+
+
+def for_web(endpoint: BaseEndpoint[...], given: Collection[str]) -> BaseEndpoint[...]:
+    """Return the endpoint whose calls say that their marked arguments come from a web client, except the ``given``."""
+    hints = parameter_hints(endpoint.signature)
+    input_note = write_input_note(hints, from_web=hints.keys() - given)
+    if not input_note:
+        return endpoint
+    made = copy.copy(endpoint)
+    made._input_note = input_note  # noqa: SLF001 - a method would be public
+    return made
+
+
+def meaning_of(endpoint: BaseEndpoint[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return what the valid arguments of a call mean: see `Parameters.meaning`."""
+    return endpoint._parameters.meaning(args, kwargs)  # noqa: SLF001 - a method would be public
+
+
+def streams_of_call(endpoint: BaseEndpoint[...], sources: Mapping[str, StreamSource]) -> dict[str, StreamSource]:
+    """Return all streams that a call of ``endpoint`` announces, its stream of items first if it has one.
+
+    Raises:
+        ConfigError: the name of one of them is reserved by the protocol.
+    """
+    for name in sources:
+        if name.startswith(RESERVED_STREAM):
+            raise ConfigError(f"streams of {endpoint}", name, f"names that begin with {RESERVED_STREAM} are reserved")
+    return {ITEMS: None, **sources} if endpoint.has_items else dict(sources)

@@ -1,0 +1,262 @@
+"""Handlers with a stream of items: async generators, and functions with a channel."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping
+from dataclasses import replace
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    Never,
+    ParamSpec,
+    TypeAlias,
+    TypeVar,
+    get_args,
+    get_origin,
+)
+
+from swimring._internal.error_codes import ErrorCode, with_code
+from swimring.calls.item_stream import In, ItemKinds, ItemStream, Out, item_checker, item_schema
+from swimring.calls.item_versions import VersionedSender
+from swimring.codec import INCOMING_ITEM
+from swimring.errors import ConfigError, InvalidRequest, InvalidResult
+from swimring.mux import ITEMS, RESERVED_STREAM, VERSIONS
+from swimring.service.parameters import ASYNC_ITERATORS, Signature, first_annotation
+
+from .endpoint import BaseEndpoint, Endpoint, Request, TalkingEndpoint, YieldingEndpoint
+
+if TYPE_CHECKING:
+    from swimring.calls.item_stream import ByteStream
+    from swimring.codec import JsonSchema, Schemas
+
+P = ParamSpec("P")
+R = TypeVar("R")
+R_co = TypeVar("R_co", covariant=True)
+T = TypeVar("T")
+
+
+class Channel(ItemStream[In, Out]):
+    """The first argument of a handler that exchanges items with its caller.
+
+    Iterating ends when the caller has sent all its items. The result of the handler is the result of the call, and ends
+    the handler's direction. Items that do not fit the annotation raise `InvalidRequest`, which is the answer if the
+    handler does not catch it.
+    """
+
+    def __init__(self, stream: ByteStream, kinds: ItemKinds, request: Request) -> None:
+        """Made for each call. A unit test passes any `ByteStream`."""
+        super().__init__(stream, replace(kinds, misfit_in=InvalidRequest))
+        self.request: Final = request
+        """The request: node, key, deadline, other streams."""
+
+
+StreamingHandler: TypeAlias = Callable[Concatenate[Request, P], AsyncIterator[T]]
+ChannelHandler: TypeAlias = Callable[Concatenate[Channel[In, Out], P], Coroutine[Any, Any, R]]
+
+
+class StreamingEndpoint(YieldingEndpoint[P, T], Generic[P, T]):
+    """A handler that yields. Its items travel one by one; it waits while the caller does not read them.
+
+    Attributes:
+        snapshots: whether each item is whole by itself, and the same for all callers with the same message.
+    """
+
+    __wrapped__: StreamingHandler[P, T]
+
+    has_items = True
+    usage_hint = "it yields items: open it, and iterate over what that gives"
+
+    def __init__(self, function: Callable[..., Any], *, snapshots: bool = False, **settings: Any) -> None:
+        """Wrap ``function``, with the ``settings`` of `BaseEndpoint`."""
+        super().__init__(function, **settings)
+        self.snapshots: Final = snapshots
+
+    def compile(self) -> None:
+        """Check and compile the function with its items."""
+        super().compile()
+        _ = self.item_kinds
+        if self.snapshots and "last_event_id" in self.signature.fields:
+            allowed = "each page goes on behind its own last event, so pages cannot share a call: remove one"
+            raise ConfigError(f"{self._setting}: snapshots", "a parameter last_event_id", allowed)
+
+    @functools.cached_property
+    def _item(self) -> Any:
+        returns = self._parameters.returns
+        if returns is Any:
+            return Any
+        if get_origin(returns) not in ASYNC_ITERATORS or not get_args(returns):
+            allowed = "an async generator is annotated as AsyncIterator[...] of its items"
+            raise ConfigError(self._setting, returns, allowed)
+        return get_args(returns)[0]
+
+    @functools.cached_property
+    def item_kinds(self) -> ItemKinds:
+        """The types on the stream of items, as the caller sees them."""
+        made = item_checker(self._item, setting=f"{self._setting} -> item")
+        sends = item_checker(Never, setting=self._setting)
+        return ItemKinds(receives=made, sends=sends, name=f"{self}", misfit_in=InvalidResult)
+
+    @functools.cached_property
+    def _handler_kinds(self) -> ItemKinds:
+        return ItemKinds(receives=self.item_kinds.sends, sends=self.item_kinds.receives, name=f"{self}")
+
+    @property
+    def signature(self) -> Signature:
+        """The annotations of its parameters and its items."""
+        return replace(super().signature, items=self._item)
+
+    def describe_answer(self, schemas: Schemas) -> JsonSchema:
+        """Return the JSON Schema of the items."""
+        return {"items": item_schema(self._item, schemas)}
+
+    def __call__(self, request: Request, /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[T]:
+        """Run the handler in this task, as if it were not decorated."""
+        items: AsyncIterator[T] = self.function(request, *args, **kwargs)
+        return items
+
+    async def run(
+        self,
+        request: Request,
+        arguments: Mapping[str, Any],
+        items: ByteStream | None = None,
+        versions: ByteStream | None = None,
+    ) -> Any:
+        """Run the handler and send its items, each behind its version if the caller wants that; the result is None."""
+        assert items is not None
+        sender: ItemStream[Any, T] = ItemStream(items, self._handler_kinds)
+        send = sender.send
+        if versions is not None:
+            send = VersionedSender(sender, versions.objects(), snapshots=self.snapshots).send
+        await send_yielded(self.function(request, **arguments), send)
+
+
+class ChannelEndpoint(TalkingEndpoint[P, In, Out, R_co], Generic[P, In, Out, R_co]):
+    """A handler that exchanges items with its caller, in any order, and returns a result at its end."""
+
+    __wrapped__: ChannelHandler[In, Out, P, R_co]
+
+    has_items = True
+    usage_hint = "it talks over a channel: open it, send and iterate"
+
+    def compile(self) -> None:
+        """Check and compile the function with its result and items."""
+        super().compile()
+        _ = self.item_kinds
+
+    @functools.cached_property
+    def _item_annotations(self) -> tuple[Any, Any]:
+        received, sent = get_args(_channel_annotation(self.function, self._setting)) or (Any, Any)
+        return received, sent
+
+    @functools.cached_property
+    def _handler_kinds(self) -> ItemKinds:
+        received, sent = self._item_annotations
+        coming = item_checker(received, setting=f"{self._setting} -> items received", form=INCOMING_ITEM)
+        going = item_checker(sent, setting=f"{self._setting} -> items sent")
+        return ItemKinds(receives=coming, sends=going, name=f"{self}")
+
+    @functools.cached_property
+    def item_kinds(self) -> ItemKinds:
+        """The types on the channel, as the caller sees them."""
+        here = self._handler_kinds
+        return ItemKinds(
+            receives=here.sends,
+            sends=here.receives,
+            name=f"{self}",
+            misfit_in=InvalidResult,
+            misfit_out=InvalidRequest,
+        )
+
+    @property
+    def signature(self) -> Signature:
+        """The annotations of its parameters, its result, and the items in both directions."""
+        received, sent = self._item_annotations
+        return replace(super().signature, receives=received, items=sent)
+
+    def describe_answer(self, schemas: Schemas) -> JsonSchema:
+        """Return the JSON Schemas of the items in both directions, and of the result."""
+        received, sent = (item_schema(annotation, schemas) for annotation in self._item_annotations)
+        return {"receives": received, "items": sent, **super().describe_answer(schemas)}
+
+    def __call__(self, channel: Channel[In, Out], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R_co]:
+        """Run the handler in this task, as if it were not decorated."""
+        answer: Coroutine[Any, Any, R_co] = self.function(channel, *args, **kwargs)
+        return answer
+
+    async def run(
+        self,
+        request: Request,
+        arguments: Mapping[str, Any],
+        items: ByteStream | None = None,
+        _versions: ByteStream | None = None,
+    ) -> Any:
+        """Run the handler with its channel and return its result as a wire value."""
+        assert items is not None
+        channel: Channel[In, Out] = Channel(items, self._handler_kinds, request)
+        return self.dump_result(await self.function(channel, **arguments))
+
+
+async def send_yielded(generator: AsyncGenerator[T, None], send: Callable[[T], Coroutine[Any, Any, None]]) -> None:
+    """Send all items of ``generator``, as if each of its ``yield`` were the ``send``.
+
+    The generator runs in the calling task, and errors of ``send`` are raised at its yield. So a cancel scope or a
+    nursery around a yield works, which it does not when another task iterates over the generator.
+    """
+    try:
+        item = await anext(generator)
+        while True:
+            try:
+                await send(item)
+            except BaseException as error:  # noqa: BLE001 - the generator decides: its own yield has failed
+                item = await generator.athrow(error)
+            else:
+                item = await anext(generator)
+    except StopAsyncIteration:
+        pass
+
+
+def endpoint_of(function: Callable[..., Any], *, snapshots: bool = False, **settings: Any) -> BaseEndpoint[...]:
+    """Return the endpoint for ``function``; its kind follows from the signature.
+
+    Raises:
+        ConfigError: the function cannot be a handler, or an annotation is not supported.
+    """
+    name = getattr(function, "__qualname__", repr(function))
+    has_channel = _channel_annotation(function, f"handler {name}") is not None
+    if inspect.isasyncgenfunction(function):
+        if has_channel:
+            allowed = "a handler that yields takes a Request; one with a Channel sends its items with it"
+            raise ConfigError(f"handler {name}", "an async generator with a Channel", allowed)
+        return StreamingEndpoint[..., Any](function, snapshots=snapshots, **settings)
+    if snapshots:
+        raise ConfigError(f"handler {name}: snapshots", "a handler that does not yield", "only for an async generator")
+    if has_channel:
+        return ChannelEndpoint[..., Any, Any, Any](function, **settings)
+    return Endpoint[..., Any](function, **settings)
+
+
+def check_streams(endpoint: BaseEndpoint[...], streams: Mapping[str, ByteStream]) -> None:
+    """Check that a call has the streams that ``endpoint`` needs, and no unknown ones.
+
+    Raises:
+        InvalidRequest: its stream of items is missing, or the handler would not read one of the streams.
+    """
+    if (ITEMS in streams) is not endpoint.has_items:
+        with_items = ErrorCode.HANDLER_YIELDS if isinstance(endpoint, StreamingEndpoint) else ErrorCode.HANDLER_TALKS
+        code = with_items if endpoint.has_items else ErrorCode.HANDLER_RETURNS
+        raise with_code(code, InvalidRequest(f"{endpoint}: {endpoint.usage_hint}"))
+    known = {ITEMS, VERSIONS} if isinstance(endpoint, StreamingEndpoint) else {ITEMS}
+    unknown = [name for name in streams if name.startswith(RESERVED_STREAM) and name not in known]
+    if unknown:
+        error = InvalidRequest(f"{endpoint}: a stream {unknown[0]!r}, which this node does not know")
+        raise with_code(ErrorCode.NO_VERSIONS if unknown[0] == VERSIONS else None, error)
+
+
+def _channel_annotation(function: Callable[..., Any], setting: str) -> Any:
+    annotation = first_annotation(function, naming="Channel", setting=setting)
+    return annotation if (get_origin(annotation) or annotation) is Channel else None

@@ -1,0 +1,173 @@
+"""Reminders of keys, as a program sets them and as their handlers see them."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_args
+from uuid import UUID
+
+from swimring._internal.durations import Duration, to_seconds
+from swimring._internal.signatures import signature_of
+from swimring._internal.value_class import value_class
+from swimring._internal.wrapped_functions import refuse_plain_wrapper
+from swimring.codec import Serializer, encode
+from swimring.errors import ConfigError, LocalProtocolError, RemoteProtocolError
+from swimring.identity import MAX_NAME_CHARACTERS
+from swimring.service.parameters import annotation_at
+from swimring.state import MAX_REMINDER_ID, check_not_reserved
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVar
+
+    D = TypeVar("D", default=Any)
+else:
+    from typing import TypeVar
+
+    D = TypeVar("D")
+
+REMINDERS_AT_ONCE: Final = 64
+"""Keys of one `own_keys` whose reminders run at the same time on a node, unless the program sets another bound."""
+REMINDER_COMMAND: Final = "reminder "
+"""Begins the command by which a node runs a reminder. The name of the reminder follows."""
+
+ReminderId: TypeAlias = str | int | UUID
+"""Distinguishes reminders with the same name. A number or a UUID is converted to text."""
+
+
+@value_class
+class Reminder(Generic[D]):
+    """One attempt to run a reminder. The annotation ``Reminder[Hold]`` of a handler gives the type of its data."""
+
+    name: str
+    """Its name."""
+    id: str = ""
+    """The ``id`` that it was set with; empty without one."""
+    data: D = None  # type: ignore[assignment] # a handler without a type of data gets None
+    """The ``data`` that it was set with."""
+    call_id: str = ""
+    """The same in each attempt, and in no other reminder: pass it to other systems as an idempotency key."""
+    attempt: int = 1
+    """Counts the attempts. Above 1, the handler may have run before, in full or in part."""
+    late: float = 0.0
+    """Seconds since the attempt was due."""
+
+
+ReminderHandler: TypeAlias = Callable[[Any, Reminder[Any]], Coroutine[Any, Any, object]]
+"""A function with a request and the reminder."""
+
+
+@value_class
+class NewReminder:
+    """The checked arguments of `KeyState.remind`."""
+
+    name: str
+    id: str
+    """Empty if it has none."""
+    data: bytes
+    """Encoded; empty if it has none."""
+    when: float | datetime
+    """Seconds from this moment, or a moment."""
+    ends_attempt: bool = False
+    """Whether it is the last act of the handler of the same reminder."""
+
+
+class ReminderEndpoint:
+    """The handler of the reminders of one name, with the type of their data."""
+
+    def __init__(self, name: str, handler: ReminderHandler, *, once: bool = False) -> None:
+        """Check the function that is registered for ``name``.
+
+        Raises:
+            ConfigError: it is not async, does not take a request and a reminder, or its type of data is not supported.
+                Or ``once`` is no bool.
+        """
+        setting = f"on_reminder {name!r}"
+        if not isinstance(once, bool):
+            raise ConfigError(f"{setting}: once", once, "True or False")
+        parameters = signature_of(handler).parameters.values()
+        required = [one for one in parameters if one.default is one.empty and one.kind not in _REST]
+        refuse_plain_wrapper(handler, setting)
+        if not inspect.iscoroutinefunction(handler) or len(required) != _PARAMETERS:
+            allowed = "async def NAME(request: Request, reminder: Reminder)"
+            raise ConfigError(setting, getattr(handler, "__qualname__", repr(handler)), allowed)
+        self.handler: Final = handler
+        self.once: Final = once
+        self._name = name
+        # A plain `Reminder` is not evaluated, so it need not exist at run time.
+        kinds = get_args(annotation_at(handler, 1, naming="[", setting=setting, names={"Reminder": Reminder}))
+        self._advice = "" if kinds else "; the handler declares the type of data as `reminder: Reminder[TYPE]`"
+        self._data = Serializer[Any](kinds[0] if kinds else Any)
+
+    def dump(self, data: object) -> bytes:
+        """Return ``data`` as bytes, which are empty for None.
+
+        Raises:
+            LocalProtocolError: it does not fit the annotation of the handler.
+        """
+        try:
+            raw = self._data.dump(data)
+        except LocalProtocolError as error:
+            raise LocalProtocolError(f"data of the reminder {self._name!r}: {error}{self._advice}") from error
+        return b"" if raw == _NONE else raw
+
+    def with_drawn_fields(self, raw: bytes) -> bytes:
+        """Return stored data with the defaults that a factory would make anew for each attempt."""
+        if self._data.drawn_fields(raw):
+            with suppress(LocalProtocolError):  # the drawn value cannot be stored, so each attempt draws anew
+                return self.dump(self.load(raw))
+        return raw
+
+    def load(self, raw: bytes) -> Any:
+        """Return the data that `dump` encoded.
+
+        Raises:
+            LocalProtocolError: it does not fit the annotation. An incompatible version of the program has set it.
+        """
+        try:
+            return self._data.load(raw or _NONE)
+        except RemoteProtocolError as error:
+            raise LocalProtocolError(f"the stored data of the reminder {self._name!r}: {error}") from error
+
+
+def read_time(name: object, after: Duration | None, at: object) -> float | datetime:
+    """Check the name and the time of `KeyState.remind`; return the time as `NewReminder.when`.
+
+    Raises:
+        ConfigError: one of them is wrong.
+    """
+    if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARACTERS:
+        raise ConfigError("reminder", name, f"a name with 1 to {MAX_NAME_CHARACTERS} characters")
+    check_not_reserved(name)
+    if (after is None) == (at is None):
+        raise ConfigError(f"reminder {name}", None, "either after=SECONDS or at=DATETIME")
+    if at is not None:
+        if not isinstance(at, datetime) or at.utcoffset() is None:
+            raise ConfigError(f"reminder {name}: at", str(at), "a datetime with a time zone")
+        return at
+    seconds = to_seconds(after, f"reminder {name}: after")
+    if seconds is None or not 0 <= seconds < math.inf:
+        raise ConfigError(f"reminder {name}: after", after, "seconds, from 0 on, or a timedelta")
+    return float(seconds)
+
+
+def read_id(name: str, given: ReminderId | None) -> str:
+    """Return the id of a reminder as text, which is empty for None.
+
+    Raises:
+        ConfigError: it is of another type, empty, or too long.
+    """
+    if given is None:
+        return ""
+    text = str.__str__(given) if isinstance(given, str) else str(given) if type(given) in {int, UUID} else ""
+    if not 0 < len(text) <= MAX_REMINDER_ID or text.encode(errors="replace").decode() != text:
+        raise ConfigError(f"reminder {name}: id", given, f"text of 1 to {MAX_REMINDER_ID} characters, an int or a UUID")
+    return text
+
+
+_REST: Final = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
+_PARAMETERS: Final = 2
+_NONE: Final = encode(None)

@@ -1,0 +1,242 @@
+"""One connection to PostgreSQL, which runs each statement as a transaction of its own, in one round trip.
+
+It uses the non-blocking functions of libpq, which psycopg publishes as `psycopg.pq`. That takes half the processor time
+of a thread, and a caller that is cancelled returns at once.
+
+No setting is kept in the session, because PgBouncer may give each transaction another server connection, and none is
+assumed, because an administrator may change it at any time. Instead each statement is sent in a pipeline behind a
+*prelude*, which sets what the statement relies on and reports whether the server can be written. A pipeline is one
+transaction (https://www.postgresql.org/docs/current/libpq-pipeline-mode.html).
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+import psycopg
+import trio
+from psycopg import pq
+
+from swimring._internal.forked_sockets import replace_in_forked_children
+
+from .values import bind, decode_rows
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from psycopg.pq.abc import PGconn, PGresult
+
+    from swimring.storage.sql import Values
+
+    from .values import BoundStatement, Rows, Statement
+
+
+LOCK_NOT_AVAILABLE: Final = "55P03"
+ROW_SECURITY_REMEDY: Final = "a node needs all rows, so give its user BYPASSRLS, or disable row-level security"
+_NOT_PREPARED: Final = "26000"
+_ALREADY_PREPARED: Final = "42P05"
+
+# At a stricter level, a write fails where it should wait for a row and then see its new fence. And a standby
+# refuses even a read at the level serializable.
+_READ_COMMITTED: Final = "SET transaction_isolation = 'read committed'"
+# With row_security off, a policy that would hide rows is an error. The warnings are for `Connection._on_notice`.
+_PRELUDE: Final = """SELECT current_setting('transaction_read_only') = 'off',
+    current_setting('synchronous_standby_names') <> '',
+    set_config('lock_timeout', :lock_timeout, true), set_config('jit', 'off', true),
+    set_config('row_security', 'off', true), set_config('client_min_messages', 'warning', true),
+    CASE current_setting('synchronous_commit') WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"""
+# One plan serves all batches and all sizes of a table. Left alone, the planner would plan each small batch anew, and a
+# plan that it has made for an empty table would still read the whole table when that has a million rows.
+_PRELUDE_OF_PREPARED: Final = f"""{_PRELUDE},
+    set_config('plan_cache_mode', 'force_generic_plan', true), set_config('enable_seqscan', 'off', true)"""
+
+_BINARY: Final = pq.Format.BINARY
+_SUCCESS: Final = frozenset({pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK})
+
+
+class StatementFailed(Exception):
+    """The server has answered with an error, whose SQLSTATE is ``code``. The code is empty if libpq made the error."""
+
+    def __init__(self, code: str, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class Connection:
+    """Runs one statement at a time. Each method raises `psycopg.Error` if the connection is lost or closed."""
+
+    def __init__(self, connection: psycopg.Connection[Any]) -> None:
+        self._connection = connection
+        self._link = connection.pgconn
+        self._link.enter_pipeline_mode()
+        replace_in_forked_children(_Socket(self._link), stream=self)
+        connection.add_notice_handler(self._on_notice)
+        self._prepared: set[bytes] | None = set()
+        """The names that the session has; None behind a pooler that does not keep them."""
+        self._is_unreplicated = False
+        self._is_closed = False
+        self.sent_at: float | None = None
+        """When the statement was sent whose answer has not been read to its end."""
+        self.is_writable = True
+        """Whether the server could be written during the last statement."""
+        self.has_standby = False
+        """Whether its commits waited for a synchronous standby then."""
+
+    def is_alive(self) -> bool:
+        """Return False if the server has closed an idle connection, so that no statement fails for that."""
+        try:
+            self._link.consume_input()  # the last message of the server
+            self._link.consume_input()  # the end of the connection
+        except psycopg.OperationalError:
+            return False
+        return True
+
+    def interrupt(self) -> None:
+        """Fail the task that waits for an answer, and all later ones."""
+        self._is_closed = True
+        with suppress(psycopg.Error):  # libpq has closed the socket already
+            trio.lowlevel.notify_closing(self._link.socket)
+
+    def close(self) -> None:
+        """Close the connection. A statement that was sent may still take effect."""
+        self.interrupt()
+        self._connection.close()
+
+    def cancel_and_close(self) -> None:
+        """Ask the server to end the statement of an interrupted connection. This blocks for up to a second."""
+        with closing(self._connection), suppress(psycopg.Error):
+            self._connection.cancel_safe(timeout=1.0)
+
+    async def run(
+        self, statement: str, values: Values, *, set_level: bool = True, prepare: bool = False, lock_wait: float = 0.0
+    ) -> Rows:
+        """Run ``statement`` and return its rows. After a cancellation, `finish` has to precede the next statement.
+
+        Args:
+            statement: SQL with parameters of the form ``:name``.
+            values: their values.
+            set_level: whether to set read committed first. Only reads at the primary work at every level.
+            prepare: whether the server shall keep one plan for it, which has to find its rows through indexes.
+            lock_wait: seconds after which a wait for a lock fails with `LOCK_NOT_AVAILABLE`; 0 for no limit.
+
+        Raises:
+            StatementFailed: the server has answered with an error.
+        """
+        # Nothing is sent until all is encoded, so a value that cannot be encoded leaves no half of a pipeline behind.
+        steps = (
+            *_prelude(set_level=set_level, prepare=prepare, lock_wait=lock_wait),
+            bind(statement, values, prepare=prepare),
+        )
+        try:
+            results = await self._run_pipeline(steps)
+        except StatementFailed as error:
+            if error.code != _NOT_PREPARED:
+                raise
+            self._prepared = None  # a pooler has changed the session, and the statement has not run
+            results = await self._run_pipeline(steps)
+        if self._is_unreplicated:
+            raise StatementFailed("57014", "the wait for the synchronous standby was cancelled")
+        self.is_writable, self.has_standby = (results[-2].get_value(0, column) != b"\0" for column in (0, 1))
+        return decode_rows(results[-1])
+
+    async def _run_pipeline(self, steps: Sequence[BoundStatement]) -> list[PGresult]:
+        for statement, prepare, _, _ in steps:
+            if prepare and self._prepared is not None and statement.name not in self._prepared:
+                await self._prepare(statement)
+                self._prepared.add(statement.name)
+        self._check_open()
+        self._is_unreplicated = False
+        for statement, prepare, parameters, formats in steps:
+            if prepare and self._prepared is not None:
+                self._link.send_query_prepared(statement.name, parameters, formats, _BINARY)
+            else:
+                self._link.send_query_params(statement.text, parameters, None, formats, _BINARY)
+        return await self._exchange()
+
+    async def _prepare(self, statement: Statement) -> None:
+        self._check_open()
+        self._link.send_query_params(_READ_COMMITTED.encode(), None)  # preparing is a transaction, too
+        self._link.send_prepare(statement.name, statement.text)
+        try:
+            await self._exchange()
+        except StatementFailed as error:
+            if error.code != _ALREADY_PREPARED:  # by another client of a pooler; the name follows from the text
+                raise
+
+    async def _exchange(self) -> list[PGresult]:
+        self.sent_at = trio.current_time()
+        self._link.pipeline_sync()
+        results = await self.finish()
+        for result in results:
+            if result.status not in _SUCCESS:
+                raise _failure_of(result)
+        return results
+
+    async def finish(self) -> list[PGresult]:
+        """Read the answer to its end: the rows come before the commit, which can still fail."""
+        link = self._link
+        self._check_open()
+        while link.flush():
+            await self._wait(trio.lowlevel.wait_writable)
+        results: list[PGresult] = []
+        while True:
+            try:
+                while link.is_busy():
+                    await self._wait(trio.lowlevel.wait_readable)
+                    link.consume_input()
+            except psycopg.OperationalError:
+                if results and results[-1].status == pq.ExecStatus.FATAL_ERROR:
+                    raise _failure_of(results[-1]) from None  # the server has said why it ends the connection
+                raise
+            if (result := link.get_result()) is None:  # between the results of two statements
+                if link.status == pq.ConnStatus.BAD:
+                    raise psycopg.OperationalError("the connection was lost")
+            elif result.status == pq.ExecStatus.PIPELINE_SYNC:
+                self.sent_at = None
+                return results
+            else:
+                results.append(result)
+
+    async def _wait(self, wait: Callable[[int], Any]) -> None:
+        with suppress(trio.ClosedResourceError):
+            await wait(self._link.socket)
+        self._check_open()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise psycopg.OperationalError("the connection was closed")
+
+    def _on_notice(self, notice: psycopg.errors.Diagnostic) -> None:
+        # A commit whose wait for the standby is cancelled reports success, with a warning that has no code of its own.
+        # A fail-over would lose that write.
+        if notice.source_function == "SyncRepWaitForLSN" and notice.severity_nonlocalized == "WARNING":
+            self._is_unreplicated = True
+
+
+class _Socket(NamedTuple):
+    """The socket of a connection. In a forked child it would keep the session of a killed node, with its locks."""
+
+    link: PGconn
+
+    def fileno(self) -> int:
+        try:
+            return self.link.socket
+        except psycopg.Error:
+            return -1
+
+
+def _failure_of(result: PGresult) -> StatementFailed:
+    code = result.error_field(pq.DiagnosticField.SQLSTATE) or b""
+    message = result.error_field(pq.DiagnosticField.MESSAGE_PRIMARY) or result.error_message  # no row data
+    if result.error_field(pq.DiagnosticField.SOURCE_FUNCTION) == b"check_enable_rls":  # it has no code of its own
+        message += f": {ROW_SECURITY_REMEDY}".encode()
+    return StatementFailed(code.decode(), message.decode(errors="replace"))
+
+
+@lru_cache(maxsize=32)
+def _prelude(*, set_level: bool, prepare: bool, lock_wait: float) -> tuple[BoundStatement, ...]:
+    settings = {"lock_timeout": f"{lock_wait * 1000:.0f}"}
+    last = bind(_PRELUDE_OF_PREPARED if prepare else _PRELUDE, settings, prepare=True)
+    return (bind(_READ_COMMITTED, {}, prepare=True), last) if set_level else (last,)

@@ -1,0 +1,236 @@
+"""The tables of records and indexes in PostgreSQL, and the statements that write them. See `RecordStorage`."""
+
+from __future__ import annotations
+
+from functools import cache
+from typing import TYPE_CHECKING, Final
+
+from swimring.errors import ConfigError
+from swimring.state import HEAD, RecordEdit
+from swimring.storage.interface import PAGE_ROWS
+from swimring.storage.sql_records import IS_CURRENT, OURS, SqlRecords
+
+from .primary import Refused
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable, Mapping, Sequence
+
+    from swimring.state import StateKey
+    from swimring.storage.interface import Ended, Save
+    from swimring.storage.record_interface import Reindex
+    from swimring.storage.sql import Values
+
+    from .primary import Primary
+
+RECORDS_SCHEMA: Final = f"""\
+CREATE TABLE swimring_records (
+    cluster text COLLATE "C", service text COLLATE "C", life bytea, place bytea,
+    key bytea NOT NULL, ends timestamptz, value bytea NOT NULL, PRIMARY KEY (cluster, service, life, place));
+CREATE INDEX swimring_records_ends ON swimring_records (cluster, service, ends) WHERE ends IS NOT NULL;
+CREATE TABLE swimring_entries (
+    cluster text COLLATE "C", service text COLLATE "C", key bytea, name text COLLATE "C",
+    sequence bigint NOT NULL, used timestamptz NOT NULL, entry bytea,
+    PRIMARY KEY (cluster, service, key, name)) WITH (fillfactor = 70);
+CREATE INDEX swimring_entries_order ON swimring_entries (cluster, service, name, entry)
+    WHERE name <> '' AND entry IS NOT NULL;
+CREATE VIEW swimring_fields AS SELECT e.cluster, e.service,
+    convert_from(entry, 'UTF8')::jsonb ->> 0 AS key, convert_from(entry, 'UTF8')::jsonb -> 1 AS fields
+    FROM swimring_entries e, swimring_states s WHERE name = '' AND entry IS NOT NULL
+    AND {IS_CURRENT};
+"""
+"""The tables. The documentation has the same text, for a user without the right to create them.
+
+Without ``entry IS NOT NULL``, the planner takes the second index of a new table for lookups by key, and reads all of it
+for each key.
+"""
+
+# The tables go into the schema of the states. In the first schema of the path, which may be that of one user, the
+# nodes of two users would share their states and miss each other's records.
+_CREATE: Final = f"""DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(8320035379045838439);
+    PERFORM set_config('search_path', relnamespace::regnamespace::text, true)
+        FROM pg_class WHERE oid = 'swimring_states'::regclass;
+    IF NOT EXISTS (SELECT FROM pg_tables WHERE tablename = 'swimring_records' AND schemaname = current_schema) THEN
+        {RECORDS_SCHEMA}
+    END IF;
+END $$"""
+_STANDING: Final = """SELECT quote_ident(current_user), count(to_regclass(name)) = count(*),
+        bool_and(has_table_privilege(to_regclass(name), needed))
+    FROM unnest(ARRAY['swimring_records', 'swimring_entries']) name,
+        unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) needed"""
+
+
+def _delete(table: str, doomed: str, columns: str) -> str:
+    """Return the DELETE for the rows that ``doomed`` lists by their primary key. A ctid repeats in each partition.
+
+    The cluster and the service come from that list, too. Given as constants, a planner without statistics would take
+    them for rare, and read all rows of the service.
+    """
+    ours, theirs = (", ".join(f"{row}.{name}" for name in ("cluster", "service", *columns.split())) for row in "td")
+    return f"DELETE FROM {table} t USING {doomed} d WHERE ({ours}) = ({theirs})"
+
+
+_ITS_ROW: Final = "(s.cluster, s.service, s.key) = (:cluster, b.service, b.key)"
+_EDITS: Final = """unnest(:edit_services::text[], :edit_keys::bytea[], :lives::bytea[], :places::bytea[],
+        :ends_in::float8[], :values::bytea[], :deletes::bool[])
+    AS b (service, key, life, place, ends_in, value, deletes)"""
+_PUT_RECORDS: Final = """INSERT INTO swimring_records
+    SELECT :cluster, service, life, place, key, now() + ends_in * interval '1 s', value FROM {} WHERE NOT deletes
+    ON CONFLICT (cluster, service, life, place) DO UPDATE SET ends = excluded.ends, value = excluded.value"""
+_ENTRIES: Final = """unnest(:entry_services::text[], :entry_keys::bytea[], :entry_sequences::int8[],
+        :entry_ages::float8[], :names::text[], :entries::bytea[]) AS b (service, key, sequence, age, name, entry)"""
+# Saves and passes lock entries in the same order, or they would deadlock.
+_PUT_ENTRIES: Final = """INSERT INTO swimring_entries AS old
+    SELECT :cluster, service, key, name, sequence, {used}, nullif(entry, '') FROM {source}
+    ORDER BY service COLLATE "C", key, name COLLATE "C" ON CONFLICT (cluster, service, key, name)
+    DO UPDATE SET sequence = excluded.sequence, used = excluded.used, entry = excluded.entry"""
+# With IS TRUE it is a lookup in a hash table. A join may compare all pairs, since one plan serves all sizes of batches.
+_IS_SAVED: Final = "((service, key) IN (SELECT service, key FROM saved)) IS TRUE"
+# A statement does not see the records of an earlier save that is committed while it waits for the lock of the row. Its
+# DELETE would miss them, so such a save is refused: the row has changed since the statement began.
+_SEES_EARLIER_SAVES: Final = """(old.key <> ALL (:deleting::bytea[]) OR old.sequence IN (excluded.sequence,
+    (SELECT sequence FROM swimring_states s WHERE (s.cluster, s.service, s.key) = (:cluster, old.service, old.key))))"""
+# The plan of a save outlasts the growth of the table, so its DELETE must be no join. The ctid only finds candidates.
+_SAVE_EDITS: Final = f"""edits AS (SELECT * FROM {_EDITS} WHERE {_IS_SAVED}),
+    put AS ({_PUT_RECORDS.format("edits")}),
+    deleted AS (DELETE FROM swimring_records WHERE ctid = ANY (ARRAY (
+            SELECT (SELECT ctid FROM swimring_records r
+                WHERE (r.cluster, r.service, r.life, r.place) = (:cluster, b.service, b.life, b.place))
+            FROM edits b WHERE deletes))
+        AND ((cluster, service, life, place) IN (
+            SELECT :cluster, service, life, place FROM edits WHERE deletes)) IS TRUE)"""
+_INDEXED: Final = _PUT_ENTRIES.format(used="now() - age * interval '1 s'", source=f"{_ENTRIES} WHERE {_IS_SAVED}")
+
+# A pass locks no row, so it delays no take. It replaces only the entry that it has seen: any other is that of a later
+# save, and putting an older one in its place would hide the key.
+_OF_ITS_ROW: Final = f"""{_ENTRIES},
+    LATERAL (SELECT used FROM swimring_states s WHERE {_ITS_ROW} AND s.sequence = b.sequence LIMIT 1) s"""
+_REINDEX: Final = f"""{_PUT_ENTRIES.format(used="used", source=_OF_ITS_ROW)}
+    WHERE (old.sequence, old.used) = (SELECT sequence, used FROM swimring_entries e
+        WHERE (e.cluster, e.service, e.key, e.name) = (:cluster, old.service, old.key, old.name))"""
+_STAGE: Final = f"""WITH claimed AS (UPDATE swimring_records SET ends = now() + :lasts::float8 * interval '1 s'
+        WHERE {OURS} AND life = :life AND place = '' AND ends > now() RETURNING true),
+    put AS ({_PUT_RECORDS.format(f"{_EDITS}, claimed")})
+    SELECT * FROM claimed"""
+_PURGED: Final = f"""doomed AS MATERIALIZED (
+        SELECT s.* FROM unnest(:services::text[], :keys::bytea[]) AS b (service, key), LATERAL (
+            SELECT cluster, service, key FROM swimring_states s WHERE {_ITS_ROW} AND {{condition}}
+            FOR UPDATE SKIP LOCKED) s),
+    purged AS ({_delete("swimring_states", "doomed", "key")} RETURNING t.service, t.key)"""
+PURGE: Final = f"WITH {_PURGED} SELECT true FROM purged"
+_PURGE_LIVES: Final = f"""WITH {_PURGED},
+    entries AS MATERIALIZED (SELECT s.* FROM purged b,
+        LATERAL (SELECT cluster, service, key, name FROM swimring_entries s WHERE {_ITS_ROW} FOR UPDATE SKIP LOCKED) s),
+    unindexed AS ({_delete("swimring_entries", "entries", "key name")}),
+    queued AS ({_PUT_RECORDS.format(f"{_EDITS} JOIN purged USING (service, key)")})
+    SELECT true FROM purged"""
+_BEHIND_HEAD: Final = f"""FROM swimring_records r
+    WHERE {OURS} AND r.life = h.life AND r.place > '' AND h.place = '' ORDER BY place"""
+_SWEEP: Final = f"""WITH ended AS MATERIALIZED (SELECT cluster, service, life, place FROM swimring_records
+        WHERE {OURS} AND ends <= now() ORDER BY ends LIMIT {PAGE_ROWS} FOR UPDATE SKIP LOCKED),
+    doomed AS MATERIALIZED (
+        (SELECT r.* FROM ended h, LATERAL (SELECT cluster, service, life, place {_BEHIND_HEAD} LIMIT {PAGE_ROWS}) r
+            LIMIT {PAGE_ROWS})
+        UNION ALL SELECT * FROM ended h WHERE (SELECT true {_BEHIND_HEAD} LIMIT 1) IS NULL)
+    {_delete("swimring_records", "doomed", "life place")} RETURNING true"""
+
+
+def with_records(save: str, values: Values, saves: Sequence[Save]) -> tuple[str, Values]:
+    """Return the upsert ``save`` as a statement that also writes the records and entries of the rows that it writes."""
+    has_edits, has_entries = any(one.records for one in saves), any(one.entries for one in saves)
+    values = dict(values)
+    if has_edits:
+        values |= _values_of_edits((one.key, edit) for one in saves for edit in one.records)
+        values["deleting"] = [one.key[1] for one in saves if any(edit.value is None for edit in one.records)]
+    if has_entries:
+        values |= _values_of_entries((one.key, one.sequence, one.age, one.entries or {}) for one in saves)
+    return _extend(save, has_edits=has_edits, has_entries=has_entries), values
+
+
+@cache
+def _extend(save: str, *, has_edits: bool, has_entries: bool) -> str:
+    """Add only the parts that have rows: an empty one still takes a fifth of the time of a save."""
+    parts = [f"indexed AS ({_INDEXED})"] if has_entries else []
+    if has_edits:
+        save, parts = save.replace("RETURNING", f"AND {_SEES_EARLIER_SAVES} RETURNING"), [_SAVE_EDITS, *parts]
+    return f"WITH saved AS ({save}), {', '.join(parts)} SELECT service, key FROM saved" if parts else save
+
+
+def _values_of_edits(edits: Iterable[tuple[StateKey, RecordEdit]]) -> Values:
+    rows = [(*key, one.life, one.place, one.ends_in, one.value or b"", one.value is None) for key, one in edits]
+    return _columns(rows, "edit_services", "edit_keys", "lives", "places", "ends_in", "values", "deletes")
+
+
+def _values_of_entries(writes: Iterable[tuple[StateKey, int, float, Mapping[str, bytes | None]]]) -> Values:
+    rows = [
+        (*key, sequence, float(age), name, entry or b"")
+        for key, sequence, age, entries in writes
+        for name, entry in entries.items()
+    ]
+    return _columns(rows, "entry_services", "entry_keys", "entry_sequences", "entry_ages", "names", "entries")
+
+
+def _columns(rows: Sequence[Sequence[object]], *names: str) -> Values:
+    if not rows:
+        return {name: [] for name in names}
+    return dict(zip(names, map(list, zip(*rows, strict=True)), strict=True))
+
+
+class PostgresRecords(SqlRecords):
+    """The part of `PostgresStorage` that writes records and entries outside of saves."""
+
+    ENDS_IN = "date_part('epoch', ends - now())"
+
+    name: str
+    _primary: Primary
+
+    async def prepare_records(self) -> None:
+        """See `RecordStorage.prepare_records`."""
+        ((user, exist, may_use),) = await self._primary.read(_STANDING, {})
+        grant = f"GRANT SELECT, INSERT, UPDATE, DELETE ON swimring_records, swimring_entries TO {user};"
+        if not exist:
+            try:
+                await self._primary.write(_CREATE, {}, lock_wait=0)
+            except Refused as error:
+                found = f"the tables for records and find_by are missing, and cannot be created: {error.reason}"
+                steps = f"An administrator creates them with:\n{RECORDS_SCHEMA}{grant}"
+                raise ConfigError("storage", self.name, f"{found}. {steps}") from None
+            ((_, _, may_use),) = await self._primary.read(_STANDING, {})  # another user may have been quicker
+        if not may_use:
+            raise ConfigError("storage", self.name, f"the user needs rights for records and find_by: {grant}")
+
+    async def write_heads(self, service: str, lives: Mapping[bytes, bytes], ends_in: float, /) -> None:
+        """See `RecordStorage.write_heads`."""
+        heads = (((service, key), RecordEdit(life, HEAD, b"", float(ends_in))) for life, key in sorted(lives.items()))
+        await self._primary.write(_PUT_RECORDS.format(_EDITS), {"cluster": self._cluster, **_values_of_edits(heads)})
+
+    async def stage_records(self, key: StateKey, life: bytes, edits: Sequence[RecordEdit], ends_in: float, /) -> bool:
+        """See `RecordStorage.stage_records`."""
+        values = {"cluster": self._cluster, "service": key[0], "life": life, "lasts": float(ends_in)}
+        return bool(await self._primary.write(_STAGE, {**values, **_values_of_edits((key, edit) for edit in edits)}))
+
+    async def sweep_records(self, service: str, /) -> int:
+        """See `RecordStorage.sweep_records`."""
+        return len(await self._primary.write(_SWEEP, {"cluster": self._cluster, "service": service}))
+
+    async def purge_lives(self, lives: Mapping[StateKey, bytes], ended: Ended, /) -> int:
+        """See `RecordStorage.purge_lives`."""
+        condition, values = self.condition(ended)
+        heads = _values_of_edits((key, RecordEdit(life, HEAD, b"", 0.0)) for key, life in lives.items() if life)
+        values = {**values, **heads, **_columns([*lives], "services", "keys"), "cluster": self._cluster}
+        return len(await self._primary.write(_PURGE_LIVES.format(condition=condition), values))
+
+    async def write_entries(self, writes: Sequence[Reindex], /) -> None:
+        """See `RecordStorage.write_entries`."""
+        values = _values_of_entries((key, sequence, 0.0, entries) for key, sequence, entries in writes)
+        await self._primary.write(_REINDEX, {**values, "cluster": self._cluster})
+
+    async def _delete_entries(self, selection: str, values: Values) -> None:
+        # The lock returns an entry that a save has committed meanwhile, and that looks stale beside the row of this
+        # statement's snapshot. Its stamp differs from the one that the DELETE sees, so it stays.
+        doomed = f"SELECT * FROM swimring_entries e WHERE {selection} FOR UPDATE SKIP LOCKED"
+        delete = _delete("swimring_entries", "doomed", "key name sequence used")
+        await self._primary.write(f"WITH doomed AS MATERIALIZED ({doomed}) {delete}", values)
+
+    def _table_of(self, places: Sequence[bytes]) -> tuple[str, Values]:
+        return "unnest(:places::bytea[]) AS wanted (place)", {"places": list(places)}

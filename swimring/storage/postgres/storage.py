@@ -1,0 +1,301 @@
+"""Durable keys in PostgreSQL, for nodes on several machines: the tables and the statements.
+
+`primary` finds the server that runs them, and `connection` gives each one its transaction.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+import math
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+
+import trio
+
+from swimring.errors import ConfigError, StorageError
+from swimring.identity import Fence
+from swimring.storage.interface import RowsLocked, Save, Take
+from swimring.storage.sql import DELETED_INDEX, DUE_INDEX, FARTHEST, SCHEMA_VERSION, check_schema, read_row
+
+from .connection import ROW_SECURITY_REMEDY, StatementFailed
+from .indexes import build_index, missing_steps
+from .options import ConnectionOptions
+from .primary import Guarded, LockTimeout, Primary, Refused
+from .records import PURGE, PostgresRecords, with_records
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from swimring.state import StateKey
+    from swimring.storage.interface import Ended, Row
+    from swimring.storage.sql import LateIndex, Values
+
+    from .connection import Connection
+    from .values import Rows
+
+Write = TypeVar("Write", Take, Save)
+
+SCHEMA: Final = f"""\
+CREATE TABLE swimring_states (
+    cluster text COLLATE "C", service text COLLATE "C", key bytea,
+    fence bigint NOT NULL, owner text COLLATE "C" NOT NULL, sequence bigint NOT NULL,
+    present boolean NOT NULL, used timestamptz NOT NULL, due timestamptz, content bytea NOT NULL,
+    PRIMARY KEY (cluster, service, key)) WITH (fillfactor = 70);
+CREATE INDEX swimring_states_due ON swimring_states (cluster, service, key, due) WHERE due IS NOT NULL;
+CREATE INDEX {DUE_INDEX};
+CREATE INDEX {DELETED_INDEX};
+CREATE TABLE swimring_storage (id text PRIMARY KEY, version integer NOT NULL);
+INSERT INTO swimring_storage VALUES (left(md5(gen_random_uuid()::text), 16), {SCHEMA_VERSION});
+"""
+"""The tables. The documentation has the same text, for a user without the right to create them."""
+
+_CREATE: Final = f"""DO $$ BEGIN
+    PERFORM pg_advisory_xact_lock(8320035379045838439);
+    IF NOT EXISTS (SELECT FROM pg_tables WHERE tablename = 'swimring_storage' AND schemaname = current_schema) THEN
+        {SCHEMA}
+    END IF;
+END $$"""
+_MISSING_RIGHTS: Final = """SELECT name FROM unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS name
+    WHERE NOT has_table_privilege('swimring_states', name)"""
+_WITH_ROW_SECURITY: Final = """SELECT name
+    FROM unnest(ARRAY['swimring_states', 'swimring_records', 'swimring_entries']) AS name
+    WHERE row_security_active(to_regclass(name)::oid)"""
+
+DUE_KEPT_WITHIN: Final = 0.1
+"""Seconds by which the ``due`` of a save may differ from the stored one, which then stays.
+
+Each save gives an unchanged reminder a slightly different time, since statements take time. A new value adds an entry
+to each index, where the server could otherwise update the row alone (a HOT update). The bound has to be far below the
+second from which on an owner takes a row for reserved.
+"""
+
+# A statement that writes locks its rows in the order of their keys: batches in any order deadlock. It returns no
+# contents, because the locks would be held for as long as a paused node does not read them.
+#
+# Each row is found by a lateral subquery, which the planner cannot turn into a join that reads the whole table.
+_ITS_ROW: Final = "(s.cluster, s.service, s.key) = (:cluster, b.service, b.key)"
+_IN_ORDER: Final = 'ORDER BY service COLLATE "C", key'
+_TAKE: Final = f"""WITH won AS MATERIALIZED (
+        SELECT b.* FROM (
+            SELECT * FROM unnest(:services::text[], :keys::bytea[], :fences::int8[], :owners::text[], :waits::bool[])
+            AS b (service, key, fence, owner, waits) {_IN_ORDER}) b,
+        LATERAL (SELECT FROM swimring_states s WHERE {_ITS_ROW} AND (s.fence, s.owner) < (b.fence, b.owner)
+            AND (NOT b.waits OR s.due IS NULL OR s.due <= now()) FOR UPDATE) s),
+    taken AS (INSERT INTO swimring_states SELECT :cluster, service, key, fence, owner, 0, false, now(), NULL, ''
+        FROM won ON CONFLICT (cluster, service, key) DO UPDATE SET fence = excluded.fence, owner = excluded.owner)
+    SELECT service, key FROM unnest(:services::text[], :keys::bytea[]) AS b (service, key)
+    WHERE (SELECT true FROM swimring_states s WHERE {_ITS_ROW}) IS NULL"""
+"""Returns the keys that have no row."""
+_SAVE: Final = f"""INSERT INTO swimring_states AS old
+    SELECT :cluster, service, key, fence, owner, sequence, present,
+        now() - age * interval '1 s', now() + due_in * interval '1 s', content
+    FROM (SELECT * FROM unnest(
+            :services::text[], :keys::bytea[], :fences::int8[], :owners::text[], :sequences::int8[],
+            :present::bool[], :ages::float8[], :due_in::float8[], :contents::bytea[], :may_insert::bool[],
+            :follows::int8[])
+        AS b (service, key, fence, owner, sequence, present, age, due_in, content, may_insert, follows)
+        {_IN_ORDER} OFFSET 0) b
+    WHERE (may_insert AND follows = 0)
+        OR coalesce((SELECT s.sequence >= follows FROM swimring_states s WHERE {_ITS_ROW} FOR UPDATE), may_insert)
+    ON CONFLICT (cluster, service, key) DO UPDATE SET sequence = excluded.sequence, present = excluded.present,
+        used = excluded.used, content = excluded.content,
+        due = CASE WHEN abs(date_part('epoch', excluded.due - old.due)) <= {DUE_KEPT_WITHIN}
+            THEN old.due ELSE excluded.due END
+    WHERE (old.fence, old.owner) = (excluded.fence, excluded.owner) AND old.sequence <= excluded.sequence
+    RETURNING service, key"""
+_READ: Final = f"""SELECT n, s.*
+    FROM unnest(:services::text[], :keys::bytea[], :numbers::int8[]) AS b (service, key, n),
+    LATERAL (SELECT {{columns}} FROM swimring_states s WHERE {_ITS_ROW} LIMIT 1) s"""
+# The DELETE needs the same lock of the table as a write, so a locked table is not taken for a thousand locked rows.
+_LOCKED: Final = f"""WITH nothing AS (DELETE FROM swimring_states WHERE false),
+    holders AS MATERIALIZED (SELECT transactionid, pid FROM pg_locks WHERE locktype = 'transactionid' AND granted)
+    SELECT service, key, (SELECT min(pid) FROM holders WHERE transactionid = found.holder)
+    FROM unnest(:services::text[], :keys::bytea[]) AS b (service, key),
+    LATERAL (SELECT xmax AS holder FROM swimring_states s WHERE {_ITS_ROW} LIMIT 1) found
+    WHERE (SELECT true FROM swimring_states s WHERE {_ITS_ROW} FOR UPDATE SKIP LOCKED) IS NULL"""
+
+_BRIEF_LOCK_WAIT: Final = 0.005
+_BRIEF_FOR: Final = 10.0
+"""Seconds after a write has met a lock in which writes wait only briefly: the same transaction may hold many rows."""
+
+_log = logging.getLogger("swimring.storage")
+
+
+class PostgresStorage(PostgresRecords):
+    """The rows of one cluster in the database of a libpq connection string. See `Storage`."""
+
+    kind = "postgresql"
+    can_be_copied = True
+    AGE = "date_part('epoch', now() - used)"
+    DUE_IN = "date_part('epoch', due - now())"
+    TIME_IN = "now() + :seconds::float8 * interval '1 s'"
+
+    def __init__(self, url: str, *, cluster: str, read_again: Callable[[], object] | None = None) -> None:
+        """``read_again`` returns the location anew, for the credentials of each new connection."""
+        super().__init__(cluster)
+        options = ConnectionOptions(url, read_again)
+        self.name = options.name
+        self.id = ""
+        self._primary = Primary(options, self._check_database)
+        self._met_lock_at = -math.inf
+
+    def __repr__(self) -> str:
+        return f"<PostgresStorage {self.name}>"
+
+    async def __aenter__(self) -> Self:
+        await self._primary.open()
+        try:
+            missing = await self._primary.read(_MISSING_RIGHTS, {})
+            if missing:
+                rights = ", ".join(name for (name,) in missing)
+                raise ConfigError("storage", self.name, f"the user needs a right: GRANT {rights} ON swimring_states")
+            if tables := ", ".join(name for (name,) in await self._primary.read(_WITH_ROW_SECURITY, {})):
+                raise ConfigError("storage", self.name, f"row-level security hides {tables}: {ROW_SECURITY_REMEDY}")
+        except BaseException as error:
+            await self.__aexit__()
+            if isinstance(error, Refused):
+                raise ConfigError("storage", self.name, error.reason) from None
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self._primary.close()
+
+    async def take(self, takes: Sequence[Take], /) -> list[Row | None]:
+        """See `Storage.take`."""
+        # A new key needs no read. A row that another node inserts meanwhile counts as inserted after the take.
+        new = set(await self._write_batch(takes, self._statement_of_takes))
+        stored = [take for take in takes if take.key not in new]
+        keys = [take.key for take in stored]
+
+        def may_answer_a_read(rows: Rows) -> bool:  # a take that its condition has refused has committed nothing
+            return any(
+                (take := stored[number - 1]).unless_due_later and Fence(fence, owner) != take.fence
+                for number, fence, owner, *_ in rows
+            )
+
+        try:
+            found = await self._read(keys, f"{self.columns()}, content", replicated=may_answer_a_read) if keys else []
+        except StorageError as error:
+            error.maybe_executed = True
+            raise
+        rows = {key: read_row(*key, columns) for key, columns in zip(keys, found, strict=True) if columns is not None}
+        return [rows.get(take.key) for take in takes]
+
+    def _statement_of_takes(self, takes: Sequence[Take]) -> tuple[str, Values]:
+        return _TAKE, {
+            **self._values_of([take.key for take in takes]),
+            "fences": [take.fence.number for take in takes],
+            "owners": [take.fence.owner for take in takes],
+            "waits": [take.unless_due_later for take in takes],
+        }
+
+    async def save(self, saves: Sequence[Save], /) -> list[bool]:
+        """See `Storage.save`."""
+        saved = set(await self._write_batch(saves, self._statement_of_saves))
+        return [save.key in saved for save in saves]
+
+    def _statement_of_saves(self, saves: Sequence[Save]) -> tuple[str, Values]:
+        values = {
+            **self._values_of([save.key for save in saves]),
+            "fences": [save.fence.number for save in saves],
+            "owners": [save.fence.owner for save in saves],
+            "sequences": [save.sequence for save in saves],
+            "present": [save.exists for save in saves],
+            "ages": [_clamp(save.age) for save in saves],
+            "due_in": [None if save.due_in is None else _clamp(save.due_in) for save in saves],
+            "contents": [save.content for save in saves],
+            "may_insert": [save.may_insert for save in saves],
+            "follows": [save.follows for save in saves],
+        }
+        return with_records(_SAVE, values, saves)
+
+    async def _write_batch(
+        self, batch: Sequence[Write], statement_of: Callable[[Sequence[Write]], tuple[str, Values]]
+    ) -> Rows:
+        """Write a batch, and return the rows of its statement.
+
+        Raises:
+            RowsLocked: another transaction holds some of its rows, such as one that an administrator has left open.
+        """
+        wait = _BRIEF_LOCK_WAIT if trio.current_time() < self._met_lock_at + _BRIEF_FOR else None
+        try:
+            return await self._primary.write(*statement_of(batch), prepare=True, lock_wait=wait)
+        except LockTimeout:
+            self._met_lock_at = trio.current_time()
+        locked = await self._primary.write(_LOCKED, self._values_of([one.key for one in batch]))
+        if locked:
+            holders = ", ".join(sorted({str(process) for _, _, process in locked if process is not None}))
+            reason = f"an open transaction has locked the row{holders and f' (server process {holders})'}"
+            raise RowsLocked(self.name, reason, keys=[(service, key) for service, key, _ in locked])
+        if len(batch) == 1:
+            raise RowsLocked(self.name, "an open transaction has locked the row", keys=[batch[0].key])
+        # The lock is gone, or it is that of a new row, which no query sees before its commit.
+        half = len(batch) // 2
+        return await self._write_batch(batch[:half], statement_of) + await self._write_batch(batch[half:], statement_of)
+
+    async def fences(self, keys: Sequence[StateKey], /) -> list[Fence | None]:
+        """See `Storage.fences`."""
+        return [None if columns is None else Fence(*columns) for columns in await self._read(keys, "fence, owner")]
+
+    async def purge(self, keys: Sequence[StateKey], ended: Ended, /) -> int:
+        """See `Storage.purge`."""
+        condition, values = self.condition(ended)
+        return len(await self._primary.write(PURGE.format(condition=condition), {**values, **self._values_of(keys)}))
+
+    def read_only(self) -> Self:
+        """See `BuiltinStorage.read_only`."""
+        return self._through(self._primary.any_server)
+
+    def guarded_by(self, admit: Callable[[], Awaitable[None]]) -> Self:
+        """See `BuiltinStorage.guarded_by`."""
+        return self._through(cast("Primary", Guarded(self._primary, admit)))
+
+    def _through(self, primary: Primary) -> Self:
+        view = copy.copy(self)
+        view._primary = primary  # noqa: SLF001 - a copy of this object
+        return view
+
+    async def _has_index(self, index: LateIndex) -> bool:
+        is_missing = bool(await self._query(missing_steps(index), {}))
+        if is_missing and self._is_build_due(index):
+            self._primary.start_beside(partial(build_index, self.name, index))
+        return not is_missing
+
+    async def _query(self, statement: str, values: Values, *, replicated: bool = False) -> Sequence[Sequence[Any]]:
+        return await self._primary.read(statement, values, replicated=lambda _rows: replicated)
+
+    async def _read(
+        self, keys: Sequence[StateKey], columns: str, *, replicated: Callable[[Rows], bool] | None = None
+    ) -> list[Sequence[Any] | None]:
+        select = _READ.format(columns=columns)
+        numbers = list(range(len(keys)))  # the rows of VALUES that a single key gets have no WITH ORDINALITY
+        values = {**self._values_of(keys), "numbers": numbers}
+        rows = await self._primary.read(select, values, prepare=True, replicated=replicated)
+        found = {row[0]: row[1:] for row in rows}
+        return [found.get(number) for number in numbers]
+
+    def _values_of(self, keys: Sequence[StateKey]) -> Values:
+        return {"cluster": self._cluster, "services": [key[0] for key in keys], "keys": [key[1] for key in keys]}
+
+    async def _check_database(self, connection: Connection) -> None:
+        """Create the tables at the first connection. Make sure that each later one has found the same rows."""
+        if not self.id and await connection.run("SELECT to_regclass('swimring_storage') IS NULL", {}) == [(True,)]:
+            try:
+                await connection.run(_CREATE, {})
+            except StatementFailed as error:
+                hint = "; an administrator can create the tables: see Durable keys in the manual"
+                raise StatementFailed(error.code, f"{error}{hint}") from None
+            _log.warning("created the tables for durable keys in %s", self.name, extra={"event": "storage.created"})
+        found = await connection.run("SELECT id, version FROM swimring_storage", {})
+        if len(found) != 1:
+            raise Refused(self.name, "its table swimring_storage must have one row", maybe_executed=False)
+        if self.id and found != [(self.id, SCHEMA_VERSION)]:
+            raise StorageError(self.name, "the database was replaced; restart the node", maybe_executed=False)
+        check_schema(self.name, found[0][1])
+        self.id = found[0][0]
+
+
+def _clamp(seconds: float) -> float:
+    return max(-FARTHEST, min(float(seconds), FARTHEST))

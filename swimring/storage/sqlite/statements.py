@@ -1,0 +1,235 @@
+"""The tables of SQLite and their statements, for a file and for the database of a simulation."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from itertools import accumulate
+from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
+
+from swimring.identity import Fence
+from swimring.state import HEAD, RecordEdit, end_of
+from swimring.storage.interface import PAGE_ROWS
+from swimring.storage.sql import DELETED_INDEX, DUE_INDEX, SCHEMA_VERSION, read_row
+from swimring.storage.sql_records import IS_CURRENT, OURS, SqlRecords
+
+if TYPE_CHECKING:
+    import sqlite3
+    from collections.abc import Callable, Iterable, Mapping, Sequence
+
+    from swimring.state import StateKey
+    from swimring.storage.interface import Ended, Row, Save, Take
+    from swimring.storage.record_interface import Reindex
+    from swimring.storage.sql import Values
+
+T = TypeVar("T")
+One = TypeVar("One")
+
+NOW: Final = "((julianday('now') - 2440587.5) * 86400.0)"
+_STATES_SCHEMA: Final = (
+    """CREATE TABLE swimring_states (
+    cluster TEXT NOT NULL, service TEXT NOT NULL, key BLOB NOT NULL,
+    fence INTEGER NOT NULL, owner TEXT NOT NULL, sequence INTEGER NOT NULL,
+    present INTEGER NOT NULL, used REAL NOT NULL, due REAL, content BLOB NOT NULL,
+    PRIMARY KEY (cluster, service, key))""",
+    "CREATE INDEX swimring_states_due ON swimring_states (cluster, service, key, due) WHERE due IS NOT NULL",
+    f"CREATE INDEX {DUE_INDEX}",
+    f"CREATE INDEX {DELETED_INDEX}",
+    "CREATE TABLE swimring_storage (id TEXT NOT NULL, version INTEGER NOT NULL)",
+    f"INSERT INTO swimring_storage VALUES (lower(hex(randomblob(8))), {SCHEMA_VERSION})",
+)
+_ROW: Final = "cluster = ? AND service = ? AND key = ?"
+_TAKE: Final = f"""UPDATE swimring_states SET fence = ?, owner = ?
+    WHERE {_ROW} AND (fence, owner) < (?, ?) AND (NOT ? OR due IS NULL OR due <= {NOW})"""
+_UPDATE: Final = f"""UPDATE swimring_states
+    SET sequence = ?, present = ?, used = {NOW} - ?, due = {NOW} + ?, content = ?
+    WHERE {_ROW} AND fence = ? AND owner = ? AND sequence BETWEEN ? AND ?"""
+_INSERT: Final = f"""INSERT INTO swimring_states
+    (sequence, present, used, due, content, cluster, service, key, fence, owner)
+    VALUES (?, ?, {NOW} - ?, {NOW} + ?, ?, ?, ?, ?, ?, ?) ON CONFLICT DO NOTHING"""
+_RECORDS_SCHEMA: Final = (
+    """CREATE TABLE swimring_records (
+    cluster TEXT NOT NULL, service TEXT NOT NULL, life BLOB NOT NULL, place BLOB NOT NULL,
+    key BLOB NOT NULL, ends REAL, value BLOB NOT NULL, PRIMARY KEY (cluster, service, life, place))""",
+    "CREATE INDEX swimring_records_ends ON swimring_records (cluster, service, ends) WHERE ends IS NOT NULL",
+    """CREATE TABLE swimring_entries (
+    cluster TEXT NOT NULL, service TEXT NOT NULL, key BLOB NOT NULL, name TEXT NOT NULL,
+    sequence INTEGER NOT NULL, used REAL NOT NULL, entry BLOB, PRIMARY KEY (cluster, service, key, name))""",
+    """CREATE INDEX swimring_entries_order ON swimring_entries (cluster, service, name, entry)
+    WHERE name <> '' AND entry IS NOT NULL""",
+    f"""CREATE VIEW swimring_fields AS SELECT e.cluster, e.service,
+    json_extract(CAST(entry AS TEXT), '$[0]') AS key, json_extract(CAST(entry AS TEXT), '$[1]') AS fields
+    FROM swimring_entries e, swimring_states s WHERE name = '' AND entry IS NOT NULL AND {IS_CURRENT}""",
+)
+_HAS_RECORDS: Final = "SELECT 1 FROM sqlite_master WHERE name = 'swimring_records'"
+_RECORD: Final = "(cluster, service, life, place) = (?, ?, ?, ?)"
+_PUT_RECORD: Final = f"""INSERT INTO swimring_records VALUES (?, ?, ?, ?, ?, {NOW} + ?, ?)
+    ON CONFLICT (cluster, service, life, place) DO UPDATE SET ends = excluded.ends, value = excluded.value"""
+_PUT_ENTRY: Final = """INSERT INTO swimring_entries SELECT cluster, service, key, ?, sequence, used, ?
+    FROM swimring_states WHERE (cluster, service, key, sequence) = (?, ?, ?, ?)
+    ON CONFLICT (cluster, service, key, name)
+    DO UPDATE SET sequence = excluded.sequence, used = excluded.used, entry = excluded.entry"""
+_ENDED: Final = f"""(SELECT rowid AS id, life, place FROM swimring_records
+    WHERE {OURS} AND ends <= {NOW} ORDER BY ends LIMIT {PAGE_ROWS}) h"""
+_BEHIND_HEAD: Final = f"{OURS} AND r.life = h.life AND r.place > x''"
+_SWEEP: Final = (
+    f"SELECT r.rowid FROM {_ENDED} CROSS JOIN swimring_records r WHERE h.place = x'' AND {_BEHIND_HEAD}",
+    f"SELECT id FROM {_ENDED} WHERE place <> x'' OR NOT EXISTS (SELECT 1 FROM swimring_records r WHERE {_BEHIND_HEAD})",
+)
+
+
+class SqliteStatements(SqlRecords):
+    """A `RecordStorage` in SQLite. A subclass has the connections, and decides where and when the statements run."""
+
+    CLOCK: ClassVar[str] = NOW
+    """The SQL by which every statement reads the time."""
+    AGE = f"({NOW} - used)"
+    DUE_IN = f"(due - {NOW})"
+    ENDS_IN = f"(ends - {NOW})"
+    TIME_IN = f"{NOW} + :seconds"
+
+    _reader: sqlite3.Connection
+    _writer: sqlite3.Connection
+
+    @abstractmethod
+    async def _read(self, work: Callable[[], T]) -> T:
+        """Run ``work``, which uses the reading connection."""
+
+    @abstractmethod
+    async def _commit(self, work: Callable[[], T]) -> T:
+        """Run ``work`` in a transaction of the writing connection."""
+
+    async def _query(self, statement: str, values: Values, *, replicated: bool = False) -> Sequence[Sequence[Any]]:  # noqa: ARG002
+        return await self._read(lambda: self._reader.execute(statement, values).fetchall())
+
+    def _table_of(self, places: Sequence[bytes]) -> tuple[str, Values]:
+        # All places share one variable: before version 3.32, a statement has at most 999.
+        sizes = [len(place) for place in places]
+        firsts = accumulate(sizes[:-1], initial=1)
+        parts = ", ".join(f"({first}, {size})" for first, size in zip(firsts, sizes, strict=True))
+        table = f"(SELECT substr(:places, column1, column2) AS place FROM (VALUES {parts})) wanted"
+        return table, {"places": b"".join(places)}
+
+    async def take(self, takes: Sequence[Take], /) -> list[Row | None]:
+        """See `Storage.take`."""
+        return await self._each(self._take_row, takes)
+
+    async def save(self, saves: Sequence[Save], /) -> list[bool]:
+        """See `Storage.save`."""
+        return await self._each(self._save_row, saves)
+
+    async def fences(self, keys: Sequence[StateKey], /) -> list[Fence | None]:
+        """See `Storage.fences`."""
+        select, rows = f"SELECT fence, owner FROM swimring_states WHERE {_ROW}", [(self._cluster, *key) for key in keys]
+        found = await self._read(lambda: [self._reader.execute(select, row).fetchall() for row in rows])
+        return [Fence(*one[0]) if one else None for one in found]
+
+    async def purge(self, keys: Sequence[StateKey], ended: Ended, /) -> int:
+        """See `Storage.purge`."""
+        return sum(await self._each(lambda key: self._purge_row(key, ended), keys))
+
+    async def _each(self, apply: Callable[[One], T], items: Iterable[One]) -> list[T]:
+        sent = list(items)  # the transaction may run after its caller has given up, and has changed the batch
+        return await self._commit(lambda: [apply(item) for item in sent])
+
+    # ------------------------------------------------------------------------------------------- records and indexes
+
+    async def prepare_records(self) -> None:
+        """See `RecordStorage.prepare_records`."""
+        if not await self._query(_HAS_RECORDS, {}):
+            await self._commit(self._create_records)
+
+    async def write_heads(self, service: str, lives: Mapping[bytes, bytes], ends_in: float, /) -> None:
+        """See `RecordStorage.write_heads`."""
+        heads = [((service, key), [RecordEdit(life, HEAD, b"", ends_in)]) for life, key in lives.items()]
+        await self._each(lambda head: self._put_records(*head), heads)
+
+    async def stage_records(self, key: StateKey, life: bytes, edits: Sequence[RecordEdit], ends_in: float, /) -> bool:
+        """See `RecordStorage.stage_records`."""
+
+        def stage() -> bool:
+            renew = f"UPDATE swimring_records SET ends = {NOW} + ? WHERE {_RECORD} AND ends > {NOW}"
+            is_claimed = self._writer.execute(renew, (ends_in, self._cluster, key[0], life, HEAD)).rowcount > 0
+            self._put_records(key, edits if is_claimed else ())
+            return is_claimed
+
+        return await self._commit(stage)
+
+    async def sweep_records(self, service: str, /) -> int:
+        """See `RecordStorage.sweep_records`."""
+        values = {"cluster": self._cluster, "service": service}
+        if not await self._query(f"SELECT 1 FROM {_ENDED} LIMIT 1", values):  # an idle node takes no lock
+            return 0
+        deletes = [f"DELETE FROM swimring_records WHERE rowid IN ({rows} LIMIT {PAGE_ROWS})" for rows in _SWEEP]
+        return await self._commit(lambda: sum(self._writer.execute(one, values).rowcount for one in deletes))
+
+    async def purge_lives(self, lives: Mapping[StateKey, bytes], ended: Ended, /) -> int:
+        """See `RecordStorage.purge_lives`."""
+
+        def purge_one(key: StateKey, life: bytes) -> bool:
+            if is_purged := self._purge_row(key, ended):
+                self._writer.execute(f"DELETE FROM swimring_entries WHERE {_ROW}", (self._cluster, *key))
+                self._put_records(key, [end_of(life)] if life else ())
+            return is_purged
+
+        return sum(await self._each(lambda one: purge_one(*one), lives.items()))
+
+    async def write_entries(self, writes: Sequence[Reindex], /) -> None:
+        """See `RecordStorage.write_entries`."""
+        await self._each(lambda one: self._put_entries(*one), writes)
+
+    async def _delete_entries(self, selection: str, values: Values) -> None:
+        statement = f"DELETE FROM swimring_entries AS e WHERE {selection}"
+        await self._commit(lambda: self._writer.execute(statement, values))
+
+    # ---------------------------------------------------------------------------------------- within a transaction
+
+    def _create_states(self) -> None:
+        for statement in _STATES_SCHEMA:
+            self._writer.execute(statement)
+
+    def _create_records(self) -> None:
+        if not self._writer.execute(_HAS_RECORDS).fetchall():  # another process may have been quicker
+            for statement in _RECORDS_SCHEMA:
+                self._writer.execute(statement)
+
+    def _read_rows(self, condition: str, values: Values | Sequence[object]) -> list[Row]:
+        select = f"SELECT service, key, {self.columns()}, content FROM swimring_states WHERE {condition}"
+        return [read_row(service, key, columns) for service, key, *columns in self._writer.execute(select, values)]
+
+    def _read_row(self, key: StateKey) -> Row | None:
+        return next(iter(self._read_rows(_ROW, (self._cluster, *key))), None)
+
+    def _take_row(self, take: Take) -> Row | None:
+        fence = take.fence.number, take.fence.owner
+        self._writer.execute(_TAKE, (*fence, self._cluster, *take.key, *fence, take.unless_due_later))
+        return self._read_row(take.key)
+
+    def _save_row(self, save: Save) -> bool:
+        values = (
+            save.sequence, save.exists, save.age, save.due_in, save.content,
+            self._cluster, *save.key, save.fence.number, save.fence.owner,
+        )  # fmt: skip
+        is_updated = self._writer.execute(_UPDATE, (*values, save.follows, save.sequence)).rowcount > 0
+        if not (is_updated or (save.may_insert and self._writer.execute(_INSERT, values).rowcount > 0)):
+            return False
+        if save.records:
+            self._put_records(save.key, save.records)
+        if save.entries:
+            self._put_entries(save.key, save.sequence, save.entries)
+        return True
+
+    def _purge_row(self, key: StateKey, ended: Ended) -> bool:
+        condition, values = self.condition(ended)
+        delete = f"DELETE FROM swimring_states WHERE {OURS} AND key = :key AND {condition}"
+        row = {"cluster": self._cluster, "service": key[0], "key": key[1]}
+        return self._writer.execute(delete, {**values, **row}).rowcount > 0
+
+    def _put_records(self, key: StateKey, edits: Sequence[RecordEdit]) -> None:
+        ours = self._cluster, key[0]
+        puts = [(*ours, life, place, key[1], ends, value) for life, place, value, ends in edits if value is not None]
+        self._writer.executemany(_PUT_RECORD, puts)
+        if deletes := [(*ours, edit.life, edit.place) for edit in edits if edit.value is None]:
+            self._writer.executemany(f"DELETE FROM swimring_records WHERE {_RECORD}", deletes)
+
+    def _put_entries(self, key: StateKey, sequence: int, entries: Mapping[str, bytes | None]) -> None:
+        self._writer.executemany(_PUT_ENTRY, [(*entry, self._cluster, *key, sequence) for entry in entries.items()])

@@ -1,0 +1,262 @@
+"""Durable keys in an SQLite file, which all processes of one machine can share.
+
+One thread writes and one reads. Each batch is a transaction, which is synced before it returns.
+
+Writers exclude each other by `flock` on a file beside the database, also for opening and closing. The kernel wakes a
+waiting writer at once, where SQLite would poll. And older versions of SQLite can lose commits when two connections
+write and checkpoint at the same moment (https://sqlite.org/wal.html).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import logging
+import os
+import sqlite3
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, Self, TypeVar
+
+import trio
+
+from swimring._internal.forked_sockets import close_in_forked_children
+from swimring._internal.passwords import hide_password, looks_like_login
+from swimring._internal.platforms import require_unix
+from swimring.errors import ConfigError, StorageError
+from swimring.storage.sql import check_schema
+
+from .statements import SqliteStatements
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from swimring.storage.sql import LateIndex
+
+T = TypeVar("T")
+
+WRITE_WITHIN: Final = 4.0
+"""Seconds for a write, with the wait for the lock. A process that is stopped in a transaction blocks all others."""
+
+_OURS_ALONE: Final = 0o600
+
+_log = logging.getLogger("swimring.storage")
+
+
+class SqliteStorage(SqliteStatements):
+    """The rows of one cluster in the file at ``path``, which is created if it is missing. See `Storage`."""
+
+    kind = "sqlite"
+
+    _lock: _LockFile
+    _inode: int
+
+    def __init__(self, path: Path, *, cluster: str) -> None:
+        require_unix("a storage in SQLite")
+        super().__init__(cluster)
+        self.name = str(path.parent / hide_password(path.name) if looks_like_login(path.name) else path)
+        self.id = ""
+        self._path = path
+        self._reading, self._writing = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+        self._opened = contextlib.ExitStack()
+        self._is_open = False
+
+    def __repr__(self) -> str:
+        return f"<SqliteStorage {self.name}>"
+
+    async def __aenter__(self) -> Self:
+        try:
+            await self._write(self._open)
+        except BaseException:
+            await self.__aexit__()
+            raise
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        with trio.move_on_after(WRITE_WITHIN, shield=True):
+            async with self._reading:
+                await trio.to_thread.run_sync(self._close, limiter=self._writing, abandon_on_cancel=True)
+
+    async def _has_index(self, index: LateIndex) -> bool:
+        if await self._query("SELECT 1 FROM sqlite_master WHERE name = :name", {"name": index.name}):
+            return True
+        if not self._is_build_due(index):
+            return False
+        try:
+            await self._commit(lambda: self._writer.execute(f"CREATE INDEX IF NOT EXISTS {index}"))
+        except StorageError as error:
+            text = "%s; until it has this index, %s: CREATE INDEX %s;"
+            _log.warning(text, error, index.cost, str(index), extra={"event": "storage.unindexed"})
+            return False
+        return True
+
+    async def _read(self, work: Callable[[], T]) -> T:
+        try:
+            return await trio.to_thread.run_sync(work, limiter=self._reading, abandon_on_cancel=True)
+        except sqlite3.Error as error:
+            raise StorageError(self.name, _describe(error), maybe_executed=False) from error
+
+    async def _commit(self, work: Callable[[], T]) -> T:
+        def transact() -> T:
+            if not self._is_open:  # another file may have the descriptor of the lock
+                raise StorageError(self.name, "it is closed", maybe_executed=False)
+            with self._write_lock():
+                trio.from_thread.check_cancelled()  # the caller may have given up while this thread waited
+                self._check_file()
+                with self._transaction():
+                    return work()
+
+        return await self._write(transact)
+
+    async def _write(self, work: Callable[[], T]) -> T:
+        with trio.move_on_after(WRITE_WITHIN):
+            try:
+                return await trio.to_thread.run_sync(work, limiter=self._writing, abandon_on_cancel=True)
+            except (sqlite3.Error, OSError) as error:
+                raise StorageError(self.name, _describe(error), maybe_executed=True) from error
+        holder = _find_holder(self._lock_path)
+        cause = "the disk or a writer is slow" if holder is None else f"process {holder} holds the lock for writing"
+        raise StorageError(self.name, f"no write within {WRITE_WITHIN:g} s: {cause}", maybe_executed=True)
+
+    # --------------------------------------------------------------------------------------- in the writing thread
+
+    @property
+    def _lock_path(self) -> Path:
+        return Path(f"{self._path}-lock")
+
+    @contextlib.contextmanager
+    def _write_lock(self) -> Iterator[None]:
+        import fcntl  # noqa: PLC0415 - Windows lacks it, and the tools for tests import this module
+
+        fcntl.flock(self._lock, fcntl.LOCK_EX)
+        try:
+            yield
+        finally:
+            fcntl.flock(self._lock, fcntl.LOCK_UN)
+
+    @contextlib.contextmanager
+    def _transaction(self) -> Iterator[None]:
+        self._writer.execute("BEGIN IMMEDIATE")
+        with self._writer:  # commits, or rolls back
+            yield
+
+    def _check_file(self) -> None:
+        """Refuse to write to a file that has lost its name. SQLite would go on, and the writes would vanish."""
+        with contextlib.suppress(FileNotFoundError):
+            if self._path.stat().st_ino == self._inode:
+                return
+        reason = "the file was deleted or replaced while it was open; restart the node"
+        raise StorageError(self.name, reason, maybe_executed=False)
+
+    def _open(self) -> None:
+        self._close()  # what an attempt has opened after its caller had given up
+        try:
+            self._path = self._path.resolve()  # all names of the file lead to one lock
+            if self._path.is_dir():
+                raise ConfigError("storage", self.name, "this is a folder; name a file in it")
+            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._lock = close_in_forked_children(_LockFile(self._lock_path))
+            self._opened.callback(self._lock.close)
+            with self._write_lock():
+                self._connect()
+            self._is_open = True
+        except (sqlite3.Error, OSError) as error:
+            if getattr(error, "sqlite_errorname", "").startswith("SQLITE_BUSY"):
+                raise
+            raise ConfigError("storage", self.name, f"this file cannot be used: {_describe(error)}") from error
+
+    def _connect(self) -> None:
+        # Only a missing file is opened here: closing any descriptor of it drops the locks of SQLite in this process.
+        with contextlib.suppress(FileExistsError):
+            os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _OURS_ALONE))
+        self._inode = self._path.stat().st_ino
+        self._writer, self._reader = self._new_connection(), self._new_connection()
+        if self._writer.execute("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
+            raise ConfigError("storage", self.name, "this file system has no write-ahead log; use a local disk")
+        with self._transaction():
+            if not self._writer.execute("SELECT 1 FROM sqlite_master WHERE name = 'swimring_storage'").fetchall():
+                self._create_states()
+                _log.warning("created the database %s for durable keys", self.name, extra={"event": "storage.created"})
+            found = self._writer.execute("SELECT id, version FROM swimring_storage").fetchall()
+        if len(found) != 1:
+            raise ConfigError("storage", self.name, "its table swimring_storage must have one row; restore a backup")
+        check_schema(self.name, found[0][1])
+        # A copy of the file, on this machine or on another one, is another storage.
+        machine = _read_boot_id() or self._first_host_name()
+        self.id = hashlib.sha256(f"{found[0][0]} {machine} {self._inode}".encode()).hexdigest()[:16]
+
+    def _first_host_name(self) -> str:
+        """Return the name that this machine had when it first opened the file. The lock file stores it.
+
+        A Mac gets another name in each network, so the current name would divide the nodes of one file. A random name
+        would divide them too, since releases up to 0.6 use the host name.
+        """
+        place = f"{self._path.stat().st_dev} {self._inode}"  # a copy of the folder does not inherit the name
+        stored_place, _, name = self._lock_path.read_text("utf-8", "replace").partition("\n")
+        if stored_place != place:
+            name = os.uname().nodename
+            self._lock_path.write_text(f"{place}\n{name}", "utf-8")
+        return name
+
+    def _new_connection(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(
+            self._path, isolation_level=None, check_same_thread=False, timeout=WRITE_WITHIN / 2
+        )
+        self._opened.callback(self._disconnect, connection)
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain sync leaves the data in the cache of the disk
+        connection.execute("PRAGMA journal_size_limit = 67108864")
+        return connection
+
+    def _disconnect(self, connection: sqlite3.Connection) -> None:
+        with self._write_lock():  # the last connection checkpoints
+            connection.close()
+
+    def _close(self) -> None:
+        self._is_open = False
+        self._opened.close()
+
+
+class _LockFile:
+    """The descriptor for `flock`.
+
+    The lock belongs to all copies of the descriptor. With one in a forked child, such as a worker of a process pool, it
+    would outlast a node that is killed during a write. So a child closes its copy, which does not unlock.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _OURS_ALONE)
+
+    def fileno(self) -> int:
+        return self._descriptor
+
+    def detach(self) -> int:
+        descriptor, self._descriptor = self._descriptor, -1
+        return descriptor
+
+    def close(self) -> None:
+        if (descriptor := self.detach()) >= 0:
+            os.close(descriptor)
+
+
+def _describe(error: sqlite3.Error | OSError) -> str:
+    if isinstance(error, OSError):
+        return f"{(error.strerror or str(error)).lower()}{f': {error.filename}' if error.filename else ''}"
+    return str(error)
+
+
+def _read_boot_id() -> str | None:
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    except OSError:  # only Linux has it
+        return None
+
+
+def _find_holder(lock: Path) -> int | None:
+    """Return the id of the process that holds ``lock``, where the system shows it."""
+    with contextlib.suppress(OSError):
+        inode = lock.stat().st_ino
+        for line in Path("/proc/locks").read_text().splitlines():
+            match line.split():
+                case [_, "FLOCK", _, _, process, file, *_] if file.endswith(f":{inode}"):
+                    return int(process)
+    return None
