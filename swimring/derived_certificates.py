@@ -150,7 +150,8 @@ class _AcceptedTls(ssl.SSLObject):
                 earlier(unraisable)
 
         with self._hook_lock:
-            earlier, sys.unraisablehook = sys.unraisablehook, report_others
+            earlier = sys.unraisablehook
+            sys.unraisablehook = report_others
             try:
                 super().do_handshake()
             finally:
@@ -184,7 +185,8 @@ def _listening_context(key: bytes) -> _ListeningContext:
     from cryptography.hazmat.primitives import serialization  # noqa: PLC0415 - optional: the extra `seal`
     from cryptography.hazmat.primitives.asymmetric import ec  # noqa: PLC0415
 
-    own, password = ec.generate_private_key(ec.SECP256R1()), ssl.RAND_bytes(32).hex().encode()
+    own = ec.generate_private_key(ec.SECP256R1())
+    password = ssl.RAND_bytes(32).hex().encode()
     private = own.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(password)
     )

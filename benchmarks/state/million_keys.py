@@ -54,7 +54,7 @@ class Load:
             await trio.sleep(PAUSE)
 
 
-async def roll(keys, called, state_memory, options):  # noqa: PLR0915 - one story
+async def roll(keys, called, state_memory, options):
     """Return whether all checks hold."""
     growths = []
 

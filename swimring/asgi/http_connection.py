@@ -54,14 +54,18 @@ class HttpConnection:
     def __init__(self, stream: trio.SocketStream, site: Site, nursery: trio.Nursery) -> None:
         """Serve ``site`` on ``stream``. ``nursery`` is the one that runs `serve`."""
         self.site: Final = site
-        self.stream, self._nursery = stream, nursery
-        self._read_some, self._write_now = reader(stream), sender(stream)
+        self.stream = stream
+        self._nursery = nursery
+        self._read_some = reader(stream)
+        self._write_now = sender(stream)
         self._context = contextvars.copy_context()
         self._owner: trio.lowlevel.Task | None = None
         self._addresses: tuple[object, object] | None = None
         self._requests = 0
-        self._unread, self._unsent = b"", memoryview(b"")
-        self._reading, self._writing = trio.Lock(), trio.Lock()
+        self._unread = b""
+        self._unsent = memoryview(b"")
+        self._reading = trio.Lock()
+        self._writing = trio.Lock()
         self._has_left = False
 
     async def serve(self) -> None:
@@ -83,7 +87,8 @@ class HttpConnection:
                     return
                 del exchange  # an idle connection holds no request
                 self.site.reusable.add(self.stream)  # the response may have been an event stream
-            handed, self._unread = bytearray(self._unread), b""
+            handed = bytearray(self._unread)
+            self._unread = b""
             await serve_with_hypercorn(self.stream, handed, self.site)
         except Exception:  # noqa: BLE001 - it must not end the node, which has the state
             _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
@@ -104,7 +109,8 @@ class HttpConnection:
         if self._unread:
             await trio.lowlevel.checkpoint()
             return True
-        idle, socket = self.site.idle, self.stream.socket
+        idle = self.site.idle
+        socket = self.stream.socket
         idle[socket] = trio.current_time() + self.site.config.keep_alive_timeout
         try:
             return await self._read()
@@ -128,7 +134,8 @@ class HttpConnection:
             return None
         if head.is_last and len(self._unread) > end:  # h11 takes bytes behind the last request for an error
             return None
-        body, self._unread = self._unread[start:end], self._unread[end:]
+        body = self._unread[start:end]
+        self._unread = self._unread[end:]
         self._requests += 1
         # A limit of requests lets clients spread again over workers that were replaced.
         head.is_last |= self._requests >= self.site.config.keep_alive_max_requests
@@ -149,7 +156,8 @@ class HttpConnection:
     async def _run_program(self, exchange: _Exchange) -> None:
         if self._addresses is None:
             self._addresses = self._find_addresses()
-        head, (client, server) = exchange.head, self._addresses
+        head = exchange.head
+        (client, server) = self._addresses
         path, _, query = head.target.partition(b"?")
         scope = {
             "type": "http", "http_version": "1.1", "asgi": {"spec_version": "2.1", "version": "3.0"},
@@ -185,14 +193,16 @@ class HttpConnection:
                 except StopIteration:
                     return
                 if exchange.has_ended and not is_released:
-                    is_released, self._owner = True, None
+                    is_released = True
+                    self._owner = None
                     # Nothing may raise here, where the program has nurseries open. So a task closes the socket, too:
                     # Trio raises in a task that closes a socket for which it is about to wait.
                     self._nursery.start_soon(self._close if exchange.is_last else self.serve)
                 try:
                     resume, resumed_with = program.send, (yield wait)
                 except Exception as error:  # noqa: BLE001 - Trio throws its error into a task that awaits asyncio
-                    resume, resumed_with = program.throw, error
+                    resume = program.throw
+                    resumed_with = error
 
     async def _close(self) -> None:
         self.site.stop_lingering_for(self.stream)
@@ -262,7 +272,8 @@ class _Exchange:
 
     def __init__(self, connection: HttpConnection, head: RequestHead, body: bytes) -> None:
         self.head: Final = head
-        self.has_ended, self.is_last = False, head.is_last
+        self.has_ended = False
+        self.is_last = head.is_last
         self._connection = connection
         self._body: bytes | None = body
         self._receivers: list[trio.CancelScope] = []
@@ -277,7 +288,8 @@ class _Exchange:
         """Return the body. After that, wait until the client has left or the response has ended."""
         if self._body is not None:
             await trio.lowlevel.checkpoint_if_cancelled()  # `is_disconnected` of Starlette would drop the body
-            body, self._body = self._body, None
+            body = self._body
+            self._body = None
             return {"type": "http.request", "body": body, "more_body": False}
         if self.has_ended or self._is_broken:
             await trio.lowlevel.checkpoint()
@@ -297,7 +309,8 @@ class _Exchange:
         Raises:
             RuntimeError: the message is out of order, or would break the framing of the response.
         """
-        kind, is_final = message["type"], False
+        kind = message["type"]
+        is_final = False
         if kind == "http.response.start" and not (self._has_begun or self.has_ended):
             data = self._begin(int(message["status"]), message.get("headers", ()))
             if not self._is_chunked:  # the body follows at once. The first event of a stream may take long.
@@ -306,7 +319,8 @@ class _Exchange:
         elif kind == "http.response.body" and self._has_begun and not (self._is_complete or self.has_ended):
             is_final = not message.get("more_body", False)
             data = self._unwritten_head + self._frame(message.get("body", b""), is_final=is_final)
-            self._unwritten_head, self._is_complete = b"", is_final
+            self._unwritten_head = b""
+            self._is_complete = is_final
         else:
             raise RuntimeError(f"the response cannot go on with the message {kind!r}")
         if not (self._is_broken or self._connection.write_nowait(data) or await self._connection.flush()):
@@ -340,7 +354,8 @@ class _Exchange:
         """Return the head of the response, and decide how its body is framed."""
         if not 200 <= status <= 999:
             raise RuntimeError(f"{status} is no status of a response")
-        site, (lines, size, options) = self._connection.site, _check_headers(headers)
+        site = self._connection.site
+        (lines, size, options) = _check_headers(headers)
         self._has_begun = True
         if status == CLIENT_LEFT and self._has_left:
             self._is_broken = self.is_last = True
@@ -355,7 +370,8 @@ class _Exchange:
                 site.stop_awaiting(self)
                 site.stop_lingering_for(self._connection.stream)
         if self.is_last or site.config.is_leaving or b"close" in options:
-            self.is_last, options = True, options - {b"keep-alive"} | {b"close"}
+            self.is_last = True
+            options = options - {b"keep-alive"} | {b"close"}
         if options:
             lines += [b"connection: %b\r\n" % option for option in sorted(options)]
         return b"HTTP/1.1 %d \r\n%b%b\r\n" % (status, site.date_line(), b"".join(lines))
@@ -375,9 +391,13 @@ class _Exchange:
 
 def _check_headers(headers: Iterable[tuple[bytes, bytes]]) -> tuple[list[bytes], int | None, set[bytes]]:
     """Return the lines of the plain headers, the size of the body, and the options of ``Connection``."""
-    lines, size, is_chunked, options = [], None, False, set[bytes]()
+    lines = []
+    size = None
+    is_chunked = False
+    options = set[bytes]()
     for name, value in headers:
-        name, value = bytes(name).strip(), bytes(value).strip()
+        name = bytes(name).strip()
+        value = bytes(value).strip()
         if not _is_header_name(name) or _find_line_break(value):  # it could add headers, or a whole response
             raise RuntimeError(f"the header {name!r} has a character that HTTP does not allow there")
         lowered = name.lower()

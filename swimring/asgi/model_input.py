@@ -96,7 +96,9 @@ class InputCheck:
 
 def _read_only_names(schema: Any) -> set[str]:
     """Return the names in JSON of the computed fields in a core schema, and of those with ``init=False``."""
-    names, left, seen = set(), [schema], set[int]()
+    names = set()
+    left = [schema]
+    seen = set[int]()
     while left:
         if isinstance(part := left.pop(), (dict, list, tuple)) and id(part) not in seen:
             seen.add(id(part))

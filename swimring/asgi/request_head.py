@@ -43,7 +43,8 @@ class RequestHead:
         """Begin empty. httptools fills it by the two methods."""
         self.method = self.target = b""
         self.headers: list[tuple[bytes, bytes]] = []
-        self.body_size, self.is_last = 0, False
+        self.body_size = 0
+        self.is_last = False
 
     def on_url(self, target: bytes) -> None:
         """Store the target."""
@@ -73,8 +74,10 @@ def read_head(data: bytes) -> RequestHead | None:
     decisive = dict(found)
     if len(decisive) != len(found) or decisive.pop(b"host", None) is None:
         return None
-    size, connection = decisive.pop(b"content-length", b"0"), decisive.pop(b"connection", b"keep-alive").lower()
+    size = decisive.pop(b"content-length", b"0")
+    connection = decisive.pop(b"connection", b"keep-alive").lower()
     if decisive or connection not in {b"keep-alive", b"close"} or not size.isdigit() or len(size) > _MAX_DIGITS:
         return None
-    head.body_size, head.is_last = int(size), connection == b"close"
+    head.body_size = int(size)
+    head.is_last = connection == b"close"
     return head

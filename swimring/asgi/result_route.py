@@ -73,7 +73,8 @@ class ResultRoute:
 
     def __init__(self, endpoint: Endpoint[..., Any], given: Mapping[str, Callable[..., Any]], within: float) -> None:
         """Make `respond`, the function for FastAPI."""
-        self._endpoint, self._within = endpoint, within
+        self._endpoint = endpoint
+        self._within = within
         self._fields = HandlerFields(endpoint, given, of_header=_NAMED)
         self._passes_name = _NAMED in endpoint.signature.fields
         self._takes_name = endpoint.once or self._passes_name
@@ -115,7 +116,8 @@ class ResultRoute:
         name = headers[b"idempotency-key"].decode("latin-1") if b"idempotency-key" in headers else None
         if (problem := self._check(key, name)) is not None:
             return problem.to_response()
-        caller, fields = (await mesh(request)).within(self._within), body | self._fields.read_given(arguments)
+        caller = (await mesh(request)).within(self._within)
+        fields = body | self._fields.read_given(arguments)
         departures = departures_of(request)
         try:
             if name is not None and self._takes_name:

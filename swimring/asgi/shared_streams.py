@@ -39,7 +39,8 @@ class SharedStreams:
 
     def __init__(self, endpoint: StreamingEndpoint[..., Any], to_event: Callable[[Any], bytes]) -> None:
         """Share the calls of ``endpoint``. ``to_event`` encodes an item."""
-        self._endpoint, self._to_event = endpoint, to_event
+        self._endpoint = endpoint
+        self._to_event = to_event
         self._streams: dict[Hashable, _SharedStream] = {}
 
     @contextmanager
@@ -85,7 +86,9 @@ class _SharedStream:
         self.version: ItemVersion = NOTHING_COMMITTED
         self.has_ended = False
         self.ending: Exception | bool | None = None
-        self._caller, self._follow, self._to_event = caller, follow, to_event
+        self._caller = caller
+        self._follow = follow
+        self._to_event = to_event
         self._has_begun = False
         self._items: FollowedStream[Any] | None = None
 
@@ -122,12 +125,15 @@ class _SharedStream:
         except Exception as error:  # noqa: BLE001 - each page raises it
             self.ending = error
         finally:
-            self.has_ended, self._items = True, None
+            self.has_ended = True
+            self._items = None
             for page in self.joined:
                 page.wakeup.wake()
 
     def _publish(self, event: bytes, items: FollowedStream[Any]) -> None:
-        self.event, self.version, self._items = event, items.version or NOTHING_COMMITTED, items
+        self.event = event
+        self.version = items.version or NOTHING_COMMITTED
+        self._items = items
         for page in self.joined:
             page.wakeup.wake()
         for page in [page for page, seen in self.waiting.items() if self._has_reached(seen)]:
@@ -143,7 +149,8 @@ class Page:
 
     def __init__(self, stream: _SharedStream, write: Write) -> None:
         """Made by `SharedStreams.open_page`."""
-        self._stream, self._write = stream, write
+        self._stream = stream
+        self._write = write
         self.own_call: Final = stream.event_loop.scope()
         self.wakeup: Final = stream.event_loop.wakeup()
         self._event = b""

@@ -41,7 +41,9 @@ class CallBudget:
 
     def refused(self, *, time: float, now: float) -> None:
         """Take in the refusal of a call with that ``time``."""
-        self.time, self.until, self._free_at = max(self.time, time), now + PROOF_LASTS, now + FREE_AFTER
+        self.time = max(self.time, time)
+        self.until = now + PROOF_LASTS
+        self._free_at = now + FREE_AFTER
 
     def take_nowait(self, *, now: float) -> bool:
         """Return whether an attempt may be sent at once. If so, `end_attempt` has to follow."""
@@ -56,7 +58,8 @@ class CallBudget:
         A call that ``is_repeated`` is older than those that wait for their first attempt. ``deadline`` is when
         the call is cancelled.
         """
-        event_loop, granted = self._event_loop, self._event_loop.event()
+        event_loop = self._event_loop
+        granted = self._event_loop.event()
         self._waiting[granted] = None
         self._waiting.move_to_end(granted, last=not is_repeated)
         self._grant()

@@ -67,7 +67,8 @@ class VersionedSender(Generic[T]):
         Raises:
             RemoteProtocolError: the caller sent anything but numbers.
         """
-        version, number = _read.get(), self._items.begun
+        version = _read.get()
+        number = self._items.begun
         _read.set(None)
         position = take_position()
         unversioned = [number, None] if position is None else [number, None, position]

@@ -84,7 +84,8 @@ class OwnerBreakers:
             breaker = _OwnerBreaker(window=_SILENT_ATTEMPTS, failures=_SILENT_ATTEMPTS, rng=self._rng)
         else:
             return
-        self._breakers[call.ns, node], breaker.used = breaker, now
+        self._breakers[call.ns, node] = breaker
+        breaker.used = now
         if is_silence:
             # That an owner misses deadlines of 30 ms says nothing about calls that have a second.
             is_hasty = call.remaining < _LONG_WAIT and not isinstance(error, ConnectionLost | Unreachable)

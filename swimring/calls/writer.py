@@ -93,7 +93,8 @@ class Writer:
         """Write until cancelled. Call ``written`` each time that nothing is left to write."""
         while True:
             self._queued = 0
-            data, self._unsent = self._unsent or self._session.bytes_to_send(), b""
+            data = self._unsent or self._session.bytes_to_send()
+            self._unsent = b""
             if not data:
                 written()
                 await self._work.wait()

@@ -45,7 +45,8 @@ class ClientKeys:
         """Take the keys of the file, if it has changed. A file that cannot be used is logged, and changes nothing."""
         if self._file is None or self.keyring is None:
             return
-        before, self._content = self._content, None
+        before = self._content
+        self._content = None
         try:
             self._content, _ = read_file(self._file, setting="secret_file")
             if self._content != before:

@@ -56,7 +56,8 @@ class TopologyUpdate:
                 pass
             case _:
                 raise RemoteProtocolError("malformed news about the members")
-        gone, more = rest.get("gone", []), rest.get("more", False)
+        gone = rest.get("gone", [])
+        more = rest.get("more", False)
         if not (isinstance(gone, list) and all(isinstance(name, str) for name in gone) and isinstance(more, bool)):
             raise RemoteProtocolError("malformed news about the members")
         cluster, points = _read_cluster(rest.get("cluster"), rest.get("points"))

@@ -48,7 +48,8 @@ class NativeBuildHook(BuildHookInterface[Any]):
             self.app.display_warning(f"swimring: the codec in C is left out, Python does its work: {obstacle}")
             return
         build_data["artifacts"] += [f"/{module}{_SUFFIX}" for module in _MODULES]
-        build_data["pure_python"], build_data["infer_tag"] = False, True
+        build_data["pure_python"] = False
+        build_data["infer_tag"] = True
         self.app.display_info(f"swimring: the codec in C is _native{_SUFFIX}")
 
 
@@ -65,7 +66,8 @@ def compile_native(target: Path, *flags: str) -> None:
     with TemporaryDirectory(dir=target, prefix=".native-") as folder:
         modules = cythonize(extensions, build_dir=f"{folder}/c", include_path=[str(_ROOT)], quiet=True)
         command = Distribution({"ext_modules": modules}).get_command_obj("build_ext")
-        command.build_lib, command.build_temp = f"{folder}/lib", f"{folder}/o"
+        command.build_lib = f"{folder}/lib"
+        command.build_temp = f"{folder}/o"
         command.ensure_finalized()
         command.run()
         for name in _MODULES:

@@ -42,7 +42,8 @@ EXPIRES_AFTER: Final = 600.0
 MAX_ADDRESSES: Final = 256
 """The number of addresses kept; beyond, the one received longest ago is dropped."""
 
-_ANSWER, _REQUEST = 0, 1
+_ANSWER = 0
+_REQUEST = 1
 _TAG_SIZE: Final = 8
 _LARGEST: Final = 320
 _LONGEST_HOST: Final = 253
@@ -65,7 +66,8 @@ def decode_announcement(data: bytes, *, key: bytes) -> tuple[Address, bool]:
     Raises:
         RemoteProtocolError: the datagram is not one of this cluster and version.
     """
-    body, tag = data[:-_TAG_SIZE], data[-_TAG_SIZE:]
+    body = data[:-_TAG_SIZE]
+    tag = data[-_TAG_SIZE:]
     if not body or len(data) > _LARGEST or body[0] != MAGIC:
         raise RemoteProtocolError("no multicast datagram of this version")
     if not hmac.compare_digest(_tag(body, key), tag):
@@ -143,7 +145,8 @@ class MulticastSeeds:
                 nursery.start_soon(self._answer)
 
     def _note_request(self) -> None:
-        self._requested_at, self._answers = trio.current_time(), 0
+        self._requested_at = trio.current_time()
+        self._answers = 0
 
     async def _answer(self) -> None:
         try:

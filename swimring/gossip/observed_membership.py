@@ -50,7 +50,8 @@ class ObservedMembership:
     def apply(self, rumours: Iterable[Rumour], *, source: str) -> set[str]:
         """Apply the rumours of a packet from ``source``. Return the members to which to send our record at once."""
         answer: set[str] = set()
-        now, news = trio.current_time(), self.membership.filter_new(rumours)
+        now = trio.current_time()
+        news = self.membership.filter_new(rumours)
         lesser = self._outdated_claims(news)
         for rumour in news:
             change = None if id(rumour) in lesser else self.membership.apply(rumour, now=now)
@@ -63,7 +64,8 @@ class ObservedMembership:
 
     def apply_destination(self, envelope: Envelope) -> None:
         """Apply the destination of an envelope: a later generation of this node there is a claim about this node."""
-        me, meant = self.membership.me, envelope.destination
+        me = self.membership.me
+        meant = envelope.destination
         if meant is not None and meant.name == me.name and meant.generation > me.generation:
             self.apply([Rumour(member=me.as_alive(meant.generation, 1))], source=envelope.source.name)
 
@@ -72,7 +74,8 @@ class ObservedMembership:
 
         Return False if the sender's record has to be fetched, because its contents have changed or are not known.
         """
-        sender, incarnation = envelope.source, envelope.incarnation
+        sender = envelope.source
+        incarnation = envelope.incarnation
         known = self.membership.get(sender.name)
         if known is None or known is self.membership.me or (sender.generation, incarnation) <= known.precedence[:2]:
             return True
@@ -86,7 +89,9 @@ class ObservedMembership:
 
         ``gone`` lists for how many seconds the dead and left members among them have been gone; missing items are 0.
         """
-        refuted, ages, now = False, iter(gone), trio.current_time()
+        refuted = False
+        ages = iter(gone)
+        now = trio.current_time()
         lesser = self._outdated_claims(shown)
         for rumour in shown:
             age = 0 if rumour.member.status.active else next(ages, 0)
@@ -149,7 +154,8 @@ class ObservedMembership:
             Evicted: an operator has declared this node dead.
         """
         await self._stop_requested.wait()
-        me, reason = self.membership.me, self._stop_reason
+        me = self.membership.me
+        reason = self._stop_reason
         assert reason is not None
         if reason.evicted:
             raise Evicted(f"an operator has declared {me.name} dead; start it again to bring it back")
@@ -172,7 +178,8 @@ class ObservedMembership:
 
     def _report(self, change: Change) -> None:
         member = change.member
-        before, self._reported[member.name] = self._reported.get(member.name), member
+        before = self._reported.get(member.name)
+        self._reported[member.name] = member
         if before is None or before.status is not member.status:
             self.instruments.notify(Instrument.member_changed, member.name, member.status.word)
         process = member.status, member.generation, member.address  # without its metadata, which change while it joins

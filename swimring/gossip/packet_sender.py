@@ -142,7 +142,8 @@ class PacketSender:
 
         Other senders get at most as many bytes as they sent, or no answer, so that forged requests are not amplified.
         """
-        asker, sequence = to.envelope.source, to.envelope.sequence
+        asker = to.envelope.source
+        sequence = to.envelope.sequence
         known = self._membership.get(asker.name)
         if known is not None and known.generation > asker.generation:
             asker = known.id  # another process has taken over the name: address the answer to that one

@@ -49,7 +49,8 @@ class StateAssembler:
 
     def take_parts(self) -> list[tuple[Sequence[Rumour], Sequence[int]]]:
         """Return the rumours, and the times for which members have been gone, of each part since the last call."""
-        taken, self._parts = self._parts, []
+        taken = self._parts
+        self._parts = []
         return taken
 
     def take(self, state: State, rumours: Sequence[Rumour]) -> None:
@@ -128,11 +129,13 @@ def replays(
 
 def _fill(things: list[Rumour | Summary | str]) -> Iterator[_Part]:
     sizes = [_TIME_SIZE + len(encode(thing) if isinstance(thing, str) else thing.encoded) for thing in things]
-    first, size = 0, 0
+    first = 0
+    size = 0
     for number, length in enumerate(sizes):
         if size + length > PART_SIZE:
             yield _sorted(things[first:number])
-            first, size = number, 0
+            first = number
+            size = 0
         size += length
     yield _sorted(things[first:])
 

@@ -39,7 +39,8 @@ class ViewChecksums:
 
     def compare(self, envelope: Envelope) -> None:
         """Compare with the view in a received ping or ack, after its rumours have been applied."""
-        message, sender = envelope.message, self._membership.get(envelope.source.name)
+        message = envelope.message
+        sender = self._membership.get(envelope.source.name)
         if not isinstance(message, Ping | Ack) or message.checksum is None or sender is None:
             return
         if isinstance(message, Ack):

@@ -49,7 +49,9 @@ def pack_message(message: Mapping[str, object]) -> PackedMessage | None:
     if type(message) is not dict or not _TEXT.issuperset(map(type, message)):
         return None
     fields: dict[object, object] = message.copy()
-    ns, cmd, key = fields.pop("ns", None), fields.pop("cmd", None), fields.pop("key", None)
+    ns = fields.pop("ns", None)
+    cmd = fields.pop("cmd", None)
+    key = fields.pop("key", None)
     if type(ns) is not str or type(cmd) is not str or type(key) is not str:
         return None
     if len(key) > MAX_KEY_BYTES or not key.isascii():
@@ -62,10 +64,12 @@ def pack_message(message: Mapping[str, object]) -> PackedMessage | None:
 
 def read_replies(data: bytes, at: int, limit: int) -> list[ReadReply]:
     """Read whole replies from ``at`` on, until another frame, or one that is malformed or larger than ``limit``."""
-    end, found = len(data), []
+    end = len(data)
+    found = []
     while end - at >= HEADER_SIZE:
         word, rest = _unpack(data, at)
-        size, body_at = word >> 8, at + HEADER_SIZE
+        size = word >> 8
+        body_at = at + HEADER_SIZE
         at = body_at + size
         if word & 0xFF != _REPLY or rest >> 56 != END or size > limit or at > end:
             break
@@ -83,7 +87,8 @@ def read_requests(data: bytes, at: int, limit: int) -> list[ReadRequest]:
     end = len(data)
     while end - at >= HEADER_SIZE + FIXED_SIZE:
         word, rest = _unpack(data, at)
-        size, body_at = word >> 8, at + HEADER_SIZE
+        size = word >> 8
+        body_at = at + HEADER_SIZE
         at = body_at + size
         if word & 0xFF != _REQUEST or rest >> 56 != END or size > limit or at > end or size < FIXED_SIZE:
             break

@@ -77,7 +77,8 @@ class ReceiveWindow:
         return self._grant()
 
     def _grant(self) -> int:
-        grant, self._unannounced = self._unannounced, 0
+        grant = self._unannounced
+        self._unannounced = 0
         self._available += grant
         return grant
 

@@ -143,7 +143,8 @@ class SocketStreamListener(StreamListener):
     def listen(self) -> None:
         """Let the kernel accept connections, up to `BACKLOG` before `accept` takes them."""
         if self._bind_again is not None:
-            self._socket, self._bind_again = close_in_forked_children(self._bind_again()), None
+            self._socket = close_in_forked_children(self._bind_again())
+            self._bind_again = None
         self._socket.listen(BACKLOG)
 
     def close(self) -> None:

@@ -48,7 +48,8 @@ async def bind_unix(path: str) -> UnixListener:
         OSError: another process listens there, the path is no socket, or the socket cannot be created.
     """
     await _check_free(path)
-    place, listening = Path(path), trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    place = Path(path)
+    listening = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with suppress(FileNotFoundError):
             place.unlink()  # noqa: ASYNC240 - brief, and only when a node starts

@@ -71,7 +71,9 @@ class NodeStorage:
         Raises:
             ConfigError: that is a mistake for sure. The name is a default, which has changed with the first service.
         """
-        cluster, other_names, self._other_names = self._settings.cluster, self._other_names, {}
+        cluster = self._settings.cluster
+        other_names = self._other_names
+        self._other_names = {}
         for service, names in other_names.items():
             found = f"{service} has no rows under the cluster name {cluster}, but under {', '.join(names[:5])}"
             if self._settings.is_cluster_default and is_alone and not self._has_rows:

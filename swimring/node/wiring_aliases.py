@@ -62,7 +62,9 @@ class WiringAliases:
         return self._wiring.place_held_for(name)
 
     def use(self, routing: NodeRouter, *transports: Pool | Loopback, nursery: trio.Nursery) -> None:
-        self._wiring.router, self._wiring.transports, self._wiring.nursery = routing, transports, nursery
+        self._wiring.router = routing
+        self._wiring.transports = transports
+        self._wiring.nursery = nursery
 
     def use_services(self, services: RunningServices) -> None:
         self._wiring.use_services(services)

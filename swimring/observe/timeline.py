@@ -62,7 +62,8 @@ class Timeline(Instrument):
         self.last += 1
         entry = Entry(number=self.last, at=self._host.wall_ms(), kind=kind, subject=subject, text=text)
         self._entries.append(entry)
-        added, self._added = self._added, trio.Event()
+        added = self._added
+        self._added = trio.Event()
         added.set()
 
     def since(self, number: int) -> list[Entry]:

@@ -77,8 +77,10 @@ class Departures:
             return False
         # While a patience holds, no caller leaves. A lasting overload does not need a second confirmation after that.
         if now > max(self._last, self._until) + PROOF_LASTS:
-            self._first, self._longest = now, 0.0
-        self._last, self._longest = now, max(self._longest, waited)
+            self._first = now
+            self._longest = 0.0
+        self._last = now
+        self._longest = max(self._longest, waited)
         self._recent = (self._recent << 1 | 1) & _LAST_CALLS
         if self._recent.bit_count() >= _DEPARTURES:
             self._many_at = now
@@ -86,7 +88,9 @@ class Departures:
         if now > self._many_at + SIMILAR * waited or now < self._first + PATIENCE * waited:
             return False
         if self.patience(time, now=now) == math.inf:
-            self._time, self._waited, self._until = time, waited, now + PROOF_LASTS
+            self._time = time
+            self._waited = waited
+            self._until = now + PROOF_LASTS
         return True
 
     def prolong(self, *, now: float) -> None:
@@ -116,7 +120,8 @@ class OverloadProof:
         outlasts = self._departures.stayed(waited)
         if waited >= LATE * time:
             if now >= self._until:
-                self._time, self._until = time, now + PROOF_LASTS
+                self._time = time
+                self._until = now + PROOF_LASTS
             elif time > self._time:
                 self._time = time
         if now < self._until and time <= SIMILAR * self._time and waited > PATIENCE * time:

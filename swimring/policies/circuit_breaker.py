@@ -44,7 +44,8 @@ class CircuitBreaker:
 
     def begin(self, *, now: float) -> bool:
         """Let a call pass; return whether it is the probe. `end` has to follow."""
-        self._is_probing, self._probed_at = self.is_open, now
+        self._is_probing = self.is_open
+        self._probed_at = now
         return self._is_probing
 
     def end(self, *, is_probe: bool, failed: bool | None, key: object, now: float) -> None:

@@ -67,7 +67,8 @@ class HandlerLoad:
             return False
         if not self._fewer_are_quicker(time):
             return False
-        self._quickest, self.until = math.inf, now + PROOF_LASTS
+        self._quickest = math.inf
+        self.until = now + PROOF_LASTS
         return True
 
     def refuses(self, *, time: float, now: float) -> bool:

@@ -139,7 +139,9 @@ class UnreadAnswers(Generic[_Call]):
 
     def drop_all(self) -> list[int]:
         """Stop holding any call, because the connection is lost; return the ids of those that were held."""
-        held, self.held, self._held_bytes = self.held, [], 0
+        held = self.held
+        self.held = []
+        self._held_bytes = 0
         return held
 
     def release(self) -> None:

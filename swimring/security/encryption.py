@@ -88,7 +88,8 @@ class Sealer:
         if key_id is None or self._keyring.get(key_id) is None:
             key_id = self._keyring.primary
         assert self._counter < _COUNTER_LIMIT
-        counter, self._counter = self._counter, self._counter + 1
+        counter = self._counter
+        self._counter = self._counter + 1
         head = prefix + _HEADER.pack(key_id, self.salt, counter, minute % _MINUTE_LIMIT)
         return head + self._cipher(key_id).encrypt(_nonce(counter), plaintext, head + purpose)
 

@@ -111,7 +111,8 @@ class Keyring:
         for identity, key in new._keys.items():
             if self._keys.get(identity, key) != key:
                 raise ConfigError("secret", identity.hex(), "another key has the same id: make a new key")
-        self._keys, self._primary = new._keys, new._primary
+        self._keys = new._keys
+        self._primary = new._primary
 
     def _check_installed(self, identity: bytes) -> None:
         if identity not in self._keys:

@@ -154,7 +154,8 @@ class Dissemination:
         return chosen, batches
 
     def _put_back(self, batch: _Batch, *, limit: int) -> None:
-        size, sent = batch[0].size, batch[0].sent + 1
+        size = batch[0].size
+        sent = batch[0].sent + 1
         if sent >= limit:
             for queued in batch:
                 del self._queued[queued.rumour.member.name]
@@ -172,7 +173,8 @@ def _merge(batch: _Batch, bucket: _Batch) -> None:
         place = bisect_left(bucket, batch[done].number, place, key=_number)
         run = bisect_left(batch, bucket[place].number, done, key=_number) if place < len(bucket) else len(batch)
         bucket[place:place] = batch[done:run]
-        place, done = place + run - done, run
+        place = place + run - done
+        done = run
 
 
 def _take_fitting(tier: _Tier, budget: int) -> list[_Batch]:

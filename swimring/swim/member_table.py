@@ -47,7 +47,8 @@ class MemberTable(dict[str, Member]):
 
     def neighbours(self, step: int) -> Iterator[Member]:
         """Yield all other records by name, starting next to ours: upwards (1) or downwards (-1), wrapping around."""
-        here, count = bisect(self._names, self._my_name) - 1, len(self._names)
+        here = bisect(self._names, self._my_name) - 1
+        count = len(self._names)
         for distance in range(1, count):
             yield self[self._names[(here + step * distance) % count]]
 

@@ -49,6 +49,7 @@ class NameConflicts:
         if other.address in claims.reported or len(claims.reported) >= _CONFLICT_ADDRESSES:
             claims.suppressed += 1
             return ()
-        repeated, claims.suppressed = claims.suppressed, 0
+        repeated = claims.suppressed
+        claims.suppressed = 0
         claims.reported[other.address] = now
         return (NameConflicted(member=kept, other=other.address, repeated=repeated),)

@@ -44,7 +44,8 @@ class ProbeOrder:
 
     def keep(self, known: Callable[[str], object]) -> None:
         """Remove the names for which ``known`` returns nothing."""
-        done, left = self._names[: self._next], self._names[self._next :]
+        done = self._names[: self._next]
+        left = self._names[self._next :]
         done = [name for name in done if known(name)]
         self._names = done + [name for name in left if known(name)]
         self._known = set(self._names)

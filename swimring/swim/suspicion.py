@@ -46,7 +46,8 @@ class SuspicionTimeout:
 
     def __init__(self, profile: Profile, members: int) -> None:
         """Compute the lengths from the constants of ``profile``."""
-        shortest, expected = shortest_suspicion(profile, members), expected_confirmations(profile, members)
+        shortest = shortest_suspicion(profile, members)
+        expected = expected_confirmations(profile, members)
         longest = profile.suspicion_beta * shortest
         self.members: Final = members
         self.waits: Final = tuple(
@@ -87,7 +88,8 @@ class Suspicion:
 
     def stop_expecting(self) -> bool:
         """Count the present confirmations as all that can come. Return whether that shortens the suspicion."""
-        waits, self._waits = self._waits, (*self._waits[: self.confirmations], self._waits[-1])
+        waits = self._waits
+        self._waits = (*self._waits[: self.confirmations], self._waits[-1])
         return len(self._waits) < len(waits)
 
     def had_time_to_refute(self, now: float) -> bool:

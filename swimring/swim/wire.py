@@ -175,7 +175,8 @@ def _sealed(data: bytes, key: bytes) -> bytes:
 def _opened(data: bytes, start: int, key: bytes) -> Envelope:
     if len(data) < start + TAG_SIZE:
         raise BytesRefused("truncated", "too short for a tag")
-    body, tag = data[:-TAG_SIZE], data[-TAG_SIZE:]
+    body = data[:-TAG_SIZE]
+    tag = data[-TAG_SIZE:]
     if not hmac.compare_digest(siphash24.siphash24(body, key=key).digest(), tag):
         raise BytesRefused("cluster", "the tag does not fit: another cluster, or damaged")
     try:
@@ -213,7 +214,8 @@ def _item(item: object) -> bytes:
 def _head(
     kind: int, sequence: int, source: str, generation: int, incarnation: int, destination: str, its_generation: int
 ) -> bytes:
-    sender, receiver = _party(source, generation), _party(destination, its_generation)
+    sender = _party(source, generation)
+    receiver = _party(destination, its_generation)
     return b"".join((_number(kind), encode(sequence), sender, _number(incarnation), receiver))
 
 

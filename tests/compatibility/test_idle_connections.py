@@ -68,7 +68,7 @@ def ended(monkeypatch):
     return peers
 
 
-async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_stream(tmp_path, ended):  # noqa: PLR0915
+async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_stream(tmp_path, ended):
     def steps(kind):
         """Yield a cast, its key, another key and a pause about as long as the idle time, until enough have ended."""
         ended.clear()

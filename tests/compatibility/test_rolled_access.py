@@ -36,7 +36,7 @@ async def place(request: Request) -> int:
 """
 
 
-async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_back(teams, tmp_path):  # noqa: F811, PLR0915
+async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_back(teams, tmp_path):  # noqa: F811
     release, counts, addresses = extract("90218719", tmp_path / "release", "swimring"), [0] * 20, ["127.0.0.1:1"]
     (tmp_path / "app.py").write_text(APP)
     teams.write("enforce = false\n" + ACCESS)

@@ -22,7 +22,7 @@ KEYS = [f"k{number:02}" for number in range(20)]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
-async def test_records_stay_or_end_with_their_keys_and_no_search_or_export_lacks_any(  # noqa: PLR0915 - one roll
+async def test_records_stay_or_end_with_their_keys_and_no_search_or_export_lacks_any(
     kind, request, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(clean_up, "SWEEP_INTERVAL", 0.2)

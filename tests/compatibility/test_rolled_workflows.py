@@ -30,7 +30,7 @@ async def wait_pending(mesh, run_id, *pending):
 
 
 @pytest.mark.slow
-async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path):  # noqa: PLR0915 - one roll
+async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path):
     release, where = extract("90218719", tmp_path / "release", "swimring"), postgres.url(postgres.new_database())
     (tmp_path / "rolled_runs.py").write_text(PROGRAM)
     (tries := tmp_path / "tries").touch()

@@ -44,7 +44,7 @@ def middle(box):
     return round(box["x"] + box["width"] / 2), round(box["y"] + box["height"] / 2)
 
 
-async def test_the_picture_has_lanes_bars_calls_and_details(tmp_path):  # noqa: PLR0915 - one page
+async def test_the_picture_has_lanes_bars_calls_and_details(tmp_path):
     (tmp_path / "test_it.py").write_text(FAILS)
     with trio.fail_after(HANGS):
         options = "--swimring-seed=1", "--swimring-picture=run.html"

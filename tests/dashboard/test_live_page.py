@@ -39,7 +39,7 @@ def has_connection_at(process, port):
     return any(os.path.realpath(link).endswith(tuple(clients)) for link in Path(f"/proc/{process}/fd").iterdir())
 
 
-async def test_a_page_gets_each_message_once_through_kills(tmp_path):  # noqa: PLR0915 - one scenario
+async def test_a_page_gets_each_message_once_through_kills(tmp_path):
     port, sent = free_port(), ["<b>1"]
     command = "run", f"{SHOP}:offered", "--workers", "3", "--name", "web", "--cluster", "live", "--admin", "off"
     with trio.fail_after(HANGS):

@@ -210,7 +210,7 @@ async def test_a_time_limit_that_passes_between_two_items_is_the_error_of_the_ne
 
 
 @pytest.mark.parametrize("how", ["break", "error", "cancelled in the body", "cancelled in the generator", "aclose"])
-async def test_a_generator_that_is_left_is_closed_in_its_task_and_has_not_run_ahead(loop, how):  # noqa: PLR0915
+async def test_a_generator_that_is_left_is_closed_in_its_task_and_has_not_run_ahead(loop, how):
     tasks, taken, closed = set(), [], threading.Event()
 
     async def rows():

@@ -109,7 +109,7 @@ class Load:
         await self.wait_until(lambda: all(now >= then + 8 for now, then in zip(self.ended, before, strict=True)))
 
 
-async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_hangs_none(tmp_path):  # noqa: PLR0915 - one story
+async def test_renewal_new_id_and_new_authority_fail_no_call_and_a_revoked_node_hangs_none(tmp_path):
     files = Deployment(tmp_path)
     files.list_ids("v1")
     files.renew("v1", "old")

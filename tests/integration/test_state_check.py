@@ -16,7 +16,7 @@ __all__ = ["run"]
 pytestmark = pytest.mark.slow
 
 
-def make_program(amount, *, has_notes=True):  # noqa: PLR0915 - a whole program
+def make_program(amount, *, has_notes=True):
     """Return services whose class `Price` has a field of the type ``amount``, and a function that fills them."""
     Price = make_dataclass("Price", [("amount", amount), ("text", str, "")])  # noqa: N806 - it is a class
 

@@ -31,7 +31,8 @@ class ConfigFile:
 
 def find_file(folder: Path) -> Path | None:
     """Return ``swimring.toml`` of a folder, or else its ``pyproject.toml`` if that has a table ``[tool.swimring]``."""
-    own, project = folder / NAME, folder / _PROJECT
+    own = folder / NAME
+    project = folder / _PROJECT
     if own.is_file():
         return own
     if project.is_file() and "swimring" in read_toml(project, setting="config").get("tool", {}):
@@ -48,7 +49,8 @@ def read_file(path: Path) -> ConfigFile:
     keys = read_toml(path, setting="config")
     where = str(path)
     if path.name == _PROJECT:
-        keys, where = keys.get("tool", {}).get("swimring"), f"[tool.swimring] of {path}"
+        keys = keys.get("tool", {}).get("swimring")
+        where = f"[tool.swimring] of {path}"
     if not isinstance(keys, dict):
         raise ConfigError("config", str(path), "a table [tool.swimring] with the settings")
     return ConfigFile(where=where, keys=keys)

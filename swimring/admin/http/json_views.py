@@ -68,7 +68,8 @@ async def ring_json(node: Node, request: HttpRequest) -> HttpResponse:
 
 async def owner_json(node: Node, request: HttpRequest) -> HttpResponse:
     """Return the owner of a key, its replicas and its position on the ring."""
-    key, service = request.query.get("key"), request.query.get("service")
+    key = request.query.get("key")
+    service = request.query.get("service")
     if key is None:
         return error_response(400, "which key? /api/lookup?key=NAME")
     owner = node.lookup(key, service=service)

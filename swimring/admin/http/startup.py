@@ -89,7 +89,8 @@ async def _listen(host: str, port: int, routes: AdminRoutes, names: set[str], st
     from .server import LOOPBACK, open_http  # noqa: PLC0415 - needs the extra
 
     if not is_loopback(host):
-        text, facts = "the admin port %s is not on loopback: %s", {"event": "admin.exposed"}
+        text = "the admin port %s is not on loopback: %s"
+        facts = {"event": "admin.exposed"}
         _log.warning(text, Address(host, port), _exposure(routes), extra=facts)
     hosts = LOOPBACK | names | {host} if is_loopback(host) else None
     bound = await stack.enter_async_context(open_http(host, port, routes.respond, hosts=hosts))

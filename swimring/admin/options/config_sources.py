@@ -138,7 +138,8 @@ class ConfigSources:
         setting = self.settings.get("storage")
         if self.path is None or setting is None or setting.origin is not Origin.FILE:
             return
-        folder, location = self.path.absolute().parent, check_location(setting.value)
+        folder = self.path.absolute().parent
+        location = check_location(setting.value)
         if folder.resolve() == Path.cwd().resolve() or not isinstance(location, Path):
             return
         if _ABSOLUTE.match(setting.value):

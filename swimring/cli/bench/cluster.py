@@ -52,7 +52,9 @@ async def start_cluster(target: str, *, nodes: int, observers: str = RUN) -> Asy
     Raises:
         NotJoined: a node did not start. The text has the last lines of its output.
     """
-    cluster, output, join = f"bench-{secrets.token_hex(3)}", deque[str](maxlen=_KEPT_LINES), "127.0.0.1:1"
+    cluster = f"bench-{secrets.token_hex(3)}"
+    output = deque[str](maxlen=_KEPT_LINES)
+    join = "127.0.0.1:1"
 
     def command(label: str) -> list[str]:
         options = ["--cluster", cluster, "--name", label, "--listen", "127.0.0.1:0", "--join", join]

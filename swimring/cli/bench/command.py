@@ -184,7 +184,8 @@ class _Benchmark:
     async def run(self, observers: Sequence[str]) -> dict[str, LoadResult]:
         """Return the result for each set of observers."""
         rounds = _ROUNDS if len(observers) > 1 else 1
-        plan, laps = replace(self.plan, seconds=self.plan.seconds / rounds), rounds * len(observers)
+        plan = replace(self.plan, seconds=self.plan.seconds / rounds)
+        laps = rounds * len(observers)
         results: dict[str, list[LoadResult]] = {name: [] for name in observers}
         async with AsyncExitStack() as stack:
             stack.enter_context(unwrap_single_error())
@@ -227,7 +228,8 @@ class _Benchmark:
     @asynccontextmanager
     async def _open(self, observers: str) -> AsyncIterator[tuple[Mesh, BenchCluster | None]]:
         async with AsyncExitStack() as stack:
-            spawned, client = None, self._client
+            spawned = None
+            client = self._client
             if self._spawn:
                 starting = start_cluster(self._app, nodes=self._spawn, observers=observers)
                 spawned = await stack.enter_async_context(starting)
@@ -246,12 +248,14 @@ class _Benchmark:
         elif service not in mesh.services:
             offered = ", ".join(mesh.services) or "nothing"
             raise ConfigError("service", service, f"the cluster offers {offered}: name a service and a handler of it")
-        self.nodes, self.cluster = sorted(mesh.ring(service).nodes), mesh.cluster
+        self.nodes = sorted(mesh.ring(service).nodes)
+        self.cluster = mesh.cluster
 
 
 def _merge(parts: Sequence[LoadResult]) -> LoadResult:
     """Combine several measurements of one set of observers."""
-    stats, seconds = CallStats(), sum(part.seconds for part in parts)
+    stats = CallStats()
+    seconds = sum(part.seconds for part in parts)
     for part in parts:
         stats.add(part.stats)
     spent = [part.nodes_cpu * part.stats.calls for part in parts if part.nodes_cpu is not None]
@@ -285,8 +289,10 @@ class _ProgressBar:
         """Update the bar while `load` runs."""
         before = 0
         while True:
-            stats, p99 = load.stats, load.stats.latency(0.99)
-            made, before = stats.calls - before, stats.calls
+            stats = load.stats
+            p99 = load.stats.latency(0.99)
+            made = stats.calls - before
+            before = stats.calls
             latency = "" if p99 is None else f", p99 {format_duration(p99)}"
             text = f"{max(made, 0) / _REFRESH_EVERY:,.0f} calls/s{latency}, {stats.failed} failed"
             self._progress.update(self._task, completed=(lap + load.progress) / self._laps, description=text)
@@ -305,7 +311,8 @@ def _print_results(benchmark: _Benchmark, results: dict[str, LoadResult], *, as_
             "distribution": plan.distribution, "interrupted": benchmark.interrupted, "codec": FRAME_CODEC,
         }  # fmt: skip
         documents = {name: _document(result) for name, result in results.items()}
-        (first, *_), several = documents.values(), len(documents) > 1
+        (first, *_) = documents.values()
+        several = len(documents) > 1
         print_json({**about, **({"watched": documents} if several else first)})
         return
     pace = f"{plan.concurrency} at once" if plan.rate is None else f"{plan.rate:g} calls/s due"

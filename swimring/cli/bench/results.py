@@ -26,7 +26,8 @@ class CallStats:
         """Failed calls by the kind of error."""
         self._buckets: Counter[int] = Counter()
         self._sum = 0.0
-        self._shortest, self._longest = math.inf, 0.0
+        self._shortest = math.inf
+        self._longest = 0.0
 
     @property
     def failed(self) -> int:
@@ -46,7 +47,8 @@ class CallStats:
             return
         self.succeeded += 1
         self._sum += seconds
-        self._shortest, self._longest = min(self._shortest, seconds), max(self._longest, seconds)
+        self._shortest = min(self._shortest, seconds)
+        self._longest = max(self._longest, seconds)
         self._buckets[math.floor(math.log(max(seconds, _SHORTEST)) / _STEP)] += 1
 
     def add(self, other: CallStats) -> None:
@@ -62,7 +64,8 @@ class CallStats:
         """Return the seconds that `share` of the successful calls did not exceed; None without such calls."""
         if not self.succeeded:
             return None
-        wanted, seen = share * self.succeeded, 0
+        wanted = share * self.succeeded
+        seen = 0
         for number in sorted(self._buckets):
             seen += self._buckets[number]
             if seen >= wanted:

@@ -74,7 +74,8 @@ class Load:
     @property
     def progress(self) -> float:
         """The finished part of the current phase, from 0 to 1."""
-        plan, passed = self._plan, anyio.current_time() - self._began
+        plan = self._plan
+        passed = anyio.current_time() - self._began
         timed = passed / plan.seconds if plan.seconds else 1.0
         return min(1.0, max(0.0, timed, self.stats.calls / plan.calls if plan.calls else 0.0))
 
@@ -87,10 +88,13 @@ class Load:
         if self._plan.warm_up:
             await self._make_calls(self._plan.warm_up, None)
         self.stats = CallStats()
-        retries, cpu, nodes_before = self._client.counters()["retries"], _own_cpu(), self._nodes_cpu()
+        retries = self._client.counters()["retries"]
+        cpu = _own_cpu()
+        nodes_before = self._nodes_cpu()
         began = anyio.current_time()
         await self._make_calls(self._plan.seconds, self._plan.calls)
-        seconds, nodes_after = anyio.current_time() - began, self._nodes_cpu()
+        seconds = anyio.current_time() - began
+        nodes_after = self._nodes_cpu()
         nodes_cpu = None
         if nodes_before is not None and nodes_after is not None and self.stats.calls:
             nodes_cpu = (nodes_after - nodes_before) / self.stats.calls
@@ -103,7 +107,8 @@ class Load:
         )
 
     async def _make_calls(self, seconds: float, calls: int | None) -> None:
-        self._began, self._made = anyio.current_time(), 0
+        self._began = anyio.current_time()
+        self._made = 0
         self._until = self._began + seconds
         async with anyio.create_task_group() as tasks:
             for _ in range(self._plan.concurrency):
@@ -121,7 +126,8 @@ class Load:
             await self._call(due)
 
     async def _call(self, due: float) -> None:
-        plan, key = self._plan, self._next_key()
+        plan = self._plan
+        key = self._next_key()
         message = {"ns": plan.service, "cmd": plan.cmd, **plan.fields}
         if key is not None:
             message["key"] = key

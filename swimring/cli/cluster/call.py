@@ -96,7 +96,8 @@ def call(
     as_json: AsJson = False,
 ) -> None:
     """Call a handler and print its result or its items: text unchanged, anything else as JSON."""
-    plain, files = parse_arguments(fields), InputFiles(file)
+    plain = parse_arguments(fields)
+    files = InputFiles(file)
     called = None if key is None else read_key(key)
     if follow and file:
         raise ConfigError("follow", True, "not with --file, which cannot be sent again")  # noqa: FBT003 - a value
@@ -149,7 +150,8 @@ def parse_arguments(fields: Sequence[str], schema: Mapping[str, Any] | None = No
     Raises:
         ConfigError: a text has another form or does not fit, a name is repeated, or a name has its own option.
     """
-    parameters, definitions = (schema or {}).get("parameters", {}), (schema or {}).get("$defs", {})
+    parameters = (schema or {}).get("parameters", {})
+    definitions = (schema or {}).get("$defs", {})
     arguments: dict[str, Any] = {}
     for field in fields:
         name, equals, text = field.partition("=")
@@ -243,7 +245,8 @@ class InputFiles:
         for option in options:
             name, equals, path = option.partition("=")
             if not (equals and name.isidentifier()):
-                name, path = "", option
+                name = ""
+                path = option
             if name in self.streams or (not name and self.items is not None):
                 raise ConfigError("file", option, "each stream, and the items, once")
             source = self._source(path, option)
@@ -258,7 +261,8 @@ class InputFiles:
         Raises:
             ConfigError: a line is not valid JSON, or does not fit the schema.
         """
-        number, rest = 0, b""
+        number = 0
+        rest = b""
         async for chunk in _chunks(self.items):
             *lines, rest = (rest + chunk).split(b"\n")
             for line in [*lines, rest] if not chunk else lines:

@@ -110,7 +110,8 @@ def reach_findings(
     findings = []
     for name, view in sorted(views.items()):
         for other in sorted(view.keys() & views.keys()):
-            suspected, silent = view[other] in {"suspect", "dead"}, other in missed.get(name, ())
+            suspected = view[other] in {"suspect", "dead"}
+            silent = other in missed.get(name, ())
             if not suspected and not silent:
                 continue
             observations = [f"{name} lists {other} as {view[other]}"] * suspected + [
@@ -174,10 +175,8 @@ def udp_finding(name: str, answered: int) -> Finding:
     if answered == PINGS:
         return Finding(check="udp", subject=name, verdict=GOOD, found=found)
     if answered:
-        means, do = (
-            "datagrams are lost on the way: members will be suspected",
-            "look for an overloaded or wireless link",
-        )
+        means = "datagrams are lost on the way: members will be suspected"
+        do = "look for an overloaded or wireless link"
     else:
         means = "datagrams do not pass: the nodes take each other for dead again and again, although TCP works"
         do = "open the port for UDP as well as TCP, in both directions; look for NAT in between"

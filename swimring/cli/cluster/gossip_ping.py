@@ -70,7 +70,8 @@ class GossipPinger:
         self, member: Member, address: Address, others: Sequence[Member], *, largest: int = LARGEST
     ) -> PingReply:
         """Ping `member` with small datagrams and those of `largest` bytes, and let it ping the first 16 of `others`."""
-        reply, others = PingReply(), others[:MOST_TARGETS]
+        reply = PingReply()
+        others = others[:MOST_TARGETS]
         try:
             async with await anyio.create_connected_udp_socket(address.host, address.port) as udp:
                 mtu_before = _path_mtu(udp)

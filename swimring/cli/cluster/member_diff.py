@@ -44,7 +44,8 @@ def diff_members(before: Iterable[Member], after: Iterable[Member]) -> list[Memb
 def _changes(before: Member | None, member: Member) -> Iterator[MemberChange]:
     new = describe(member)
     old: Mapping[str, Any] = {} if before is None else describe(before)
-    status, name = new["status"], member.name
+    status = new["status"]
+    name = member.name
     if status != old.get("status"):
         kind, text = describe_status_change(old.get("status"), status)
         yield MemberChange(kind=kind, subject=name, text=f"{name} {text}")

@@ -59,7 +59,8 @@ def members(
 
 def _watch_members(client: ClientOptions, *, as_json: bool) -> None:
     async def show(mesh: Mesh) -> None:
-        seen, versions = mesh.members, _Versions(client)
+        seen = mesh.members
+        versions = _Versions(client)
         with open_live_tables(as_json=as_json) as update:
             while True:
                 await versions.ask(mesh)
@@ -142,7 +143,8 @@ def lookup(
             count = await _count_replicas(client, mesh, owner, service or mesh.services[0], named)
         elif count < 0:
             raise ConfigError("replicas", count, "ask for zero or more")
-        ring, members = mesh.ring(service), {member.name: member for member in mesh.members}
+        ring = mesh.ring(service)
+        members = {member.name: member for member in mesh.members}
         others = ring.keepers_at(ring.position(named), (count or 0) + 1)[1:]
         if as_json:
             found = {"key": key, "owner": describe(owner), "replicas": [describe(members[name]) for name in others]}

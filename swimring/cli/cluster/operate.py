@@ -68,7 +68,8 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
     """Make a node hand off its keys and leave; show the progress."""
 
     async def run(cluster: _Cluster) -> None:
-        began, member = anyio.current_time(), cluster.member(node)
+        began = anyio.current_time()
+        member = cluster.member(node)
         with _ProgressBar(node) as bar:
             done = False
             try:

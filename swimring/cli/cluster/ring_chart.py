@@ -38,7 +38,8 @@ def node_letters(ring: HashRing) -> dict[str, str]:
 
 def share_rows(ring: HashRing, *, mark: str = "█") -> list[tuple[str, ...]]:
     """Return letter, name, weight, share and a bar of `mark` for each node. The largest share has a full bar."""
-    share, letters = ring.share(), node_letters(ring)
+    share = ring.share()
+    letters = node_letters(ring)
     largest = max(share.values(), default=1.0)
     return [
         (letters[name], name, f"{ring.nodes[name]:g}", f"{share[name]:.1%}", mark * round(_BAR * share[name] / largest))

@@ -47,11 +47,13 @@ def trace(
 ) -> None:
     """Print each call for `key` when it ends on its owner, and then a summary."""
     client.check()
-    seconds, named = check_above_zero(duration, setting="for"), read_key(key)
+    seconds = check_above_zero(duration, setting="for")
+    named = read_key(key)
 
     async def run() -> None:
         async with open_client(client) as mesh:
-            owner, cluster = mesh.lookup(named, service), mesh.cluster
+            owner = mesh.lookup(named, service)
+            cluster = mesh.cluster
         async with open_client(client, owner, cluster=cluster) as mesh:
             if not as_json:
                 print_text(f"{key} is on {owner.name} at {owner.address}; its calls for {seconds:g} s:")
@@ -83,7 +85,8 @@ async def _print_calls(
 def _summary(calls: Sequence[dict[str, Any]], owner: Member, seconds: float) -> str:
     if not calls:
         return f"none on {owner.name} in {seconds:g} s"
-    durations, missed = sorted(call["seconds"] for call in calls), calls[-1]["missed"]
+    durations = sorted(call["seconds"] for call in calls)
+    missed = calls[-1]["missed"]
     succeeded = sum(call["outcome"] == "ok" for call in calls)
     median, p99 = (1000 * durations[int(share * (len(durations) - 1))] for share in (0.5, 0.99))
     more = f"; {missed} more were too many to print" if missed else ""

@@ -79,7 +79,8 @@ def tail(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> 
             names = ", ".join(member.name for member in seen if member.status.active)
             print_text(f"{_clock()} cluster {mesh.cluster} with {names}", wrap=True)
         while True:
-            before, seen = seen, await mesh.wait_changed(seen)
+            before = seen
+            seen = await mesh.wait_changed(seen)
             for change in diff_members(before, seen):
                 if as_json:
                     at = datetime.now(tz=UTC).isoformat(timespec="milliseconds")

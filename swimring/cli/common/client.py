@@ -85,7 +85,8 @@ async def open_client(
         ConfigError: the secret or the certificates cannot be used.
         NotJoined: no node could be reached within ``--within``.
     """
-    addresses, connected = options.join if member is None else (member.address,), False
+    addresses = options.join if member is None else (member.address,)
+    connected = False
     try:
         with anyio.fail_after(options.within) as scope:
             async with connect(
@@ -97,7 +98,8 @@ async def open_client(
                 encrypt=options.encrypt,
                 tls=options.tls.settings(),
             ) as mesh:
-                scope.deadline, connected = math.inf, True
+                scope.deadline = math.inf
+                connected = True
                 yield mesh
     except TimeoutError:
         if connected:  # the block raised it

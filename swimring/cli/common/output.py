@@ -125,7 +125,9 @@ def fit_table(columns: Sequence[str], rows: Sequence[Sequence[str]], *, title: s
     Columns are left out from the right while the table is too wide: first those whose cells are all equal, which the
     caption then has, and then others. The first `keep` columns always remain.
     """
-    shown, equal, missing = list(range(len(columns))), list[str](), list[str]()
+    shown = list(range(len(columns)))
+    equal = list[str]()
+    missing = list[str]()
     widths = [max(cell_len(escape_line(cell)) for cell in cells) for cells in zip(columns, *rows, strict=True)]
     while len(shown) > keep and sum(widths[index] + 3 for index in shown) + 1 > width:
         removable = shown[keep:]

@@ -39,7 +39,8 @@ class ExportGaps:
         written = to_first_version(line) if self._is_first_version else line
         match line:
             case Header():
-                self._service, self.written = line.service, 0
+                self._service = line.service
+                self.written = 0
             case Entry() if written is None:
                 self._left_out += 1
                 if self._left_out <= _NAMED:

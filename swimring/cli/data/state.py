@@ -279,7 +279,8 @@ class _Import:
         match line:
             case Header():
                 self._check_ended(number)
-                self._service, self._in_export = self._chosen or line.service, 0
+                self._service = self._chosen or line.service
+                self._in_export = 0
                 self._lacks_header = False
                 check_offered(mesh, self._service)
                 return
@@ -312,7 +313,8 @@ class _Import:
                 await self._records.store()
 
     def _add_entry(self, mesh: Mesh, number: int, entry: Entry) -> None:
-        records, self._records = self._records, None
+        records = self._records
+        self._records = None
         if records is None and (entry.records is not None or entry.answers is not None):
             records = self._new_records(mesh, number, entry.key)
         self._batch[entry.key] = number, entry, records
@@ -449,7 +451,8 @@ class _Output:
             if isinstance(line, Entry) and line.records is None and line.answers is None:
                 self._waiting.write(_to_text(line))
                 return
-            header, self._header = self._header, None
+            header = self._header
+            self._header = None
             sys.stdout.write(_to_text(with_fields(header, version=VERSION) if isinstance(line, End) else header))
             self._waiting.seek(0)
             shutil.copyfileobj(self._waiting, sys.stdout)

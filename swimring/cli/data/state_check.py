@@ -125,7 +125,8 @@ class _Trial:
         match line:
             case Header():
                 self.check_ended(place)
-                self._service, self._lines = self._services.get(line.service), 0
+                self._service = self._services.get(line.service)
+                self._lines = 0
                 if self._service is None:
                     self._add(f"{place}the program has no service {line.service}")
                 return

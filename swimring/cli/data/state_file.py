@@ -109,7 +109,8 @@ def to_document(line: Line) -> dict[str, Any]:
     elif not line.state:
         return {"key": key, "starts": _reminders_to_json(line.reminders)}
     else:
-        records, answers = line.records, line.answers
+        records = line.records
+        answers = line.answers
         further = {
             "reminders": _reminders_to_json(line.reminders),
             "records": None if records is None else {"count": records.count, "last_ids": dict(records.last_ids)},
@@ -282,7 +283,8 @@ def _reminder_to_json(reminder: StoredReminder) -> dict[str, object]:
 
 def _read_reminder(document: Any) -> StoredReminder:
     """Return a reminder whose fields are not checked yet."""
-    required, optional = {"name", "due"}, {"id", "data", "parked", "token", "began", "notes", "changed", *_COUNTS}
+    required = {"name", "due"}
+    optional = {"id", "data", "parked", "token", "began", "notes", "changed", *_COUNTS}
     if not isinstance(document, dict) or not required <= document.keys() <= required | optional:
         raise ValueError('a reminder is an object with "name" and "due", and may have "id" and "data"')
     return StoredReminder(

@@ -59,7 +59,8 @@ def find(
         except InvalidRequest as error:
             raise ConfigError("search", " ".join([*where, order]).strip(), error.reason) from error
         documents: list[dict[str, Any]] = []
-        left, after = limit, None
+        left = limit
+        after = None
         while left:
             span = Span(first=plan.first, end=plan.end, limit=min(left, PAGE_ROWS), reverse=order.startswith("-"))
             states, after = await read_range(lambda message, **_: ask(message), service, plan.name, span, after=after)

@@ -77,7 +77,8 @@ class ExportedKey:
                 return
             entry, mark = found
             if not with_receipts:
-                entry, mark = replace(entry, answers=None), replace(mark, receipts=b"")
+                entry = replace(entry, answers=None)
+                mark = replace(mark, receipts=b"")
             records = await self._read_all(ask, service, mark, receipts=False) if mark.life else 0
             if records is None:
                 continue
@@ -126,7 +127,8 @@ class ImportedKey:
     """
 
     def __init__(self, ask: builtin_api.Ask, service: str, key: bytes, number: int, *, replace: bool) -> None:
-        self.key, self.number = key, number
+        self.key = key
+        self.number = number
         self._ask = ask
         self._service = service
         self._replace = replace
@@ -156,7 +158,8 @@ class ImportedKey:
         Raises:
             CallError: the cluster does not answer.
         """
-        waiting, self._waiting = self._waiting[::-1], []
+        waiting = self._waiting[::-1]
+        self._waiting = []
         while self._life is not None and self._refusal is None and (waiting or not self._life):
             portion: dict[str, list[Any]] = {"records": [], "receipts": []}
             bytes_left = _AT_ONCE

@@ -74,7 +74,8 @@ def show(
 
     async def print_run(mesh: Mesh) -> None:
         workflows = Workflows(service)
-        info, steps = await workflows.status(mesh, run), await workflows.steps(mesh, run)
+        info = await workflows.status(mesh, run)
+        steps = await workflows.steps(mesh, run)
         if as_json:
             print_json({"id": key_to_json(run), **asdict(info), "steps": [asdict(one) for one in steps]})
             return
@@ -161,7 +162,8 @@ def delete(
     run = _read_run(run)
 
     async def delete_run(mesh: Mesh) -> None:
-        workflows, has_existed = Workflows(service), True
+        workflows = Workflows(service)
+        has_existed = True
         try:
             await workflows.status(mesh, run)
         except NoSuchRun:  # no error, but a mistyped id must not look like an erasure

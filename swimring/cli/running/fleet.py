@@ -118,5 +118,6 @@ class RestartBackoff:
         """Return the seconds to wait before the next start."""
         if now - self._started_at >= _HEALTHY:
             self._pause = _FIRST_PAUSE
-        pause, self._pause = self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        pause = self._pause
+        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
         return pause

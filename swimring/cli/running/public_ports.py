@@ -61,7 +61,8 @@ class PublicPorts:
         self._dns: tuple[socket.socket, socket.socket] | None = None
         self._web_at: tuple[Any, Address] | None = None
         self._dns_at: Address | None = None
-        self._options, self._shares_socket = options, False
+        self._options = options
+        self._shares_socket = False
         self._allowed = _networks(options.dns_allow, "dns-allow")
         self._proxies = _networks(options.http_trusted_proxy, "http-trusted-proxy")
         if not options.http_idle > 0:
@@ -107,7 +108,8 @@ class PublicPorts:
                 from swimring.recipes import Registry  # noqa: PLC0415 - most nodes need no recipe
 
                 registries = ["registry", *(one.name for one in self._services if isinstance(one, Registry))]
-                zone, where = DnsZone(node, registries, http_tag=HTTP_TAG), _address_of(self._dns[0])
+                zone = DnsZone(node, registries, http_tag=HTTP_TAG)
+                where = _address_of(self._dns[0])
                 await stack.enter_async_context(open_dns_server(zone, *self._dns, self._allowed))
                 _log.info("%s answers DNS for %s at %s", node.name, zone.origin, where, extra={"event": "dns.serves"})
             if self._web is not None:

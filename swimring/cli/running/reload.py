@@ -52,7 +52,8 @@ class ReloadOnSighup:
                 try:
                     await reload(node)
                 except ConfigError as error:
-                    text, facts = "a file was not taken, what it held before stays: %s", {"event": "settings.refused"}
+                    text = "a file was not taken, what it held before stays: %s"
+                    facts = {"event": "settings.refused"}
                     _log.error(text, error, extra=facts)
 
     async def _reload_files(self, node: Node) -> None:
@@ -60,7 +61,8 @@ class ReloadOnSighup:
             await node.reload()
 
     async def _reload_settings(self, node: Node) -> None:
-        before, now = self._sources.settings, self._sources.read()
+        before = self._sources.settings
+        now = self._sources.read()
         changed = {name: setting.value for name, setting in now.items() if setting.value != before[name].value}
         level = changed.pop(_LOG_LEVEL, None)
         updates = {name: changed.pop(name) for name in _OF_THE_NODE if name in changed}
@@ -76,7 +78,8 @@ class ReloadOnSighup:
             text = ", ".join(f"{name} is {value} now" for name, value in updates.items())
             _log.info("changed: %s", text, extra=_CHANGED)
         if changed:
-            text, facts = "changed in the file, and taken at the next start only: %s", {"event": "settings.pending"}
+            text = "changed in the file, and taken at the next start only: %s"
+            facts = {"event": "settings.pending"}
             _log.warning(text, ", ".join(sorted(changed)), extra=facts)
 
 

@@ -207,7 +207,8 @@ class _Workers:
         self._shutdown = shutdown
 
     async def keep_running(self, worker: _Worker, *, task_status: trio.TaskStatus[None]) -> None:
-        backoff, has_served = RestartBackoff(), False
+        backoff = RestartBackoff()
+        has_served = False
         worker.process = await self._fleet.start(worker.label)
         task_status.started()
         while True:
@@ -304,7 +305,8 @@ class _Workers:
 
     async def _wait_ready(self, worker: _Worker) -> None:
         while worker in self.supervised:
-            process, changed = worker.process, worker.changed
+            process = worker.process
+            changed = worker.changed
             if process is not worker.outgoing and await process.wait_ready():
                 return
             await changed.wait()

@@ -100,7 +100,9 @@ class ObjectValidator:
         self, found: ClassType, fields: list[tuple[Field, Validator]], form: Form, *, versioned: Collection[str]
     ) -> None:
         """Take the ``fields`` whose types are supported. Those named in ``versioned`` hold classes with upgrades."""
-        self._type, self._form, self._versioned = found, form, versioned
+        self._type = found
+        self._form = form
+        self._versioned = versioned
         self._is_result = form.trusted and not form.stored
         self._is_argument = not form.trusted and not form.stored
         # A model that a caller sends leaves out the fields that were not given, and these are not renamed.
@@ -208,7 +210,8 @@ class ObjectValidator:
                 warn_of_renamed(found.kind, missing, parts.unknown, stored=self._form.stored)
             attach_unknown(made, parts.unknown)
         elif found.takes_extra and self._warns_of_renamed:
-            missing, extra = self._names.difference(parts.values, found.given(made)), parts.values.keys() - self._names
+            missing = self._names.difference(parts.values, found.given(made))
+            extra = parts.values.keys() - self._names
             warn_of_renamed(found.kind, missing, extra, fate="stays an extra field", stored=self._form.stored)
         return made
 
@@ -256,7 +259,8 @@ class ObjectValidator:
 
     def _take_unknown(self, unknown: dict[str, Any], parts: _Parts) -> None:
         """Put the entries that are no fields of the class into ``parts``, or refuse them."""
-        found, form = self._type, self._form
+        found = self._type
+        form = self._form
         if VERSION in unknown and not form.web:
             raise newer_version(found.kind, unknown[VERSION])
         is_open = form.keeps_unknown or found.takes_extra or found.takes_unknown
@@ -280,7 +284,8 @@ class ObjectValidator:
 
         pydantic does not validate defaults. So a model gets a field that has its default only ``with_defaults``.
         """
-        found, given = self._type, values.copy()
+        found = self._type
+        given = values.copy()
         for name in self._containers if found.has_checks else ():
             if type(given.get(name)) in _MUTABLE:
                 given[name] = given[name].copy()
@@ -364,7 +369,8 @@ class ObjectValidator:
 
     def _set_back(self, made: object, parts: _Parts) -> object:
         """Return the object in which the fields that were converted already have their values from the wire."""
-        found, values = self._type, parts.values
+        found = self._type
+        values = parts.values
         changed = self._changed(made, values)
         back = [name for name in changed if found.has_checks and (self._is_result or name in parts.noted)]
         was_stored = self._form.stored and not self._is_raw
@@ -400,7 +406,8 @@ class ObjectValidator:
         Returns:
             The object, its changed fields, and those among them whose change does not count.
         """
-        changed, noted = first, parts.noted
+        changed = first
+        noted = parts.noted
         if self._type.reads_input:  # a validator has to see the stored version number, also if that is the default
             with suppress(Exception):  # then the first run stands
                 made = self._build(parts, parts.inputs, with_defaults=True)
@@ -420,7 +427,8 @@ class ObjectValidator:
         self, made: object, parts: _Parts, names: list[str], as_stored: Collection[str] = ()
     ) -> list[str]:
         """Return those of ``names`` that a second run changes. It gets all fields of ``made``, also the new ones."""
-        found, values = self._type, parts.values
+        found = self._type
+        values = parts.values
         names = [name for name in names if name not in parts.unparsed]
         if not names:
             return []
@@ -441,7 +449,8 @@ class ObjectValidator:
 
     def dump(self, value: object) -> dict[str, Any]:
         """Return the wire value of an object."""
-        found, form = self._type, self._form
+        found = self._type
+        form = self._form
         is_exact = type(value) is found.kind
         if not is_exact and not found.is_instance(value):
             raise mismatch(value, found.name, found.kind)

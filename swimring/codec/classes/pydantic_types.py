@@ -183,7 +183,8 @@ def _without_references(hint: Any, model: Any) -> Any:
     """Return ``hint`` with ``model`` in the place of the references that pydantic leaves in a recursive generic one."""
     if type(hint).__name__ == "PydanticRecursiveRef":
         return model if f":{id(model.__pydantic_generic_metadata__['origin'])}[" in hint.type_ref else hint
-    arguments, origin = get_args(hint), get_origin(hint)
+    arguments = get_args(hint)
+    origin = get_origin(hint)
     replaced = tuple(_without_references(one, model) for one in arguments)
     if all(map(operator.is_, arguments, replaced)):
         return hint

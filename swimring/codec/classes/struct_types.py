@@ -95,7 +95,8 @@ class TypedDictType(StructType):
             required = name in kind.__required_keys__
             if (qualifier := getattr(get_origin(part), "_name", None)) in ("Required", "NotRequired"):
                 # The class does not see these in string annotations, so its __required_keys__ may be wrong.
-                required, (part,) = qualifier == "Required", get_args(part)
+                required = qualifier == "Required"
+                (part,) = get_args(part)
             fields.append(Field(name, part, required))
         super().__init__(kind, fields)
 
@@ -107,7 +108,8 @@ class NamedTupleType(StructType):
 
     def __init__(self, hint: Any, where: str) -> None:
         kind = get_origin(hint) or hint
-        hints, optional = class_hints(hint, where), getattr(kind, "_field_defaults", ())
+        hints = class_hints(hint, where)
+        optional = getattr(kind, "_field_defaults", ())
         super().__init__(kind, [Field(name, hints.get(name, Any), name not in optional) for name in kind._fields])
 
 
@@ -247,7 +249,8 @@ class AttrsType(ClassType):
         import attr  # noqa: PLC0415 - the program has imported it
 
         kind = get_origin(hint) or hint
-        hints, fields = class_hints(hint, where), []
+        hints = class_hints(hint, where)
+        fields = []
         self._attributes: Final = attr.fields(kind)
         for one in self._attributes:
             factory = getattr(one.default, "factory", None)

@@ -91,9 +91,11 @@ def field_names(hint: object) -> FieldNames:
 
 def _parts_of(annotation: object) -> Iterator[tuple[Any, StructType | None]]:
     """Yield the types in an annotation and in the fields of its classes, each once, with its `struct_type`."""
-    left, seen = [annotation], []
+    left = [annotation]
+    seen = []
     while left:
-        hint, described = unwrap(left.pop()), None
+        hint = unwrap(left.pop())
+        described = None
         if hint in seen:  # a list, because a part of an annotation may have no hash
             continue
         seen.append(hint)
@@ -212,7 +214,8 @@ def _with_default(part: Validator, field: Field, found: StructType) -> Validator
 
 def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator:
     """Return the validator of a dataclass that only holds its fields, as most do. It is `ObjectValidator`, faster."""
-    kind, stored = found.kind, form.stored
+    kind = found.kind
+    stored = form.stored
     dumps = [(field, part.dump) for field, part in fields]
     dump_fields = writer(kind, dumps)
     load_fields = _map_fields(fields, kind, [part.load for _field, part in fields], strict=not form.keeps_unknown)
@@ -275,7 +278,8 @@ def _map_fields(
     """Return a function that converts the named fields of a map. If ``strict``, it refuses other names."""
     table = [(field.name, convert, field.required) for (field, _part), convert in zip(fields, converts, strict=True)]
     known = frozenset(field.name for field, _part in fields)
-    allowed, missing = kind.__name__, object()
+    allowed = kind.__name__
+    missing = object()
 
     def check(value: object) -> dict[str, Any]:
         if type(value) is not dict and not isinstance(value, Mapping):

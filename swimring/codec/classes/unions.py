@@ -44,7 +44,8 @@ _TAG: Final = 'a field with a Literal tag, such as `kind: Literal["cat"]`'
 
 def optional(some: Validator) -> Validator:
     """Return the validator of None or one type with parts, whose own error is more precise than that of a union."""
-    load, dump = _unless_none(some.load), _unless_none(some.dump)
+    load = _unless_none(some.load)
+    dump = _unless_none(some.dump)
     return replace(some, allowed=f"{some.allowed} | None", load=load, dump=dump, kinds=some.kinds | NONE)
 
 
@@ -144,7 +145,8 @@ class _Member:
     """A member of a union that is a map with named fields."""
 
     def __init__(self, found: StructType, validator: Validator) -> None:
-        self.type, self.validator = found, validator
+        self.type = found
+        self.validator = validator
         self.names = {field.name for field in found.fields}
         literals = [field for field in found.fields if get_origin(unwrap(field.hint)) is Literal and not field.hidden]
         self.tags = {field.name: [_tag(one) for one in get_args(unwrap(field.hint))] for field in literals}

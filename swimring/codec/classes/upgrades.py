@@ -68,7 +68,8 @@ def upgrade(version: int, up: Change, *, down: Change | None = None, keeps_index
         setting = f"upgrade of {getattr(kind, '__name__', kind)}"
         if not _can_have_version(kind):
             raise ConfigError(setting, kind, WHERE_ALLOWED)
-        steps, expected = upgrades_of(kind), version_of(kind) + 1
+        steps = upgrades_of(kind)
+        expected = version_of(kind) + 1
         if type(version) is not int or version != expected:
             raise ConfigError(
                 setting, version, f"version {expected}: a class begins at 1, and decorators count upwards"

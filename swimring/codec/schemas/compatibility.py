@@ -69,13 +69,17 @@ class Comparison:
 
         Unless it ``is_exact``, the writer's schemas are of release 0.4, and lack the keywords for comparisons.
         """
-        self._of_writer, self._of_reader, self._is_input, self._is_exact = of_writer, of_reader, is_input, is_exact
+        self._of_writer = of_writer
+        self._of_reader = of_reader
+        self._is_input = is_input
+        self._is_exact = is_exact
         self._writer, self._reader = ("callers", "the handler") if is_input else ("the handler", "callers")
         self._known: dict[str, list[Misfit]] = {}
 
     def misfits(self, written: Any, read: Any, path: str = "") -> Iterator[Misfit]:
         """Yield the places at which a value of the schema ``written`` may not fit ``read``."""
-        sent, accepted = list(members_of(written, self._of_writer)), list(members_of(read, self._of_reader))
+        sent = list(members_of(written, self._of_writer))
+        accepted = list(members_of(read, self._of_reader))
         tags = _tags(accepted)
         for one in sent:
             able = [other for other in accepted if _has_kind(one, other) and not _differing(one, other) & tags]
@@ -129,7 +133,8 @@ class Comparison:
                 yield "", f"{self._reader} can read only values with {name} {bound!r}"
 
     def _positions(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
-        ours, theirs = written.get("prefixItems", ()), read.get("prefixItems", ())
+        ours = written.get("prefixItems", ())
+        theirs = read.get("prefixItems", ())
         least = read["minItems"] if self._is_input else len(theirs)
         most = math.inf if read.get("ignoresMore") and not self._is_input else len(theirs)
         if not _has_positions(written):
@@ -148,7 +153,8 @@ class Comparison:
         }
 
     def _fields(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
-        ours, theirs = self._properties(written), self._properties(read)
+        ours = self._properties(written)
+        theirs = self._properties(read)
         further = read.get("additionalProperties", True)
         for name in ours | theirs:
             place = f".{name}"
@@ -167,7 +173,8 @@ class Comparison:
 
     def _further_fields(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
         """Compare the entries of maps, and the fields that a class does not declare."""
-        others, further = written.get("additionalProperties", True), read.get("additionalProperties", True)
+        others = written.get("additionalProperties", True)
+        further = read.get("additionalProperties", True)
         if further is False:
             if others is not False and self._is_input:
                 yield "", self._only("any fields", "its own")
@@ -215,7 +222,8 @@ def _kind(schema: JsonSchema) -> str:
 
 
 def _has_kind(written: JsonSchema, read: JsonSchema) -> bool:
-    ours, theirs = _kind(written), _kind(read)
+    ours = _kind(written)
+    theirs = _kind(read)
     if "enum" in read:
         return ours == theirs and written.get("enum") == read["enum"]
     return theirs in ("", ours) or (ours, theirs) == ("int", "float")

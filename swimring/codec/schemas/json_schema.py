@@ -134,7 +134,8 @@ class Schemas:
             raise
 
     def _container(self, hint: object) -> JsonSchema:
-        origin, arguments = get_origin(hint) or hint, get_args(hint)
+        origin = get_origin(hint) or hint
+        arguments = get_args(hint)
         if origin in MAPS:
             return {"type": "object"} if hint in MAPS and not arguments else self._map(*map_arguments(hint))
         if origin is tuple and hint is not tuple and arguments[1:] != (...,):
@@ -150,7 +151,8 @@ class Schemas:
         return found
 
     def _map(self, key: object, item: object) -> JsonSchema:
-        names, compiled = self.of(key), self._compiled(key)
+        names = self.of(key)
+        compiled = self._compiled(key)
         found: JsonSchema = {"type": "object", "additionalProperties": self.of(item)}
         if can_collide(compiled):
             found["maxProperties"] = MAX_SET_MEMBERS
@@ -176,7 +178,8 @@ class Schemas:
             wanted = name = "_".join(re.findall(r"\w+", struct.name))  # that of a generic model has brackets
             number = 2
             while name in self.definitions:
-                name, number = f"{wanted}_{number}", number + 1
+                name = f"{wanted}_{number}"
+                number = number + 1
             self._names[hint] = name
             self.definitions[name] = {}  # reserves the name: a field may be of this type
             self.definitions[name] = self._struct(struct)
@@ -205,7 +208,8 @@ class Schemas:
             self._form = outer
 
     def _fields(self, struct: StructType) -> JsonSchema:
-        properties, notes = {}, []
+        properties = {}
+        notes = []
         for field in marked_fields(struct) if self._compared else struct.fields:
             try:
                 compiled = (
@@ -258,7 +262,8 @@ def _with_versions(present: JsonSchema, version: int) -> JsonSchema:
     """Return the schema of all versions of a class. Only its upgrades know the fields of the earlier ones."""
     if version == 1:
         return present
-    properties, required = {**present["properties"], VERSION: {"enum": [version]}}, present.get("required", [])
+    properties = {**present["properties"], VERSION: {"enum": [version]}}
+    required = present.get("required", [])
     earlier = {
         "type": "object",
         "description": f"an earlier version; the first one has no {VERSION}",
@@ -272,7 +277,9 @@ def _with_constraint(schema: JsonSchema, constraint: Constraint, *, compared: bo
     if "anyOf" in schema:
         bounded = partial(_with_constraint, constraint=constraint, compared=compared)
         return {**schema, "anyOf": [one if one == {"type": "null"} else bounded(one) for one in schema["anyOf"]]}
-    name, bound, kind = constraint.name, constraint.bound, schema.get("type")
+    name = constraint.name
+    bound = constraint.bound
+    kind = schema.get("type")
     is_number = isinstance(bound, int) or (isinstance(bound, (float, Decimal)) and math.isfinite(bound))  # as JSON has
     if name in _NUMBER_KEYWORDS and is_number:
         return {**schema, _NUMBER_KEYWORDS[name]: float(bound) if isinstance(bound, Decimal) else bound}

@@ -26,7 +26,8 @@ _PLAIN_FACTORIES: Final = (None, list, dict, set)
 
 def runs_program_code(annotation: object) -> bool:
     """Return False only if reading and writing values of ``annotation`` certainly calls no code of the program."""
-    left, seen = [annotation], []
+    left = [annotation]
+    seen = []
     while left:
         hint, marks = split(left.pop())
         if any(map(_has_hooks, [*marks, *(inner for one in marks for inner in getattr(one, "metadata", ()))])):

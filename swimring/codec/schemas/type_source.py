@@ -183,7 +183,8 @@ class TypeSource:
         return f"{self.name('pydantic', 'Field')}({constraint.name}={bound})"
 
     def _plain(self, hint: Any) -> str:
-        origin, arguments = get_origin(hint), get_args(hint)
+        origin = get_origin(hint)
+        arguments = get_args(hint)
         if hint is None or hint is type(None) or hint is ...:
             return "..." if hint is ... else "None"
         if hint is Any or hint is Never or hint is NoReturn:
@@ -223,7 +224,8 @@ class TypeSource:
         return None if module is None else self.name(module, named.__name__)
 
     def _module_of(self, named: object) -> str | None:
-        module, name = getattr(named, "__module__", None) or "", getattr(named, "__name__", "")
+        module = getattr(named, "__module__", None) or ""
+        name = getattr(named, "__name__", "")
         is_shared = f"{module}.".startswith(self._shared)
         if not is_shared and (registered_schema(named) is not None or not is_of_library(module)):
             return None
@@ -239,7 +241,8 @@ class TypeSource:
     def value(self, value: Any) -> str | None:
         """Return the source of a value; None if it cannot be written."""
         if isinstance(value, enum.Enum):
-            kind, name = self._plain(type(value)), value._name_
+            kind = self._plain(type(value))
+            name = value._name_
             if name not in type(value).__members__:  # several flags
                 flags = list(value) if isinstance(value, enum.Flag) else []
                 is_sum = flags and sum(one.value for one in flags) == value.value
@@ -347,7 +350,8 @@ class TypeSource:
             raise ConfigError(where, "a type that only its own code can read", _ADVICE)
         inherited = max(map(version_of, kind.__bases__)) - 1 if issubclass(kind, BaseException) else 0
         for step in upgrades_of(kind)[inherited:]:
-            up, down = self._function(step.up, where), f", down={self._function(step.down, where)}" if step.down else ""
+            up = self._function(step.up, where)
+            down = f", down={self._function(step.down, where)}" if step.down else ""
             source = f"@{self.name('swimring', 'upgrade')}({step.version}, {up}{down})\n{source}"
         self._unfinished.remove(name)
         self.blocks.append(source)
@@ -375,7 +379,8 @@ class TypeSource:
         return block(f"class {name}({base}):", [f"{label} = {value}" for label, value in members.items()], _about(kind))
 
     def _struct(self, found: StructType, name: str, bases: str = "") -> str:
-        kind, about = found.kind, _about(found.kind)
+        kind = found.kind
+        about = _about(found.kind)
         fields = [one for one in marked_fields(found) if not one.hidden or _is_public(one)]
         self._field_names.update(one.name for one in fields)
         if found.is_root:

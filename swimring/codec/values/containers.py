@@ -182,7 +182,8 @@ def _deque(item: Validator) -> Validator:
     def dump(value: object) -> object:
         if not isinstance(value, (deque, list, tuple)):
             raise mismatch(value, allowed)
-        items, most = _convert_items(value, item.dump), getattr(value, "maxlen", None)
+        items = _convert_items(value, item.dump)
+        most = getattr(value, "maxlen", None)
         return items if most is None else {"maxlen": most, "items": items}
 
     return Validator(allowed=allowed, load=load, dump=dump, kinds=ARRAY | MAP)
@@ -223,9 +224,11 @@ def _map(key: Validator, item: Validator, hint: object, where: str) -> Validator
     load = _entries(load_key, item.load, allowed)
     dump = _entries(dump_key, item.dump, allowed)
     if get_args(hint) in _TEXT_TO_ANYTHING and item.load is as_is:
-        load, dump = _copied(load), _copied(dump)
+        load = _copied(load)
+        dump = _copied(dump)
     if can_collide(key):
-        load, dump = _bounded(load, allowed), _bounded(dump, allowed)
+        load = _bounded(load, allowed)
+        dump = _bounded(dump, allowed)
     build = _map_builder(hint)
     return Validator(allowed=allowed, load=(lambda value: build(load(value))) if build else load, dump=dump, kinds=MAP)
 

@@ -148,7 +148,8 @@ class JsonReader:
 
         With ``finite``, NaN and the infinities are refused, which Python reads although JSON does not have them.
         """
-        self._definitions, self._finite = definitions, finite
+        self._definitions = definitions
+        self._finite = finite
         self._members = members = _members(schema, definitions)
         self._parts: dict[int, JsonReader] = {id(schema): self}
         """The readers of all parts of the document, by the identity of their schema, which they keep alive."""
@@ -216,7 +217,8 @@ class JsonReader:
             return self._part(self._array.get("items")).leaves_all(list(chain.from_iterable(values)), levels - 1)
         if kinds != {dict} or len(self._objects) != 1:
             return False
-        named, names = self._objects[0].get("properties", {}), set().union(*values)
+        named = self._objects[0].get("properties", {})
+        names = set().union(*values)
         if VERSION in named or "propertyNames" in self._objects[0] or not names <= named.keys():
             return False
         columns = ((named[name], [one[name] for one in values if name in one]) for name in names)
@@ -230,7 +232,8 @@ class JsonReader:
         return reader
 
     def _read_array(self, value: list[Any]) -> list[Any]:
-        first, rest = self._array.get("prefixItems", ()), self._part(self._array.get("items"))
+        first = self._array.get("prefixItems", ())
+        rest = self._part(self._array.get("items"))
         if not first and rest.leaves_all(value):
             return value
         done: list[Any] = []
@@ -248,9 +251,11 @@ class JsonReader:
             best = self._objects[0]
         else:
             best = max(self._objects, key=lambda one: _likeness(one, value, self._definitions), default=_ANYTHING)
-        named, keys = best.get("properties", {}), best.get("propertyNames")
+        named = best.get("properties", {})
+        keys = best.get("propertyNames")
         further = self._part(best.get("additionalProperties"))
-        done, name = {}, ""
+        done = {}
+        name = ""
         try:
             for name, item in value.items():
                 part = self._part(named[name]) if name in named else further

@@ -45,7 +45,8 @@ class _SetInOrder(_InOrder, set[Any]):
         while self.popped < len(self.order) and self.order[self.popped] not in self:
             self.popped += 1
         if self.popped == len(self.order):  # only members that were added later are left
-            self.order, self.popped = [*self], 0
+            self.order = [*self]
+            self.popped = 0
         self.remove(first := self.order[self.popped])
         return first
 

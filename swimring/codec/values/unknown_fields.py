@@ -69,7 +69,8 @@ class FieldNames:
 
         ``upgrade`` brings a map to the version that has these names.
         """
-        self._names, self._upgrade = names, upgrade
+        self._names = names
+        self._upgrade = upgrade
 
     def find_unknown(self, wire: Any) -> _Fields:
         """Return the unknown fields of a wire value."""

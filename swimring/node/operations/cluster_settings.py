@@ -159,7 +159,8 @@ class SettingsForAll:
     async def _exchange_with_all(self) -> None:
         """Exchange tables with one member of each other checksum, one at a time."""
         while partners := self._partners():
-            partner, mine = self._rng.choice(partners), self._table.checksum
+            partner = self._rng.choice(partners)
+            mine = self._table.checksum
             if not await self._exchange(partner[0].name):
                 await trio.sleep(_RETRY_AFTER * self._rng.uniform(0.25, 1))
             elif self._table.checksum == mine:
@@ -167,7 +168,8 @@ class SettingsForAll:
 
     def _partners(self) -> list[tuple[NodeId, str]]:
         """Return the members to exchange with, each with the checksum that it shows."""
-        me, mine = self._gossiper.me, self._table.checksum
+        me = self._gossiper.me
+        mine = self._table.checksum
         others = (one for one in self._rings.snapshot.members.values() if one.name != me.name and me.status.active)
         shown = {one.id: one.metadata.tags.get(SETTINGS_TAG, "") for one in others}
         # Without the tag, no member can see that this node has something new. So it gives until one shows its table.
@@ -221,7 +223,8 @@ class SettingsForAll:
                 await self._changed.wait()
 
     def _apply(self) -> None:
-        before, self._applied = self._applied, self._table.in_force(self._wall_ms())
+        before = self._applied
+        self._applied = self._table.in_force(self._wall_ms())
         if before == self._applied:
             return
         for name in sorted(before.keys() | self._applied.keys()):
@@ -238,7 +241,8 @@ class SettingsForAll:
     def _log_change(self, name: str, before: ClusterSetting | None) -> None:
         entry = self._table.entries.get(name)
         if entry is None:
-            entry, change = before, "dropped for lack of room"
+            entry = before
+            change = "dropped for lack of room"
         elif name in self._applied:
             change = f"set to {entry.value}"
         else:

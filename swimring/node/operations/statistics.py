@@ -111,7 +111,8 @@ def gather_statistics(
 ) -> NodeStatistics:
     """Collect the numbers of all parts; ``transports`` are the connection pool and the loopback."""
     snapshot = rebalancer.snapshot
-    me, metadata = gossiper.me.name, gossiper.me.metadata
+    me = gossiper.me.name
+    metadata = gossiper.me.metadata
     return NodeStatistics(
         gossip=gossiper.statistics(),
         lag=gossiper.lag(me) or 0.0,

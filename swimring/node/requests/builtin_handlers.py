@@ -52,14 +52,16 @@ def builtin_service(facts: Node, keys: Keys | None = None, operations: Node | No
         request: Request, *, about: list[str] | None = None, of: dict[str, Any] | None = None
     ) -> builtin_api.NodeReport:
         """Return the current state of this node; ``about`` names optional parts, and ``of`` has details for them."""
-        access, parts = wiring_of(facts).access, about or []
+        access = wiring_of(facts).access
+        parts = about or []
         if access is None:
             return _to_answer(facts.report(parts, of or {}), parts)
         closed = set() if access.trusts(request.caller) else set(parts) - _PUBLIC_PARTS
         if access.file.enforce:  # without a log line: a dashboard asks each node for all parts, and expects gaps
             report = facts.report([part for part in parts if part not in closed], of or {})
         else:
-            report, caller = facts.report(parts, of or {}), request.caller or "a peer without an identity"
+            report = facts.report(parts, of or {})
+            caller = request.caller or "a peer without an identity"
             for part in sorted(closed & report.keys()):  # invented names must not use up the logged reasons
                 access.refuse(f"{caller} may not read the part {part} of {NAMESPACE}/statistics")
         status = {"enforced": access.file.enforce, "unusable": access.is_unusable, "has_secret": keys is not None}
@@ -140,7 +142,8 @@ class _MembershipFeed:
 
     def changes(self) -> Iterator[dict[str, Any]]:
         """Yield new and changed members in pieces, if there are any. The last piece has the forgotten names."""
-        before, self._members = self._members, {member.name: member for member in self._facts.members}
+        before = self._members
+        self._members = {member.name: member for member in self._facts.members}
         changed = [member for name, member in self._members.items() if before.get(name) is not member]
         gone = sorted(before.keys() - self._members.keys())
         if changed or gone:

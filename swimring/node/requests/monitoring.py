@@ -109,7 +109,8 @@ class _Keys(Instrument):
 
     def take(self) -> list[dict[str, Any]]:
         """Return those that this node owns, and start again."""
-        seen, self._seen = self._seen, OrderedDict()
+        seen = self._seen
+        self._seen = OrderedDict()
         return [
             {"key": key, "hash": self._node.ring(ns).position(key)}
             for ns, key in reversed(seen)

@@ -103,7 +103,9 @@ class ProtocolSwitch:
             await trio.aclose_forcefully(stream)
 
     async def _identify(self, stream: trio.abc.Stream, remote: Address, scope: trio.CancelScope) -> None:
-        received, fault, kind = b"", "", "tls"
+        received = b""
+        fault = ""
+        kind = "tls"
         try:
             with scope:
                 received = bytes(await stream.receive_some(_FIRST_READ))

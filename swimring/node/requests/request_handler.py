@@ -161,7 +161,9 @@ class RequestHandler:
         """
         if incoming.forward and not here:  # a client has asked this node to find the owner
             return self._forward(incoming)
-        ns, key, streams = incoming.ns, incoming.key, incoming.streams
+        ns = incoming.ns
+        key = incoming.key
+        streams = incoming.streams
         # The caller has routed by its own ring, which may be older or newer than ours. If this node answered anyway,
         # two nodes would serve the key. The refusal names the owner; the look-up here only spares owners that function
         # call.
@@ -219,7 +221,8 @@ class RequestHandler:
 
     async def _pass_middleware(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> object:
         """Answer a call through the middleware around its handler."""
-        message, streams = incoming.message, incoming.streams
+        message = incoming.message
+        streams = incoming.streams
         endpoint = self.dispatcher.find(message)
         check_streams(endpoint, streams)
         incoming.declare = endpoint._describe_error  # noqa: SLF001 - programs have no use for it
@@ -264,7 +267,8 @@ class RequestHandler:
         self, incoming: IncomingCall, bound: BoundCall, pipeline: _Pipeline | None, request: Request | None = None
     ) -> Awaitable[object]:
         """Run the handler with the state of the key, if it has one. ``request`` is what middleware passed on."""
-        key, streams = incoming.key, incoming.streams
+        key = incoming.key
+        streams = incoming.streams
         kinds, limits = (None, None) if pipeline is None else (pipeline.owned, pipeline.limits)
         invoke = self._invoke if limits is None else partial(self._invoke_within, limits)
         if kinds is None or key is None or (owned := kinds.find(key)) is None:  # this key has no state

@@ -127,7 +127,8 @@ class ServiceLimits:
         handler = self._handlers.get(endpoint)
         if handler is None and call.cmd.startswith(REMINDER_COMMAND):
             return
-        now, peer = trio.current_time(), call.peer
+        now = trio.current_time()
+        peer = call.peer
         of_peer = next((one for peers, one in self._rates.items() if peers and fnmatchcase(peer, peers)), None)
         limits = self._rates.get(None), of_peer, None if handler is None else handler.rate
         subjects = [(limit, limit.subject(peer=peer, key=call.key)) for limit in limits if limit is not None]
@@ -145,7 +146,8 @@ class ServiceLimits:
             if limit.forgotten and now >= self._warn_at:
                 text = "a rate of %s counts more than it can remember (per=%s): %d have got their burst back early"
                 _log.warning(text, endpoint, limit.rate.per, limit.forgotten, extra={"event": "rate.full"})
-                self._warn_at, limit.forgotten = now + _WARN_EVERY, 0
+                self._warn_at = now + _WARN_EVERY
+                limit.forgotten = 0
 
     async def run(
         self, call: IncomingCall, endpoint: BaseEndpoint[...], invoke: Callable[[], Awaitable[object]]
@@ -184,7 +186,8 @@ async def _run_behind(
     assert breaker is not None
     _check_breaker(breaker, call, endpoint)
     began = trio.current_time()
-    is_probe, failed = breaker.begin(now=began), None
+    is_probe = breaker.begin(now=began)
+    failed = None
     try:
         value = await invoke()
         failed = False
@@ -194,7 +197,8 @@ async def _run_behind(
         failed = isinstance(error, Overloaded) or error_kind(error, call.declare) == "fault"
         raise
     finally:
-        now, was_open = trio.current_time(), breaker.is_open
+        now = trio.current_time()
+        was_open = breaker.is_open
         # A deadline counts against the handler only if the call has spent most of its time there, and not in a line.
         if failed is None and now - began >= LATE * (call.deadline - began) > began - call.arrived:
             # Nor does one that the handler could never meet: one hasty caller would open the breaker for all.

@@ -83,7 +83,9 @@ class AccessGuard:
         return peer.refusal_of_builtin(incoming.cmd, lambda: incoming.message)
 
     def _is_allowed(self, incoming: IncomingCall, peer: PeerRights) -> bool:
-        dispatcher, ns, cmd = self._dispatcher(), incoming.ns, incoming.cmd
+        dispatcher = self._dispatcher()
+        ns = incoming.ns
+        cmd = incoming.cmd
         service = dispatcher.by_name.get(ns)
         if service is None:  # no handler can run, and the pipeline redirects the caller
             return peer.has_some_right(ns)

@@ -168,7 +168,8 @@ class RunningServices:
         for_all = self._limits_for_all if for_all is None else for_all
         read_limit_overrides(own)  # also those that do not count at the moment
         self._override_limits({**own, **for_all})
-        self._own_limits, self._limits_for_all = own, for_all
+        self._own_limits = own
+        self._limits_for_all = for_all
 
     def cut_calls(self) -> bool:
         """End the calls that have outlasted ``drain_within`` with an error that says so; return whether there are any.

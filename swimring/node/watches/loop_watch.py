@@ -83,7 +83,8 @@ class LoopWatch:
     def stop(self) -> None:
         """Stop the thread and wait until it has ended, which takes no time: it waits for this or for the loop."""
         with self._starting:
-            thread, self._thread = self._thread, None
+            thread = self._thread
+            self._thread = None
         if thread is not None:
             self._stopping = True
             self._wake.set()
@@ -102,7 +103,9 @@ class LoopWatch:
                 self._token.run_sync_soon(self._answer)
             except trio.RunFinishedError:
                 return
-            asked, computed, queued = self._host.boot_time(), _processor_time(), self._time_in_queue()
+            asked = self._host.boot_time()
+            computed = _processor_time()
+            queued = self._time_in_queue()
             self._wait(PATIENCE)
             waited = self._host.boot_time() - asked
             # This thread, too, stalls if the process is stopped or gets no processor. That is no handler's fault.
@@ -189,9 +192,11 @@ def _describe(innermost: FrameType) -> tuple[str, str, int, str]:
     frames = list(_walk(innermost))
     at = next((number for number, frame in enumerate(frames) if frame.f_code in _RUNS_HANDLER), None)
     if at is None:
-        culprit, default = "a task", frames[0]
+        culprit = "a task"
+        default = frames[0]
     else:
-        culprit, default = f"handler {frames[at].f_locals['self']}", frames[max(at - 1, 0)]
+        culprit = f"handler {frames[at].f_locals['self']}"
+        default = frames[max(at - 1, 0)]
     own = (one for one in frames[:at] if not (is_framework(one) or one.f_code.co_filename.startswith(_LIBRARIES)))
     shown = next(own, default)
     return culprit, shown.f_code.co_filename, shown.f_lineno, shown.f_code.co_name

@@ -152,7 +152,8 @@ class StateCommands:
         A state that the service has made by itself at its start gives way without ``replace``, and does not count.
         The key's records end, and the ``staged`` ones take their place. Its starts of runs stay.
         """
-        state_key, due = read_state_key(service, of), read_reminders(reminders, now=self._boot_time_of_1970())
+        state_key = read_state_key(service, of)
+        due = read_reminders(reminders, now=self._boot_time_of_1970())
         due, mark = split_mark(due)
         if mark is not None and mark.life:  # it would name the records of another key, or ones that are gone
             raise InvalidRequest("release 0.3 has exported this key without its records: export it again", key=of)
@@ -168,7 +169,8 @@ class StateCommands:
         self, request: Request, service: str, of: bytes, *, starts: list[Any], here: bool = False
     ) -> None:
         """Give a key those of these starts of runs that it lacks. Its state stays, and so does its lack of one."""
-        state_key, added = read_state_key(service, of), read_reminders(starts, now=self._boot_time_of_1970())
+        state_key = read_state_key(service, of)
+        added = read_reminders(starts, now=self._boot_time_of_1970())
 
         async def run() -> None:
             owned = self._declared(state_key)
@@ -208,7 +210,8 @@ class StateCommands:
         """Return whether a key of ``service`` may have records or receipts."""
 
         async def look() -> bool:
-            owned, durable = self._states.get(service, ()), self._durable()
+            owned = self._states.get(service, ())
+            durable = self._durable()
             if durable is None or not durable.has_service(service):
                 return False
             return any(one.record_kinds for one in owned) or await durable.transfer.has_any(service)
@@ -233,7 +236,8 @@ class StateCommands:
         here: bool = False,
     ) -> list[Any] | None:
         """Return a portion of the records or ``receipts`` of a mark, or the last records of the name ``last_of``."""
-        state_key, read = read_state_key(service, of), read_mark(mark)
+        state_key = read_state_key(service, of)
+        read = read_mark(mark)
 
         async def run() -> Any:
             _, transfer = self._with_records(state_key)
@@ -287,7 +291,8 @@ class StateCommands:
         )
 
     def _with_records(self, state_key: StateKey) -> tuple[OwnedKeys[Any], RecordTransfer]:
-        owned, durable = self._declaration_of(state_key), self._durable()
+        owned = self._declaration_of(state_key)
+        durable = self._durable()
         if owned is None or durable is None or not owned.options.durable:
             raise InvalidRequest(f"only durable keys have records, and this key of {state_key[0]} is none")
         return owned, durable.transfer
@@ -333,7 +338,8 @@ class StateCommands:
 
     async def _find_or_read_row(self, state_key: StateKey) -> tuple[StateCopy | None, Mark, str | None]:
         """Do `_find`; or read the row if the key cannot be opened, and add the warning of `OperatorReads`."""
-        owned, durable = self._declaration_of(state_key), self._durable()
+        owned = self._declaration_of(state_key)
+        durable = self._durable()
         # While `durable` is turned on, the row may be older than a copy in memory.
         if not (owned and durable and owned.options.durable) or durable.rollout.claims_memory(owned, state_key):
             return *await self._find(state_key), None
@@ -532,7 +538,8 @@ def _replace_records(lease: Lease, staged: builtin_api.Staged | None) -> None:
             records.check_editable()
         except ConfigError as error:
             raise InvalidRequest(str(error)) from error
-        life, receipts = b"" if staged.last_ids is None else staged.life, receipts_of(staged.life)
+        life = b"" if staged.last_ids is None else staged.life
+        receipts = receipts_of(staged.life)
         mark = Mark(life=life, last_ids=staged.last_ids or {}, receipts=b"" if staged.answers is None else receipts)
     records.replace(mark)
 

@@ -40,7 +40,8 @@ class CallDeadlines(DeadlineWatch):
     """The running calls of durable keys that have a deadline, by the function that ends each."""
 
     def __init__(self, client: StorageClient, rows: Mapping[StateKey, OpenRow]) -> None:
-        self._client, self._rows = client, rows
+        self._client = client
+        self._rows = rows
         self._calls: dict[Callable[[float, CallError], None], _Call] = {}
         self._timer = trio.CancelScope()
 

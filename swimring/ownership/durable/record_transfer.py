@@ -58,7 +58,10 @@ class RecordTransfer:
     """
 
     def __init__(self, context: Context, client: StorageClient, reads: OperatorReads, rng: random.Random) -> None:
-        self._context, self._client, self._reads, self._rng = context, client, reads, rng
+        self._context = context
+        self._client = client
+        self._reads = reads
+        self._rng = rng
 
     @property
     def _storage(self) -> RecordStorage:
@@ -166,7 +169,8 @@ class RecordTransfer:
         Raises:
             InvalidRequest: a record does not fit its type, or the claim has ended.
         """
-        now, receipt_life = self._context.wall_ms() / 1000, receipts_of(life)
+        now = self._context.wall_ms() / 1000
+        receipt_life = receipts_of(life)
         edits = {
             (place := _checked_place(owned, name, id_, value)): RecordEdit(life, place, value)
             for name, id_, value in records
@@ -191,7 +195,8 @@ class RecordTransfer:
             InvalidRequest: it has not, or the claim has ended.
         """
         await self.stage(owned, state_key, life, [], [])
-        found, after = 0, cast("bytes | None", HEAD)
+        found = 0
+        after = cast("bytes | None", HEAD)
         while after is not None:
             counted, after = await self._run(partial(self._storage.count_records, state_key[0], life, after))
             found += counted

@@ -74,7 +74,8 @@ class RolloutBackend(DurableBackend):
 
     async def claim(self, lease: Lease) -> Claimed:
         """Claim the key in memory if a member may hold it there, and take its row under the same fence."""
-        row, rollout = self._add_row(lease), self._rollout
+        row = self._add_row(lease)
+        rollout = self._rollout
         if not rollout.claims_memory(row.owned, lease.state_key):
             await self._let_calls_finish(lease)  # a claim in memory does that by itself
         while True:
@@ -99,7 +100,8 @@ class RolloutBackend(DurableBackend):
 
     async def _reconcile(self, row: OpenRow, stored: StateCopy | None, held: StateCopy | None) -> StateCopy | None:
         """Return the content with which a key opens that was claimed in both places."""
-        lease, copy = row.lease, stored
+        lease = row.lease
+        copy = stored
         row.in_memory = row.owned in self._rollout.differing
         if held is not None:
             if row.in_memory and held.replicas > lease.options.replicas:
@@ -128,7 +130,8 @@ class RolloutBackend(DurableBackend):
             return copy  # the row is right as it is, and a deleted key needs none
         if stored is None or copy.answers != stored.answers:
             # What was forgotten in memory has no receipt in the storage, and may be much younger than the row.
-            copy, row.lease.idle_before = replace(copy, answers=CallAnswers.without_receipts(copy.answers)), 0.0
+            copy = replace(copy, answers=CallAnswers.without_receipts(copy.answers))
+            row.lease.idle_before = 0.0
         sequence = max(held.sequence, 0 if stored is None else stored.sequence) + 2  # the mark gets the one between
         # A node of release 0.3 copies the mark into memory with the reminders. Only that of the row counts.
         copy = replace(copy, reminders=split_mark(copy.reminders)[0], replicas=held.replicas)
@@ -208,7 +211,8 @@ class RolloutBackend(DurableBackend):
 
     async def leave_memory(self, row: OpenRow) -> bool:
         """Save an open key and mark it as moved in memory. Return False if the copy there is not of this lease."""
-        lease, held = row.lease, self._context.store.get(row.lease.state_key)
+        lease = row.lease
+        held = self._context.store.get(row.lease.state_key)
         if held is None or held.fence != lease.fence or row.newest is None or held.sequence > lease.sequence:
             return False  # only a new claim can compare that copy with the row
         # A checkpoint that waits for its replicas is only in memory. This save gets ahead of it, and has to contain it.

@@ -55,7 +55,10 @@ class RowLender:
         *,
         states: dict[str, KeyedStates],
     ) -> None:
-        self._context, self._client, self._rollout, self._memory = context, client, rollout, memory
+        self._context = context
+        self._client = client
+        self._rollout = rollout
+        self._memory = memory
         self._states = states
 
     def _find(self, state_key: StateKey) -> OwnedKeys[Any] | None:
@@ -99,7 +102,8 @@ class RowLender:
             if row.fence != fence:
                 self._context.store.promise(row.key, row.fence)  # the answer makes the claimer go above it
             elif (copy := self._content_of(row)) is not None:
-                held, was_sole = self._held(row.key), is_sole(row.content)
+                held = self._held(row.key)
+                was_sole = is_sole(row.content)
                 is_write = self._rollout.outranks(copy, held, is_sole=was_sole)
                 rival = max(NEVER_WRITTEN if held is None else held.last_write, have[0] if have else NEVER_WRITTEN)
                 if is_write and rival > copy.last_write:
@@ -119,7 +123,8 @@ class RowLender:
 
     def _content_of(self, row: Row) -> StateCopy | None:
         """Return the state in a row; None if its key was deleted or has expired, and may begin anew."""
-        copy, owned = read_content(row, now=self._context.boot_time())[0], self._find(row.key)
+        copy = read_content(row, now=self._context.boot_time())[0]
+        owned = self._find(row.key)
         if owned is None or copy.is_deleted:
             return None
         if not delays_expiry(copy.reminders) and row.age >= owned.limits.ignore_after:

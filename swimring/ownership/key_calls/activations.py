@@ -76,7 +76,9 @@ class UsedKeys:
 
     def take(self) -> dict[StateKey, None]:
         """Remove and return all keys, in the order in which they were added first."""
-        keys, self._keys, self._added = self._keys, {}, trio.Event()
+        keys = self._keys
+        self._keys = {}
+        self._added = trio.Event()
         return keys
 
     async def wait_added(self) -> None:
@@ -130,7 +132,8 @@ async def _wait_for_runs(
 
 async def _run_in_scope(run: Callable[..., Awaitable[T]]) -> T:
     """Give a call a cancel scope of its own, which ``run`` gets as the `EndBy` ``end_by``."""
-    scope, errors = trio.CancelScope(), []
+    scope = trio.CancelScope()
+    errors = []
 
     def end_by(deadline: float, error: CallError) -> None:
         errors.append(error)
@@ -157,7 +160,9 @@ class Activations(KeyTable):
         rng: random.Random,
         memory: int,
     ) -> None:
-        self.me, self.context, self.leases = context.me, context, leases
+        self.me = context.me
+        self.context = context
+        self.leases = leases
         self.turn_watch = TurnWatch(context.nursery)
         self.enter_service = lambda _service: None
         self._backend_of = backend_of
@@ -191,14 +196,15 @@ class Activations(KeyTable):
         Raises:
             ConfigError: ``key`` is not a valid key.
         """
-        states, state_key = self._states.get(service), to_state_key(service, key)
+        states = self._states.get(service)
+        state_key = to_state_key(service, key)
         owned = None if states is None else states.find(key)
         if owned is None or state_key in self._activations or not self.leases.may_open(state_key):
             return False
         self._activate(owned, key, state_key, released_by=last_owner)
         return True
 
-    async def run(  # noqa: C901, PLR0915 - the way of every call, in which a further method costs time
+    async def run(  # noqa: C901 - the way of every call, in which a further method costs time
         self,
         owned: OwnedKeys[Any],
         key: Key,
@@ -242,7 +248,8 @@ class Activations(KeyTable):
             return await _run_in_scope(
                 partial(run, idempotent=idempotent, access=access, call_id=call_id, errors=errors, confirmed=confirmed)
             )
-        state_key, needs_lease = to_state_key(owned.service, key), False
+        state_key = to_state_key(owned.service, key)
+        needs_lease = False
         while True:
             activation = self._find(owned, key, state_key, call)
             if activation.has_lease and activation.lease.state is _MOVING:
@@ -252,7 +259,8 @@ class Activations(KeyTable):
                 raise Overloaded(f"{MAX_CALLS} calls of this key wait already", key=key, owner=self.me)
             activation.callers += 1
             since = activation.backend.count_call(state_key)
-            turn, is_read = None, False
+            turn = None
+            is_read = False
             if activation.opening is not None:
                 is_read = not (needs_lease or streams) and (access == "shared" or (idempotent and access == "turn"))
                 activation.opening.note_call(is_read=is_read)
@@ -302,7 +310,8 @@ class Activations(KeyTable):
         Raises:
             CallError: this node does not own the key, or is leaving.
         """
-        activation, rings = self._activations.get(state_key), self.context.rings.snapshot.sequence
+        activation = self._activations.get(state_key)
+        rings = self.context.rings.snapshot.sequence
         if activation is None or activation.owned_in != rings or self.leases.is_closed:
             is_owner = self.context.is_owner(state_key)
             if not is_owner and call is not None:
@@ -359,7 +368,8 @@ class Activations(KeyTable):
         try:
             if lease is None:
                 assert activation.opening is not None
-                options, is_for_reads = activation.owned.options, activation.opening.is_for_reads
+                options = activation.owned.options
+                is_for_reads = activation.opening.is_for_reads
                 lease = self.leases.resume(activation.state_key, options, activation.backend)
                 lease = lease or await self.leases.wait_open_while_owner(
                     activation.state_key,
@@ -425,11 +435,13 @@ class Activations(KeyTable):
         Raises:
             StateMemoryFull: there is no memory for a new key, and the call is not ``idempotent``.
         """
-        limits, lease = activation.owned.limits, activation.lease
+        limits = activation.owned.limits
+        lease = activation.lease
         if not idempotent:
             lease.backend.admit(lease)
         if limits.forget_after != math.inf:
-            used, known = self.used_keys(activation.owned), lease.backend.last_recorded_use(lease)
+            used = self.used_keys(activation.owned)
+            known = lease.backend.last_recorded_use(lease)
             used.begun[activation.state_key] = None
             if known is not None and self.context.boot_time() >= known + limits.grace / 2:
                 used.add(activation.state_key)
@@ -465,7 +477,8 @@ class Activations(KeyTable):
 
         They call again, and the key opens anew. That must not be before an opening ignores the copy.
         """
-        lease, limits = activation.lease, activation.owned.limits
+        lease = activation.lease
+        limits = activation.owned.limits
         while activation.followers and not lease.is_closed:
             left = activation.used_at + limits.ignore_after - self.context.boot_time()
             if left < 0 and activation.log.exists and self._has_ended(activation):

@@ -107,10 +107,14 @@ class Change(OpenChange):
 
     def __init__(self, key: Activation, call: OnceCall | None, outer: OuterCall | None) -> None:
         """Begin with the state before the handler."""
-        self._key, self._kept, self._once, self._outer = key, key.kept, call, outer
+        self._key = key
+        self._kept = key.kept
+        self._once = call
+        self._outer = outer
         self._call = None if call is None else call.id
         # Encoded for each call: a task that a handler has started elsewhere may have changed it since the last one.
-        self.before, self.refusal = key.kept.good_state(), None
+        self.before = key.kept.good_state()
+        self.refusal = None
         self._position = key.kept.record_position
         self._edits: tuple[tuple[str, str, StoredReminder | None] | None, ...] = ()
         """The reminders that it sets or removes, by name and id. None removes all but the starts."""
@@ -128,7 +132,8 @@ class Change(OpenChange):
 
     async def make(self, handle: Callable[[KeyState[Any]], Awaitable[Any]]) -> Any:
         """Run the handler, and begin the write of its change; return its answer. After an error nothing is changed."""
-        key, kept = self._key, self._kept
+        key = self._key
+        kept = self._kept
         own = KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=self)
         try:
             if key.owned.one_at_a_time:
@@ -285,7 +290,8 @@ class Change(OpenChange):
     async def delete(self) -> None:
         """Return at once: the end of the handler deletes the state."""
         self._draft = self._key.log.only_starts(self._reminders())
-        self._is_deleted, self._edits = True, (*self._edits, None)
+        self._is_deleted = True
+        self._edits = (*self._edits, None)
         if self._is_over:
             await self._kept.delete()
         elif self._key.lease.records is not None:

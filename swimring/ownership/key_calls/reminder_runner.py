@@ -175,7 +175,8 @@ class ReminderRunner:
                     pause = 0.0 if has_begun else LOOK_AGAIN
                     break
                 # A reminder without a handler stays the first one that is due, and must not hold up the others.
-                pause, reminders = _UNKNOWN_PAUSE, tuple(one for one in reminders if one.name != reminder.name)
+                pause = _UNKNOWN_PAUSE
+                reminders = tuple(one for one in reminders if one.name != reminder.name)
         finally:
             queue.free += 1
             self.schedule.put_back(state_key, not_before=self._context.boot_time() + pause)
@@ -185,7 +186,8 @@ class ReminderRunner:
 
     async def _call(self, state_key: StateKey, reminder: StoredReminder) -> bool:
         """Make the call; return whether the reminder has a handler."""
-        (service, raw), name = state_key, reminder.name
+        (service, raw) = state_key
+        name = reminder.name
         try:
             key: str | bytes = raw.decode()
         except UnicodeDecodeError:

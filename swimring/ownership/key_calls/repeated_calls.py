@@ -63,7 +63,8 @@ class OnceCall:
 
     async def look_up_answer(self, key: Activation) -> bytes | None:
         """As `find_answer`, after an attempt that still runs has ended, and with the receipts of a durable key."""
-        call, answers = self.id, key.kept.answers
+        call = self.id
+        answers = key.kept.answers
         await answers.wait_attempt_ended(call)
         if answers.table.may_have_receipt(call):
             # Without turns, another attempt could run during the read, and leave a receipt that the read has missed.

@@ -35,7 +35,8 @@ class RowReserved(Exception):
 
     def __init__(self, copy: StateCopy, number: int) -> None:
         super().__init__(number)
-        self.copy, self.number = copy, number
+        self.copy = copy
+        self.number = number
 
 
 class _RowReader(WorkingState):
@@ -46,7 +47,9 @@ class _RowReader(WorkingState):
     def __init__(self, owned: OwnedKeys[Any], key: Key, copy: StateCopy) -> None:
         super().__init__(owned, key)
         self.restore(copy.state)
-        self._before, self._sequence, self._has_asked_for_more = self._encoded(), copy.sequence, False
+        self._before = self._encoded()
+        self._sequence = copy.sequence
+        self._has_asked_for_more = False
 
     def _encoded(self) -> bytes | None:
         try:

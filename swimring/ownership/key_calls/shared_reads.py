@@ -34,7 +34,8 @@ def open_reader(key: Activation) -> KeyState[Any]:
 
 def _view_of(key: Activation) -> _CommittedView:
     view: _CommittedView | None
-    view, raw = key.view, key.log.committed
+    view = key.view
+    raw = key.log.committed
     if view is None or view.raw is not raw:
         assert raw
         view = key.view = _CommittedView(key.owned, raw)
@@ -47,7 +48,8 @@ class _CommittedView:
     __slots__ = ("_is_immutable", "_owned", "_shared", "raw")
 
     def __init__(self, owned: OwnedKeys[Any], raw: bytes) -> None:
-        self._owned, self.raw = owned, raw
+        self._owned = owned
+        self.raw = raw
         self._shared: Any = _UNREAD
         self._is_immutable: bool | None = None
 
@@ -73,7 +75,8 @@ class _Reader:
     __slots__ = ("_key", "_state", "_view")
 
     def __init__(self, key: Activation, view: _CommittedView) -> None:
-        self._key, self._view = key, view
+        self._key = key
+        self._view = view
         self._state: Any = _UNREAD
 
     def get_state(self) -> Any:
@@ -175,7 +178,8 @@ class ReaderCheck:
         """Run the shared handler ``name``, and look at its state when it has ended in any way."""
         if key.callers == 1 and not key.streams:
             self._look_for_unseen_change(key)
-        reader, service = _CheckedReader(key, _view_of(key)), key.owned.service
+        reader = _CheckedReader(key, _view_of(key))
+        service = key.owned.service
         try:
             return await handle(KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=reader))
         finally:

@@ -246,7 +246,7 @@ class Lease:
         "was_released",
     )
 
-    def __init__(  # noqa: PLR0915 - one statement for each field
+    def __init__(
         self,
         state_key: StateKey,
         options: StateOptions,
@@ -266,8 +266,12 @@ class Lease:
             is_reclaim: the key is claimed only to give its copy a new fence, and closed at once.
             was_released: the last owner has reported that it closed the key.
         """
-        self.extra_holders, self.is_reclaim, self.was_released = extra_holders, is_reclaim, was_released
-        self.state_key, self.options, self.backend = state_key, options, backend
+        self.extra_holders = extra_holders
+        self.is_reclaim = is_reclaim
+        self.was_released = was_released
+        self.state_key = state_key
+        self.options = options
+        self.backend = backend
         self.state = State.WAITING
         self.fence: Fence = NO_FENCE
         self.sequence = 0

@@ -59,7 +59,8 @@ class OpenRecords(RecordKeeper):
         self._new_life = new_life
         self._expired = mark.life if has_expired else b""
         """The life that the row still names, although its key has expired. The next save ends it."""
-        self._receipts, self._receipt_count = mark.receipts, mark.receipt_count
+        self._receipts = mark.receipts
+        self._receipt_count = mark.receipt_count
         self._unsaved_receipts: dict[bytes, tuple[int, bytes]] = {}
         self.taken = self.newest = self.saved = Snapshot(start, mark.receipts, mark.receipt_count)
         self._followers = trio.lowlevel.ParkingLot()
@@ -103,7 +104,8 @@ class OpenRecords(RecordKeeper):
 
     def note_saved(self, snapshot: Snapshot) -> None:
         """Note that the storage has committed ``snapshot``."""
-        self.saved, self._expired = snapshot, b""
+        self.saved = snapshot
+        self._expired = b""
         if unsaved := self._unsaved_receipts:
             self._unsaved_receipts = {call: one for call, one in unsaved.items() if one[0] > snapshot.receipt_count}
 
@@ -122,7 +124,8 @@ class OpenRecords(RecordKeeper):
             self.log.adopt(mark.life, mark.last_ids)
         self.log.write(deletes=False)
         if mark.receipts:
-            self._receipts, self._receipt_count = mark.receipts, mark.receipt_count
+            self._receipts = mark.receipts
+            self._receipt_count = mark.receipt_count
 
     # --------------------------------------------------------------------------------------------- as a `RecordKeeper`
 

@@ -302,8 +302,10 @@ class LeaseTable:
                 "its calls are cancelled, and changes since its last checkpoint are lost; raise budget= of own_keys"
             )
             if is_repeated:  # as in each deployment during a long job
-                level, outcome = logging.INFO, "the next owner runs its reminder again"
-            text, facts = "%s did not end within its budget of %g s: %s", {"event": "key.overdue"}
+                level = logging.INFO
+                outcome = "the next owner runs its reminder again"
+            text = "%s did not end within its budget of %g s: %s"
+            facts = {"event": "key.overdue"}
             _log.log(level, text, lease, lease.options.budget, outcome, extra=facts)
             self.finish(lease)
 
@@ -392,7 +394,8 @@ class LeaseTable:
         """Confirm or close the leases after a pause, and again after each pause meanwhile."""
         detector = self._pause_detector
         while (since := detector.unresolved_since) is not None:
-            pauses, began = detector.count, self._context.boot_time()
+            pauses = detector.count
+            began = self._context.boot_time()
             leases = [lease for lease in self if lease.state is State.UNCONFIRMED]
             taken: set[StateKey] = set()
             for backend in dict.fromkeys(lease.backend for lease in leases):

@@ -148,7 +148,11 @@ class Activation:
         self, table: KeyTable, backend: StateBackend, owned: OwnedKeys[Any], key: Key, state_key: StateKey
     ) -> None:
         """Create an activation of ``table`` that is not open yet."""
-        self._table, self.backend, self.owned, self.key, self.state_key = table, backend, owned, key, state_key
+        self._table = table
+        self.backend = backend
+        self.owned = owned
+        self.key = key
+        self.state_key = state_key
         self.has_lease = False
         self.opening: Opening | None = Opening()
         """Ended and dropped when the key is open, or could not be opened."""
@@ -176,7 +180,8 @@ class Activation:
 
     def open(self, lease: Lease) -> None:
         """Restore the state after the key was acquired. The state of a new key comes from `load`."""
-        self.lease, self.has_lease = lease, True
+        self.lease = lease
+        self.has_lease = True
         self.kept = KeptState(self.owned, self.key, lease, self._table.context.now)
         self.log = self.kept.log
         lease.holder = self
@@ -373,7 +378,8 @@ class Activation:
 
     def is_window_full(self) -> bool:
         """Return whether one more write could push an earlier one out of the state before a follower can see it."""
-        is_full, written = self.owned.is_window_full, self.count_checkpoints()
+        is_full = self.owned.is_window_full
+        written = self.count_checkpoints()
         if is_full is None or not is_full(self.kept.get_state(), written - self._pinned):
             return False
         # Followers get the committed state in any case, so only the writes behind it have to stay in the window.
@@ -510,7 +516,8 @@ class Activation:
         await trio.lowlevel.checkpoint()
         held = held_turns()
         if self._turns is not None and self._turns.number in held:  # taking it again would deadlock
-            turns, number = self._turns, self._turns.number
+            turns = self._turns
+            number = self._turns.number
             turns.enter_block()
         else:
             turns, number = await self._take_turn_again(is_call=is_call)
@@ -556,7 +563,10 @@ class Activation:
         Raises:
             OwnershipLost: this node lost the key during the call, so the result must not leave the node.
         """
-        lease, leases, is_valid, value = self.lease, self._table.leases, False, None
+        lease = self.lease
+        leases = self._table.leases
+        is_valid = False
+        value = None
         if streams:
             self._guard(streams, end_by)
         running = self._running = self._running or {}

@@ -27,7 +27,8 @@ class KeyAnswers:
 
     def __init__(self, lease: Lease, record: bytes, now: Callable[[], float]) -> None:
         """Begin with the ``record`` of the copy that the claim of ``lease`` has found."""
-        self._lease, self._now = lease, now
+        self._lease = lease
+        self._now = now
         self._record: bytes | None = record
         """The table as bytes; None if it has changed since it was encoded."""
         self._attempts: dict[tuple[bytes, int], trio.Event] | None = None

@@ -66,7 +66,8 @@ class OpenChange:
 
     def refuse(self, before: bytes, refusal: Overloaded) -> None:
         """Let the handler fail when it ends, and restore the state ``before`` the writes that were undone."""
-        self.before, self.refusal = before, refusal
+        self.before = before
+        self.refusal = refusal
 
 
 class KeptState(WorkingState):
@@ -123,7 +124,8 @@ class KeptState(WorkingState):
             else:
                 self.epoch = UNREAD
         self.log.begin_with(raw)
-        self._state, self._unknown = state, ()
+        self._state = state
+        self._unknown = ()
         self.undo_edits()  # of a handler that went on after its deletion
 
     def checked(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
@@ -453,7 +455,8 @@ class KeptState(WorkingState):
             self._waiting_writes = self._waiting_writes or WaitingWrites()
             if await self._waiting_writes.wait(self.log.begun, self._has_leader):
                 return
-        self._is_committing, lease = True, self.lease
+        self._is_committing = True
+        lease = self.lease
         try:
             copy = None if yields else lease.backend.commit_nowait(lease, self._take)
             copy = copy or await lease.backend.commit(lease, self._take)  # None: the commit has to wait

@@ -90,7 +90,8 @@ class KeyReminders:
             turn: runs a block in a turn of the key.
             transact: runs a handler with ``once=True`` under the id of its reminder: see `ReminderChange.run`.
         """
-        self._key, self._transact = key, transact
+        self._key = key
+        self._transact = transact
         self.starts: Final = KeyStarts(key, context, turn)
         self._context = context
         self._is_sole = is_sole
@@ -113,7 +114,9 @@ class KeyReminders:
         Raises:
             ConfigError: the key has too many, or a member could not carry it.
         """
-        context, service, setting = self._context, self._key.owned.service, f"reminder {new.name}"
+        context = self._context
+        service = self._key.owned.service
+        setting = f"reminder {new.name}"
         is_message = new.data and not new.id and new.when == 0  # of an outbox
         id_ = self._key.new_id().hex() if is_message else new.id
         others = len(replace_reminder(among + self._key.log.starts, new.name, id_, None))
@@ -138,7 +141,8 @@ class KeyReminders:
             Exception: the handler raised it. The reminder runs again later.
             OwnershipLost: this node does not own the key.
         """
-        key, began = self._key, self._context.boot_time()
+        key = self._key
+        began = self._context.boot_time()
         named = tuple(one for one in key.log.reminders if one.name == name)
         reminder = next_reminder(self._context.parking_gate.admit(key.lease.state_key, named, now=began))
         if reminder is None or reminder.due > began or self._running is not None:
@@ -158,7 +162,8 @@ class KeyReminders:
     async def _run_in_turn(
         self, first: StoredReminder, handle: Callable[..., Awaitable[object]], *, began: float
     ) -> None:
-        key, is_written = self._key, False
+        key = self._key
+        is_written = False
         reminder: StoredReminder | None = first
         for _ in key.log.reminders:  # at most as many as there are, although handlers set further ones
             assert reminder is not None
@@ -177,11 +182,13 @@ class KeyReminders:
 
     async def _attempt(self, reminder: StoredReminder, handle: Callable[..., Awaitable[object]]) -> bool:
         """Make one attempt; return whether the write that ends it has begun."""
-        key, late = self._key, self._context.boot_time() - reminder.due
+        key = self._key
+        late = self._context.boot_time() - reminder.due
         is_counted_later = not reminder.attempt and self._checkpoints_first()
         if is_counted_later and key.lease.restored is not None and reminder in key.lease.restored.reminders:
             # An earlier owner has set it, and may have died of an attempt that no checkpoint has counted.
-            is_counted_later, reminder = False, replace(reminder, lost=1)
+            is_counted_later = False
+            reminder = replace(reminder, lost=1)
         if reminder.data:  # the commit that counts the attempt also stores the defaults that were drawn for it
             reminder = replace(reminder, data=key.owned._with_drawn_fields(reminder.name, reminder.data))  # noqa: SLF001 - no program needs it
         begun = self._running = reminder.begin(key.new_id()[:CALLER_ID_SIZE], now=self._context.boot_time())
@@ -199,7 +206,8 @@ class KeyReminders:
                 raise
             return False  # the reminder has ended with its key, which is no failure
         finally:
-            self._running, key.lease.runs_reminder = None, False
+            self._running = None
+            key.lease.runs_reminder = False
             self.starts.wake()
         is_over = self._current(begun) is not None  # else the handler has set it anew, or deleted the key
         if is_over:
@@ -235,7 +243,9 @@ class KeyReminders:
         key = self._key
         service, raw_key = key.lease.state_key
         call_id = hashlib.blake2b(begun.token + service.encode() + b" " + raw_key, digest_size=16).hexdigest()
-        calls, is_once, is_start = self._calls_of(begun), self._is_once(begun), key.log.only_starts((begun,))
+        calls = self._calls_of(begun)
+        is_once = self._is_once(begun)
+        is_start = key.log.only_starts((begun,))
         self._calls = calls
         self._has_changed = False
         if not (is_once or is_start):
@@ -280,7 +290,8 @@ class KeyReminders:
 
     def _calls_of(self, begun: StoredReminder) -> ReminderCalls:
         """Return what makes the calls of an attempt count once."""
-        is_first, now = begun.attempt == 1, self._context.boot_time()
+        is_first = begun.attempt == 1
+        now = self._context.boot_time()
         return ReminderCalls(
             begun.token,
             age=None if is_first else max(0.0, now - (now if begun.began is None else begun.began)),
@@ -295,7 +306,8 @@ class KeyReminders:
 
     def _watch_changes(self) -> None:
         """Mark the running reminder in the first commit that has a change of its handler: the node may crash next."""
-        key, working = self._key, None
+        key = self._key
+        working = None
         with suppress(Exception):  # the handler may replace a state that cannot be encoded
             working = key.encoded()
         self._unchanged = working, key.log.last or key.log.committed or None

@@ -43,7 +43,9 @@ class KeyStarts:
     __slots__ = ("_added", "_attempt_ended", "_context", "_key", "_turn")
 
     def __init__(self, key: KeptState, context: Context, turn: Callable[[], AbstractAsyncContextManager[None]]) -> None:
-        self._key, self._context, self._turn = key, context, turn
+        self._key = key
+        self._context = context
+        self._turn = turn
         self._added = 0
         """Counts the starts, so that only a handler during which one was added depends on a commit."""
         self._attempt_ended: trio.lowlevel.ParkingLot | None = None

@@ -121,7 +121,8 @@ class Holder(StateUser):
                 try:
                     resume, sent = steps.send, (yield trap)
                 except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
-                    resume, sent = steps.throw, error
+                    resume = steps.throw
+                    sent = error
                 self._begin_step()
                 trap = resume(sent)
         except StopIteration as ended:

@@ -87,7 +87,10 @@ class Turns:
 
     def begin(self, holder: str) -> int:
         """Begin a turn while no other task has one, and return its number. `end` has to follow."""
-        self.number, self.holder, self._blocks, self._is_shared = self._next_number(), holder, 0, False
+        self.number = self._next_number()
+        self.holder = holder
+        self._blocks = 0
+        self._is_shared = False
         return self.number
 
     def end(self, number: int) -> None:
@@ -96,9 +99,11 @@ class Turns:
             return
         woken = None if self._queue is None else self._queue.unpark()
         if woken:
-            self._next, self.number = woken[0], _PASSED_ON
+            self._next = woken[0]
+            self.number = _PASSED_ON
         else:
-            self.number, self._queue = NO_TURN, None
+            self.number = NO_TURN
+            self._queue = None
 
     async def pause(self) -> None:
         """Wait in the current turn until `resume`."""

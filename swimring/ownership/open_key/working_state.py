@@ -56,7 +56,8 @@ class WorkingState:
     __slots__ = ("_state", "_unknown", "key", "may_be_invalid", "owned")
 
     def __init__(self, owned: OwnedKeys[Any], key: Key) -> None:
-        self.owned, self.key = owned, key
+        self.owned = owned
+        self.key = key
         self._state: Any = None
         self._unknown: UnknownFields = ()
         """Fields that a newer version of the program has stored; see `StateForm`."""
@@ -129,4 +130,5 @@ class WorkingState:
         try:
             self._state, self._unknown = self.owned.load(raw)
         except Exception as error:  # noqa: BLE001 - code of the application checks the state
-            self._state, self._unknown = _Unreadable(raw=raw, reason=str(error)), ()
+            self._state = _Unreadable(raw=raw, reason=str(error))
+            self._unknown = ()

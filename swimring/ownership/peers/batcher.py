@@ -26,7 +26,8 @@ def portions(items: Iterable[T], cost: Callable[[T], int], *, at_once: int) -> I
     for item in items:
         if len(portion) == at_once or (portion and size + cost(item) > MAX_BYTES):
             yield portion
-            portion, size = [], 0
+            portion = []
+            size = 0
         portion.append(item)
         size += cost(item)
     if portion:

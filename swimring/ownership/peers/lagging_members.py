@@ -31,7 +31,8 @@ class LaggingMembers:
         self, peers: PeerClient, wall_ms: Callable[[], int], service: str, is_updated: Callable[[Member], bool]
     ) -> None:
         """``is_updated`` is asked only about members that offer ``service``, dead ones included."""
-        self._peers, self._wall_ms = peers, wall_ms
+        self._peers = peers
+        self._wall_ms = wall_ms
         self._service = service
         self._is_updated = is_updated
         self.members: dict[str, Member] = {}
@@ -55,7 +56,8 @@ class LaggingMembers:
         self.since = min((one for one in began if one is not None), default=None)
         counting = {one.name: one for one in lagging if one.status.active or self._died_in_roll(one, now=now)}
         if not counting:
-            self._has_finished, self.since = self._has_finished or bool(self.members), None
+            self._has_finished = self._has_finished or bool(self.members)
+            self.since = None
         self.members = counting
 
     def _lags(self, member: Member) -> bool:

@@ -51,7 +51,8 @@ class Overwrites:
             return
         self.count += 1
         if trio.current_time() >= self._minute_ends:
-            self._minute_ends, self._logged = trio.current_time() + _MINUTE, 0
+            self._minute_ends = trio.current_time() + _MINUTE
+            self._logged = 0
         self._logged += 1
         if self._logged <= MAX_LOGGED:
             service, key = winner.state_key

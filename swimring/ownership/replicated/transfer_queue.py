@@ -157,7 +157,9 @@ class TransferQueue:
         self._retry_rejected()
 
     def _retry_rejected(self) -> None:
-        rejected, self._rejected, self._retry_at = self._rejected, {}, math.inf
+        rejected = self._rejected
+        self._rejected = {}
+        self._retry_at = math.inf
         for state_key in rejected:
             self.add(state_key)
 

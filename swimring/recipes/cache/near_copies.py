@@ -69,7 +69,9 @@ class NearCopies(Generic[T]):
     def put(self, key: str, value: T, *, known: Fetch) -> None:
         """Keep a copy, unless a key became invalid since `get`: the value may have been fetched before."""
         # The time counts from the question, because the answer may have been on its way for long.
-        now, hashed, until = self._node.event_loop.now(), _hash(key), known.began + self._keep
+        now = self._node.event_loop.now()
+        hashed = _hash(key)
+        until = known.began + self._keep
         if known.invalidations != self._invalidations or until <= now or self._is_closed:
             return
         self._copies[hashed] = until, copy.deepcopy(value)
@@ -93,7 +95,8 @@ class NearCopies(Generic[T]):
     async def _broadcast(self) -> None:
         loop = self._node.event_loop
         await loop.sleep_until(loop.now() + PAUSE)
-        ended, self._invalid = self._invalid or set(), None
+        ended = self._invalid or set()
+        self._invalid = None
         with suppress(NodeClosed):  # its copies go with it, and the others' by their time
             await self._node.broadcast(self._name, sorted(ended) if len(ended) <= AT_ONCE else None)
 

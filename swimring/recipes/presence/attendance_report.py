@@ -156,7 +156,8 @@ class Report:
                     await anext(channel, None)
                     return  # the other node has ended it
                 continue
-            sent, puts = [self._entries[id_] for id_ in self._unsent], self._puts
+            sent = [self._entries[id_] for id_ in self._unsent]
+            puts = self._puts
             self._unsent = {}
             for entry in sent[:-1]:
                 await channel.send(entry)

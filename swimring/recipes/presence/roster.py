@@ -83,7 +83,8 @@ class Roster:
         self._arriving.update(part.people)
         if not part.is_last:
             return None
-        arrived, self._arriving = self._arriving, {}
+        arrived = self._arriving
+        self._arriving = {}
         if part.is_whole:
             arrived = dict.fromkeys(self.people.keys() - arrived.keys()) | arrived
         return [name for name, payload in arrived.items() if self.put(name, payload)]
@@ -91,7 +92,8 @@ class Roster:
 
 def _split(people: Mapping[str, bytes | None], *, is_whole: bool) -> list[RosterPart]:
     """Return parts that fit into messages: at least one."""
-    parts, size = [dict[str, bytes | None]()], 0
+    parts = [dict[str, bytes | None]()]
+    size = 0
     for name, payload in people.items():
         if size > PART:
             parts.append({})

@@ -277,4 +277,5 @@ class JobRecord:
     def end(self, *, error: str, now: datetime) -> None:
         """End the current run."""
         if self.running is not None:
-            self.last, self.running = replace(self.running, saved=None, ended=now, error=error), None
+            self.last = replace(self.running, saved=None, ended=now, error=error)
+            self.running = None

@@ -71,7 +71,8 @@ def describe_error(error: BaseException, *, module: str = "") -> str:
 
 def find_line(frames: Iterable[tuple[FrameType, int]], module: str) -> str:
     """Return the innermost of ``frames`` in the package of ``module``, such as ``shop.py:31``; else an empty text."""
-    package, found = module.partition(".")[0], ""
+    package = module.partition(".")[0]
+    found = ""
     for frame, line in frames:
         if str(frame.f_globals.get("__name__")).partition(".")[0] == package:
             found = f"{PurePath(frame.f_code.co_filename).name}:{line}"

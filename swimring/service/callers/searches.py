@@ -68,7 +68,8 @@ async def read_range(
     request: Callable[..., Awaitable[Any]], service: str, index: str, span: Span, *, after: str | None
 ) -> tuple[dict[bytes, bytes], str | None]:
     """Return the encoded states of ``span`` by key, and the ``after`` of the next page; raises as `find`."""
-    last, limit = _read_after(after), span.limit
+    last = _read_after(after)
+    limit = span.limit
     states: dict[bytes, bytes] = {}
     ask = partial(request, idempotent=True)
     while True:  # an answer has a bounded size, and leaves out the entries of keys that have expired

@@ -482,7 +482,8 @@ class _CallerNamed(_DerivedCaller):
 
     def __init__(self, caller: TypedCaller, name: str, *, compare_fields: bool, number: int, age: float | None) -> None:
         self._caller = caller
-        self._number, self._age = number, age
+        self._number = number
+        self._age = age
         self._name = name
         self._compare_fields = compare_fields
 
@@ -493,7 +494,8 @@ class _CallerNamed(_DerivedCaller):
         digest = hashlib.blake2b(content.encode(), digest_size=CALLER_ID_SIZE).digest()
         call_id = CallId(caller=digest, number=self._number, age=self._age)
         call.once = AttemptedCall(call_id, began=self.event_loop.now())
-        call.once.is_repeated_outside, call.once.is_harmless = True, idempotent
+        call.once.is_repeated_outside = True
+        call.once.is_harmless = idempotent
         call.once.name = self._name if self._compare_fields else None
         return call
 

@@ -466,7 +466,9 @@ class _UnfrozenRequest(KeyedRequest):
     """A request while its fields are set. A frozen dataclass takes three times as long to make."""
 
     __slots__ = Request.__slots__
-    __init__, __setattr__, __delattr__ = object.__init__, object.__setattr__, object.__delattr__
+    __init__ = object.__init__
+    __setattr__ = object.__setattr__
+    __delattr__ = object.__delattr__
 
 
 def make_request(
@@ -481,8 +483,14 @@ def make_request(
 ) -> Request:
     """Return a `Request` with these fields: what its constructor does, in a third of the time."""
     request: Any = _UnfrozenRequest()
-    request.node, request.key, request.message, request.peer = node, key, message, peer
-    request.deadline, request.streams, request.own, request.caller = deadline, streams, own, caller
+    request.node = node
+    request.key = key
+    request.message = message
+    request.peer = peer
+    request.deadline = deadline
+    request.streams = streams
+    request.own = own
+    request.caller = caller
     request.__class__ = Request  # both have the same slots
     made: Request = request
     return made

@@ -73,7 +73,8 @@ class FieldType:
         except (ConfigError, KeyError, NameError, TypeError):
             hint = object
         classes = dict.fromkeys(_classes_in(hint))
-        self._name, self._is_optional = name, NoneType in classes
+        self._name = name
+        self._is_optional = NoneType in classes
         self._classes = [one for one in classes if one is not NoneType]
         # A base of a class that can be indexed, such as Sequence or object, may stand for any value.
         self._is_open = not self._classes or any(map(_is_abstract, self._classes))
@@ -94,7 +95,8 @@ class FieldType:
             ConfigError: no such value means the same.
         """
         plain = value.value if isinstance(value, enum.Enum) else value
-        base, bases = _base_of(type(plain)), self._bases
+        base = _base_of(type(plain))
+        bases = self._bases
         if self._is_open or base is None or not bases or base in bases:
             return value
         if (base in _NUMBERS and not _NUMBERS.isdisjoint(bases)) or (base in _SHAPES and str in bases):

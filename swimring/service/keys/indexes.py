@@ -167,7 +167,8 @@ class Indexes:
             entries = self.entries(trace.run(load), b"", lambda _name, _error: None)
             return [entries[index] for index in self.fields]
 
-        entries, problems = entries_with(trace := UpgradeTrace()), []
+        entries = entries_with(trace := UpgradeTrace())
+        problems = []
         for kind, version, name in trace.changed:
             try:
                 is_kept = entries_with(UpgradeTrace(undo=(kind, version, name))) == entries
@@ -213,7 +214,8 @@ class Indexes:
                 raise ConfigError(bound, f"{size} bytes", allowed)
             return _to_sorted(plain)
 
-        count, by = len(where), (order.removeprefix("-"),) if order else ()
+        count = len(where)
+        by = (order.removeprefix("-"),) if order else ()
         fitting = [
             (len(fields), index)
             for index, fields in self.fields.items()

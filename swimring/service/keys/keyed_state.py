@@ -400,7 +400,8 @@ class KeyState(Generic[S]):
             LocalProtocolError: as for `checkpoint`, or ``data`` does not fit its type.
             NoSuchKey: the key has no state.
         """
-        when, text = read_time(name, after, at), read_id(name, id)
+        when = read_time(name, after, at)
+        text = read_id(name, id)
         raw = self.owned.dump_reminder_data(name, data, has_id=bool(text))
         if self._keeper is None:
             if self._state is None and not self.owned._is_start(name):  # noqa: SLF001 - no program needs it
@@ -530,7 +531,7 @@ class OwnedKeys(Generic[S]):
     ``attempt=1`` again.
     """
 
-    def __init__(  # noqa: PLR0915 - one statement for each attribute, and one for its docstring
+    def __init__(
         self,
         kind: type[S],
         *,

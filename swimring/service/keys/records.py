@@ -44,12 +44,15 @@ def load_page(stored: Mapping[K, bytes], load: Callable[[bytes], T], *, what: st
     Raises:
         UnreadableValues: some do not fit their type.
     """
-    values, reasons, cause = {}, {}, None
+    values = {}
+    reasons = {}
+    cause = None
     for name, raw in stored.items():
         try:
             values[name] = load(raw)
         except LocalProtocolError as error:
-            reasons[name], cause = str(error), cause or error
+            reasons[name] = str(error)
+            cause = cause or error
     if reasons:
         others = f" and {len(reasons) - 1} more" if len(reasons) > 1 else ""
         text = f"{what} {next(iter(reasons))!r}{others} cannot be read: {cause}"
@@ -124,7 +127,8 @@ class Records(Generic[T]):
 
     def __init__(self, name: str, kind: type[T], *, service: str, own_of: Callable[[Any], Any]) -> None:
         """Made by `OwnedKeys.records`, whose `OwnedKeys.of` is ``own_of``."""
-        self._service, self._own_of = service, own_of
+        self._service = service
+        self._own_of = own_of
         self.name: Final = name
         self.form: Final = StateForm(kind, setting=f"records {name} of {service}")
 
@@ -153,7 +157,9 @@ class KeyRecords(Generic[T]):
     def __init__(self, declared: Records[T], own: Any, position: object = None) -> None:
         """Made by `Records.of` with the `KeyState`, and the ``position`` of a caller that resumes its stream."""
         self._position = position
-        self._name, self._form, self._own = declared.name, declared.form, own
+        self._name = declared.name
+        self._form = declared.form
+        self._own = own
         self._keeper: RecordKeeper
         self._keeper, self._may_edit = own.open_records()
 
@@ -219,7 +225,8 @@ class KeyRecords(Generic[T]):
         places = frozenset(place_of(self._name, one) for one in ids)
         if len(places) > MAX_PAGE:
             raise ConfigError("ids", f"{len(places)} ids", f"at most {MAX_PAGE} at once")
-        first, last = min(places, default=b""), max(places, default=b"")
+        first = min(places, default=b"")
+        last = max(places, default=b"")
         return await self._read_all(Span(first=first, end=last + b"\0", limit=MAX_PAGE, only=places), is_page=False)
 
     async def page(
@@ -248,7 +255,8 @@ class KeyRecords(Generic[T]):
         Raises:
             OwnershipLost: from the iteration: the key moves, and its next owner goes on.
         """
-        name, point = self._name, self._keeper.acknowledged
+        name = self._name
+        point = self._keeper.acknowledged
         resumed = resume_at(self._position, name, life=point.life, last_id=point.last_ids.get(name, 0))
         span = span_of(name, after=after if resumed is None else resumed, before="", limit=_FOLLOWED_AT_ONCE)
         self._own.changes()
@@ -298,7 +306,10 @@ class _Following(Generic[T]):
     """The records that one handler follows. It is no generator, which a handler would have to close."""
 
     def __init__(self, keeper: RecordKeeper, name: str, span: Span, load: Callable[[bytes, bytes], Record[T]]) -> None:
-        self._keeper, self._name, self._span, self._load = keeper, name, span, load
+        self._keeper = keeper
+        self._name = name
+        self._span = span
+        self._load = load
         self._life = keeper.acknowledged.life
         self._items: deque[tuple[bytes, bytes]] = deque()
         self._read_at: int | None = None
@@ -317,7 +328,8 @@ class _Following(Generic[T]):
             point = keeper.acknowledged
             if self._life not in {b"", point.life}:
                 raise StopAsyncIteration
-            self._life, self._read_at = point.life, point.position if edge is None else None
+            self._life = point.life
+            self._read_at = point.position if edge is None else None
             if edge is not None or items:
                 self._span = self._span.behind(edge or items[-1][0], limit=self._span.limit)
             self._items += items

@@ -72,7 +72,8 @@ class StateForm(Generic[S]):
         try:
             if isinstance(unknown, BrokenRules):
                 with tolerating(unknown.marks.issuperset):
-                    value, unknown = self._validator.dump(state), unknown.fields
+                    value = self._validator.dump(state)
+                    unknown = unknown.fields
             else:
                 value = self._validator.dump(state)
         except ShapeError as error:

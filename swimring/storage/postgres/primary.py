@@ -150,7 +150,8 @@ class Primary:
 
     async def close(self) -> None:
         """Close the connections, and fail the statements that wait."""
-        opened, self._opened = self._opened, None
+        opened = self._opened
+        self._opened = None
         self.disconnect()
         if opened is not None:
             self._nursery.cancel_scope.cancel()
@@ -318,7 +319,8 @@ class Primary:
             self._failures = min(self._failures + 1, 5)
             self._server = server = await self._connect()
             self._failures = 0
-            before, self._last_address = self._last_address, server.address
+            before = self._last_address
+            self._last_address = server.address
             if self._NEEDS_WRITES:
                 self.any_server.disconnect()
                 if before not in {None, server.address}:

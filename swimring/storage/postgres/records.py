@@ -137,7 +137,8 @@ _SWEEP: Final = f"""WITH ended AS MATERIALIZED (SELECT cluster, service, life, p
 
 def with_records(save: str, values: Values, saves: Sequence[Save]) -> tuple[str, Values]:
     """Return the upsert ``save`` as a statement that also writes the records and entries of the rows that it writes."""
-    has_edits, has_entries = any(one.records for one in saves), any(one.entries for one in saves)
+    has_edits = any(one.records for one in saves)
+    has_entries = any(one.entries for one in saves)
     values = dict(values)
     if has_edits:
         values |= _values_of_edits((one.key, edit) for one in saves for edit in one.records)
@@ -152,7 +153,8 @@ def _extend(save: str, *, has_edits: bool, has_entries: bool) -> str:
     """Add only the parts that have rows: an empty one still takes a fifth of the time of a save."""
     parts = [f"indexed AS ({_INDEXED})"] if has_entries else []
     if has_edits:
-        save, parts = save.replace("RETURNING", f"AND {_SEES_EARLIER_SAVES} RETURNING"), [_SAVE_EDITS, *parts]
+        save = save.replace("RETURNING", f"AND {_SEES_EARLIER_SAVES} RETURNING")
+        parts = [_SAVE_EDITS, *parts]
     return f"WITH saved AS ({save}), {', '.join(parts)} SELECT service, key FROM saved" if parts else save
 
 

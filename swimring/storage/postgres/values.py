@@ -144,7 +144,8 @@ def _encode(value: object) -> bytes:
         return _ENCODERS[type(value)][1](value)
     if not value:
         return b"{}"  # as text, which needs no type
-    first, count = value[0], len(value)
+    first = value[0]
+    count = len(value)
     oid, encode = _ENCODERS[type(first)]
     head = _ARRAY.pack(1, 1, oid, count, 1)
     if count == 1 or value.count(first) == count:  # most arrays repeat one value, such as the service or the owner

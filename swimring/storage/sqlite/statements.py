@@ -119,7 +119,8 @@ class SqliteStatements(SqlRecords):
 
     async def fences(self, keys: Sequence[StateKey], /) -> list[Fence | None]:
         """See `Storage.fences`."""
-        select, rows = f"SELECT fence, owner FROM swimring_states WHERE {_ROW}", [(self._cluster, *key) for key in keys]
+        select = f"SELECT fence, owner FROM swimring_states WHERE {_ROW}"
+        rows = [(self._cluster, *key) for key in keys]
         found = await self._read(lambda: [self._reader.execute(select, row).fetchall() for row in rows])
         return [Fence(*one[0]) if one else None for one in found]
 

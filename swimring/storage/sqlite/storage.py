@@ -56,7 +56,8 @@ class SqliteStorage(SqliteStatements):
         self.name = str(path.parent / hide_password(path.name) if looks_like_login(path.name) else path)
         self.id = ""
         self._path = path
-        self._reading, self._writing = trio.CapacityLimiter(1), trio.CapacityLimiter(1)
+        self._reading = trio.CapacityLimiter(1)
+        self._writing = trio.CapacityLimiter(1)
         self._opened = contextlib.ExitStack()
         self._is_open = False
 
@@ -230,7 +231,8 @@ class _LockFile:
         return self._descriptor
 
     def detach(self) -> int:
-        descriptor, self._descriptor = self._descriptor, -1
+        descriptor = self._descriptor
+        self._descriptor = -1
         return descriptor
 
     def close(self) -> None:

@@ -84,7 +84,8 @@ class Faults(ABC):
 
     def partition(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Cut the two groups from each other; the remaining nodes reach both."""
-        a, b = self._ends_of_links(one), self._ends_of_links(other)
+        a = self._ends_of_links(one)
+        b = self._ends_of_links(other)
         return self._named("partition", self.network.partition(a, b), f"partition {_listed(a)} | {_listed(b)}")
 
     def isolate(self, nodes: Nodes) -> FaultBlock:
@@ -94,14 +95,16 @@ class Faults(ABC):
 
     def one_way(self, source: Nodes, target: Nodes) -> FaultBlock:
         """Cut the direction from ``source`` to ``target``; the other direction works."""
-        a, b = self._ends_of_links(source), self._ends_of_links(target)
+        a = self._ends_of_links(source)
+        b = self._ends_of_links(target)
         return self._named("one way", self.network.one_way(a, b), f"nothing passes from {_listed(a)} to {_listed(b)}")
 
     @contextlib.asynccontextmanager
     async def flapping(self, one: Nodes, other: Nodes, *, interval: Duration) -> AsyncIterator[None]:
         """Alternate between a partition and a whole network every ``interval`` seconds."""
         interval = to_seconds(interval, "interval")
-        a, b = self._ends_of_links(one), self._ends_of_links(other)
+        a = self._ends_of_links(one)
+        b = self._ends_of_links(other)
 
         async def flap() -> None:
             while True:
@@ -146,7 +149,9 @@ class Faults(ABC):
 
     def latency(self, low: Duration, high: Duration, nodes: Nodes | None = None, *, tail: Duration = 0.0) -> FaultBlock:
         """Let packets travel ``low`` to ``high`` seconds, plus an exponentially distributed time of mean ``tail``."""
-        low, high, tail = to_seconds(low, "low"), to_seconds(high, "high"), to_seconds(tail, "tail")
+        low = to_seconds(low, "low")
+        high = to_seconds(high, "high")
+        tail = to_seconds(tail, "tail")
         text = f"latency {low:g} to {high:g} s" + (f" and {tail:g} s on average" if tail else "")
         hosts = self._hosts(nodes)
         return self._named("latency", self.network.latency(low, high, hosts, tail=tail), text, hosts)
@@ -166,7 +171,8 @@ class Faults(ABC):
 
     def half_open(self, one: Nodes, other: Nodes) -> FaultBlock:
         """Silently drop everything on connections that are open between the groups; new connections work."""
-        a, b = self._ends_of_links(one), self._ends_of_links(other)
+        a = self._ends_of_links(one)
+        b = self._ends_of_links(other)
         return self._named(
             "half open", self.network.half_open(a, b), f"half-open connections {_listed(a)} | {_listed(b)}"
         )
@@ -178,7 +184,8 @@ class Faults(ABC):
 
     def clock_skew(self, seconds: Duration, nodes: Nodes) -> FaultBlock:
         """Set the wall clocks of ``nodes`` forward by ``seconds`` (back if negative), and back again at the end."""
-        seconds, names = to_seconds(seconds, "seconds"), names_of(nodes)
+        seconds = to_seconds(seconds, "seconds")
+        names = names_of(nodes)
         clocks = [self._clock_of(name) for name in names]
         return self._named("clock", _skewed(clocks, seconds), f"wall clock {seconds:+g} s", names)
 
@@ -201,7 +208,8 @@ class Faults(ABC):
 
     def slow_disk(self, low: Duration, high: Duration, nodes: Nodes | None = None) -> FaultBlock:
         """Let operations take ``low`` to ``high`` seconds."""
-        low, high = to_seconds(low, "low"), to_seconds(high, "high")
+        low = to_seconds(low, "low")
+        high = to_seconds(high, "high")
         return self._disk(
             "disk", DiskVerdict(latency=Latency(low=low, high=high)), f"disk takes {low:g} to {high:g} s", nodes
         )
@@ -227,7 +235,8 @@ class Faults(ABC):
 
     def slow_storage(self, low: Duration = 0.1, high: Duration = 1.0, nodes: Nodes | None = None) -> FaultBlock:
         """Let each request to the database, and each answer, travel ``low`` to ``high`` seconds."""
-        low, high = to_seconds(low, "low"), to_seconds(high, "high")
+        low = to_seconds(low, "low")
+        high = to_seconds(high, "high")
         trouble = StorageTrouble(latency=Latency(low=low, high=high))
         return self._storage("slow storage", trouble, f"storage takes {low:g} to {high:g} s", nodes)
 

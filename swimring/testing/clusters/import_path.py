@@ -37,7 +37,8 @@ class ImportPath:
         Raises:
             ConfigError: no module has a name for it, because a function or the main program created it.
         """
-        module, attribute = getattr(thing, "__module__", ""), getattr(thing, "__qualname__", "")
+        module = getattr(thing, "__module__", "")
+        attribute = getattr(thing, "__qualname__", "")
         if isinstance(attribute, str) and attribute and _has(module, attribute, thing):
             return cls.named(module, attribute)
         for name, found in reversed(sys.modules.copy().items()):  # definitions come after modules that import them

@@ -27,7 +27,8 @@ def close_recipes(node: Node) -> set[trio.lowlevel.Task]:
     A subscription of the test waits in such a resource. These tasks run no code of the user, and reach the outside only
     through the node, which is closed.
     """
-    resources, names = node._wiring._resources, set()
+    resources = node._wiring._resources
+    names = set()
     if resources is None:
         return set()
     for resource, life in resources._lives.items():

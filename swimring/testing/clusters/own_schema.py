@@ -41,7 +41,8 @@ async def own_schema(url: str) -> AsyncIterator[str]:
     if "PGHOSTADDR" in os.environ:
         raise ConfigError("PGHOSTADDR", os.environ["PGHOSTADDR"], "unset it: nodes would bypass the relay")
     url = server.at(server.address)  # with its port, which libpq would otherwise take from PGPORT
-    schema, is_created = f"swimring_test_{secrets.token_hex(8)}", False
+    schema = f"swimring_test_{secrets.token_hex(8)}"
+    is_created = False
     narrowed = _with_search_path(url, schema)
 
     def create() -> None:
@@ -98,7 +99,8 @@ async def own_database(url: str) -> AsyncIterator[str]:
 def _with_search_path(url: str, schema: str) -> str:
     """Append the search path to the ``options`` of ``url``: of two settings, the server takes the later."""
     place, _, query = url.partition("?")
-    others, options = [], os.environ.get("PGOPTIONS", "")
+    others = []
+    options = os.environ.get("PGOPTIONS", "")
     for pair in filter(None, query.split("&")):
         name, _, value = pair.partition("=")
         if unquote(name) == "options":

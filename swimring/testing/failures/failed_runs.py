@@ -103,7 +103,8 @@ def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str, end
     with open_workers(item, seed=seed, budget=budget) as workers:
         reducer = _Reducer(workers, signature, until=2 * ended + _LONGER)
         stopped = f"the reduction stopped after {budget:g} s; --swimring-shrink-for gives it more"
-        notes, last = [], None
+        notes = []
+        last = None
         try:
             try:
                 notes.append(reducer.reduce())

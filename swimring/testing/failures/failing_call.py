@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 MOST_LINES: Final = 24
 _MOST_KEYS: Final = 3
-_OWN, _FAULT, _OTHER = ">", "--", " "
+_OWN = ">"
+_FAULT = "--"
+_OTHER = " "
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,7 +64,8 @@ def _failures(log: CallLog, loads: Sequence[Load[Any]], errors: Sequence[BaseExc
     """Yield what may have failed the test, the surest first."""
     known = {event.key for event in log.events}
     for call in (error.calls[0] for error in errors if isinstance(error, NotLinearizable) and error.calls):
-        began, keys = call.time - log.began, sorted(known & {repr(call.operation.key)})
+        began = call.time - log.began
+        keys = sorted(known & {repr(call.operation.key)})
         yield _Failure(
             title=f"{call.operation} is not linearizable", keys=keys, began=began, ended=began + call.latency
         )
@@ -81,7 +84,8 @@ def _failures(log: CallLog, loads: Sequence[Load[Any]], errors: Sequence[BaseExc
 
 def _of_load(log: CallLog, load: Load[Any], record: Record[Any], text: str) -> _Failure:
     own = [one for one in log.events if one.origin and one.origin.load is load and one.origin.number == record.number]
-    began, keys = record.began - log.began, list(dict.fromkeys(event.key for event in own))[:_MOST_KEYS]
+    began = record.began - log.began
+    keys = list(dict.fromkeys(event.key for event in own))[:_MOST_KEYS]
     return _Failure(title=f"call {record.number} {text}", keys=keys, began=began, ended=began + record.latency, own=own)
 
 

@@ -167,10 +167,8 @@ def _calls(cluster: SimCluster, lanes: _Lanes) -> Iterator[str]:
         if attempt.caller in lanes.top and attempt.called in lanes.top:
             kind = {"ok": "ok", "cancelled": "unknown"}.get(attempt.outcome, "failed")
             text = f"{attempt.caller} calls {attempt.called}: {attempt.text}, {attempt.outcome}"
-            start, end = (
-                (attempt.began, lanes.top[attempt.caller] + 30),
-                (attempt.ended, lanes.top[attempt.called] + 30),
-            )
+            start = (attempt.began, lanes.top[attempt.caller] + 30)
+            end = (attempt.ended, lanes.top[attempt.called] + 30)
             yield lanes.line(kind, text, start, end)
     for call in cluster.recorded_calls:
         y = lanes.top.get(call.host or _FAULTS, _AXIS) + 30

@@ -45,7 +45,8 @@ class Line(NamedTuple):
 @contextlib.contextmanager
 def recording_lines(lines: list[Line], events: Sequence[Event]) -> Iterator[None]:
     """Add the lines of the user's code to ``lines`` within the block, unless a debugger or coverage traces them."""
-    imports, has_entered = 0, False
+    imports = 0
+    has_entered = False
 
     def trace(frame: FrameType, event: str, _value: object) -> Any:
         nonlocal imports, has_entered

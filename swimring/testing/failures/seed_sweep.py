@@ -185,8 +185,10 @@ def sweep_share(
     ``prepare`` is called with each seed before its run, and ``trace`` returns the digest of the run after it.
     ``findings`` returns JSON data about the last run.
     """
-    reports, traces = list[pytest.TestReport](), list[tuple[int, str]]()
-    failed, reached = None, list[tuple[int, dict[str, Any]]]()
+    reports = list[pytest.TestReport]()
+    traces = list[tuple[int, str]]()
+    failed = None
+    reached = list[tuple[int, dict[str, Any]]]()
     for seed in range(share.first, share.end, share.step):
         if seed > share.lowest_failure:
             break

@@ -222,17 +222,21 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
     __tracebackhide__ = True
     calls = sorted(calls, key=lambda call: (call.ended, call.began))
     known = sum(call.ended < math.inf for call in calls)
-    running, needs = _running_at_ends(calls, known), _equal_predecessors(calls, known)
+    running = _running_at_ends(calls, known)
+    needs = _equal_predecessors(calls, known)
     # A position is the set of the calls that are placed, as bits in the order of their ends, and the state after them.
     stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
-    visited, furthest, steps = dict[tuple[int, Any], list[int]](), (-1, 0, None, None), 0
+    visited = dict[tuple[int, Any], list[int]]()
+    furthest = (-1, 0, None, None)
+    steps = 0
     while stack:
         placed, state, path = stack.pop()
         first = ((placed + 1) & ~placed).bit_length() - 1  # the first call that has to be placed
         if first >= known:
             return
         # A position that needed fewer unknown calls can do all that this one can.
-        spent, earlier = placed >> known, visited.setdefault((placed & ((1 << known) - 1), state), [])
+        spent = placed >> known
+        earlier = visited.setdefault((placed & ((1 << known) - 1), state), [])
         if any(not other & ~spent for other in earlier):
             continue
         earlier.append(spent)

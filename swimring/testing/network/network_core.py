@@ -187,10 +187,12 @@ class NetworkCore:
     def resume_stalled(self) -> None:
         """Retry everything that waits for the end of a fault."""
         self._healed_at = trio.current_time()
-        stalled, self._stalled = self._stalled, {}
+        stalled = self._stalled
+        self._stalled = {}
         for resume in stalled:
             resume()
-        ended, self._fault_ended = self._fault_ended, trio.Event()
+        ended = self._fault_ended
+        self._fault_ended = trio.Event()
         ended.set()
 
     def stall(self, resume: Callable[[], None]) -> None:

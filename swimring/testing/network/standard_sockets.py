@@ -29,7 +29,9 @@ _INSTEAD: Final = "use the sockets of Trio or anyio, or hand this one to trio.so
 @contextlib.contextmanager
 def standard_sockets(simulated: Callable[[int, int], Any]) -> Iterator[None]:
     """Within the block, let a new socket of a program stand for ``simulated(family, type)``, unless that is None."""
-    create, wrap, look_up = socket.socket.__new__, sockets._SocketType, socket.getaddrinfo
+    create = socket.socket.__new__
+    wrap = sockets._SocketType
+    look_up = socket.getaddrinfo
 
     def new(cls: type[socket.socket], /, *args: Any, **kwargs: Any) -> socket.socket:
         is_plain = cls is socket.socket and is_answering()
@@ -70,7 +72,8 @@ class _StandardSocket(socket.socket):
     simulated: Any
 
     def __init__(self, *_args: object, **_kwargs: object) -> None:
-        self._io_refs, self._closed = 0, False
+        self._io_refs = 0
+        self._closed = False
         self._timeout: float | None = None
 
     def __repr__(self) -> str:

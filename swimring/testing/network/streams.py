@@ -57,13 +57,17 @@ class _TlsRecords:
 
     def size_of(self, content: bytes) -> int:
         """Return the size of the records whose headers end in ``content``, the next bytes of the stream."""
-        size, position = 0, self._body_left
+        size = 0
+        position = self._body_left
         while position < len(content):
             part = content[position : position + _TLS_HEADER - len(self._header)]
-            self._header, position = self._header + part, position + len(part)
+            self._header = self._header + part
+            position = position + len(part)
             if len(self._header) == _TLS_HEADER:
-                length, self._header = int.from_bytes(self._header[3:]), b""
-                self._count, position = self._count + 1, position + length
+                length = int.from_bytes(self._header[3:])
+                self._header = b""
+                self._count = self._count + 1
+                position = position + length
                 varies = self._count <= _HANDSHAKE_RECORDS and length in _HANDSHAKE_RECORD
                 size += _FIXED_RECORD_SIZE if varies else _TLS_HEADER + length
         self._body_left = position - len(content)

@@ -251,7 +251,8 @@ class _Socket(trio.socket.SocketType):
         content, *rest = await self.recvmsg(sum(map(len, views)), 0, flags)
         left = content
         for view in views:
-            part, left = left[: len(view)], left[len(view) :]
+            part = left[: len(view)]
+            left = left[len(view) :]
             view[: len(part)] = part
         return len(content), *rest
 
@@ -316,7 +317,9 @@ class _StreamSocket(_Socket):
             raise _error(errno.EINVAL)
         stream, remote = await self._listener.accept()
         accepted = _StreamSocket(self._layer, self._host)
-        accepted._stream, accepted._local, accepted._remote = stream, stream.local, remote
+        accepted._stream = stream
+        accepted._local = stream.local
+        accepted._remote = remote
         return accepted, self._layer.outward(remote)
 
     async def connect(self, address: Any) -> None:
@@ -328,7 +331,9 @@ class _StreamSocket(_Socket):
         if self._closed:
             stream.close()
             raise trio.ClosedResourceError("another task has closed this socket")
-        self._stream, self._local, self._remote = stream, stream.local, remote
+        self._stream = stream
+        self._local = stream.local
+        self._remote = remote
 
     async def _send(self, data: Any, _address: Any) -> int:
         if self._stream is None or self._shut_down:
@@ -349,7 +354,8 @@ class _StreamSocket(_Socket):
             await self._connected().wait_send_all_might_not_block()
 
     async def _receive(self, size: int, *, peek: bool) -> tuple[bytes, int, Any]:
-        stream, content = self._connected(), b""
+        stream = self._connected()
+        content = b""
         try:
             if size:
                 content = await stream.receive_some(size)
@@ -364,7 +370,8 @@ class _StreamSocket(_Socket):
 
     def _report_reset(self) -> bool:
         """Return True for the first operation after a reset. Later reads find the end, and writes a broken pipe."""
-        is_first, self._reset_reported = not self._reset_reported, True
+        is_first = not self._reset_reported
+        self._reset_reported = True
         return is_first
 
     def is_readable(self) -> bool:
@@ -418,7 +425,8 @@ class _DatagramSocket(_Socket):
 
     async def _send(self, data: Any, address: Any) -> int:
         await trio.lowlevel.checkpoint()
-        target, content = self._remote if address is None else self._layer.inward(address), bytes(data)
+        target = self._remote if address is None else self._layer.inward(address)
+        content = bytes(data)
         if target is None:
             raise _error(errno.EDESTADDRREQ)
         await self._bound().send(content, target)

@@ -62,11 +62,14 @@ def copy_of(function: Any) -> Callable[..., Any]:
 @contextlib.contextmanager
 def redirected(function: Any, target: Callable[..., Any]) -> Iterator[None]:
     """Let calls of the built-in ``function`` call ``target`` within the block."""
-    fields, name = _fields_of(function), function.__name__
+    fields = _fields_of(function)
+    name = function.__name__
     if name not in _definitions:
         call = ctypes.cast(ctypes.pythonapi.PyObject_Call, ctypes.c_void_p)
         _definitions[name] = _Definition(name.encode(), call, _VARARGS_AND_KEYWORDS, None)
-    definition, owner, vectorcall = fields[0], fields[1], fields[4]
+    definition = fields[0]
+    owner = fields[1]
+    vectorcall = fields[4]
     ctypes.pythonapi.Py_IncRef(ctypes.py_object(target))  # the garbage collector counts `self` as a reference
     # One assignment, so that no other thread sees a part of the change.
     fields[:] = ctypes.addressof(_definitions[name]), id(target), fields[2], fields[3], 0

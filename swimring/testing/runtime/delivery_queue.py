@@ -60,7 +60,8 @@ class DeliveryQueue:
         raise self._failure
 
     def _deliver_due(self) -> None:
-        heap, now = self._heap, trio.current_time()
+        heap = self._heap
+        now = trio.current_time()
         try:
             while heap and heap[0][0] <= now:
                 heapq.heappop(heap)[2]()

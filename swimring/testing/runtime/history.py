@@ -90,7 +90,8 @@ class AttemptRecorder(Instrument):
     def span_ended(self, span: Span, outcome: str) -> None:
         """Record an attempt."""
         if (began := self._began.pop(span, None)) is not None:
-            text, now = f"{span.ns} {span.cmd}, key {span.key!r:.200}", trio.current_time()
+            text = f"{span.ns} {span.cmd}, key {span.key!r:.200}"
+            now = trio.current_time()
             self._history.attempts.append(
                 Attempt(caller=self._node, called=span.peer, text=text, outcome=outcome, began=began, ended=now)
             )

@@ -201,7 +201,8 @@ class _HeldContext:
         if not self._held.is_unwinding:
             self._step = send, value
             return scheduler.WaitTaskRescheduled(lambda _raise_cancel: trio.lowlevel.Abort.FAILED)
-        (send, value), self._step = self._step or (send, value), None
+        (send, value) = self._step or (send, value)
+        self._step = None
         try:
             return self._context.run(send, value)
         except BaseException as end:
@@ -213,7 +214,8 @@ class _HeldContext:
             raise
         finally:
             if self._task.context is not self:  # `trio.from_thread.run` exchanges the context of a task
-                self._context, self._task.context = self._task.context, self
+                self._context = self._task.context
+                self._task.context = self
 
     def release(self) -> None:
         if self._step is not None:
@@ -222,7 +224,8 @@ class _HeldContext:
 
 def _move_to_system_nursery(task: Any) -> None:
     """Give ``task`` another parent, as ``task_status.started`` does."""
-    old, new = task._parent_nursery, _system()
+    old = task._parent_nursery
+    new = _system()
     if old is new:
         return
     status = task._cancel_status
@@ -234,5 +237,6 @@ def _move_to_system_nursery(task: Any) -> None:
         status.parent = new._cancel_status
     old._children.remove(task)
     new._children.add(task)
-    task._parent_nursery, task._eventual_parent_nursery = new, None
+    task._parent_nursery = new
+    task._eventual_parent_nursery = None
     old._check_nursery_closed()

@@ -43,7 +43,8 @@ _found: Final[WeakKeyDictionary[types.ModuleType, list[random.Random]]] = WeakKe
 def repeatable_modules(seed: int) -> Iterator[None]:
     """Seed the generators that modules store, and isolate imports, within the block."""
     importer: Any = importlib._bootstrap
-    load, thread = importer._load_unlocked, threading.get_ident()
+    load = importer._load_unlocked
+    thread = threading.get_ident()
     states: dict[random.Random, Any] = {}
 
     def seed_generators(name: str, module: object) -> None:

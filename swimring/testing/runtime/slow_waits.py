@@ -72,7 +72,9 @@ class SlowWait:
     def follow(self, now: float) -> None:
         """Notice if the task has begun another wait. Call it whenever all tasks wait."""
         if (number := self._task._schedule_points) != self._number:  # noqa: SLF001 - Trio has no public count of steps
-            self._number, self._began, self._really_began = number, now, None
+            self._number = number
+            self._began = now
+            self._really_began = None
             self._obstacles.clear()
             self._series.clear()
 
@@ -103,7 +105,8 @@ class SlowWait:
                 place = place_of(task)[1]
                 series = self._series[place].setdefault(host_of(task) or "the test", _Series(due, due))
                 if due > series.last:
-                    series.last, series.gaps = due, series.gaps + 1
+                    series.last = due
+                    series.gaps = series.gaps + 1
                 yield place
 
     def _progress(self, now: float) -> str:

@@ -44,7 +44,8 @@ async def run_process(host: str, main: Callable[[], Awaitable[T]]) -> T:
 
 def default_thread_limiter() -> trio.CapacityLimiter:
     """Replace `trio.to_thread.current_default_thread_limiter`: return that of the caller's process."""
-    limiters, host = _limiters.get({}), current_host()
+    limiters = _limiters.get({})
+    host = current_host()
     _limiters.set(limiters)
     if host not in limiters:
         limiters[host] = trio.CapacityLimiter(threads.DEFAULT_LIMIT)
@@ -55,7 +56,8 @@ def spawn_system_task(
     runner: Any, function: Callable[..., Any], *args: Any, name: object = None, context: Context | None = None
 ) -> Any:
     """Replace the method of Trio's runner: start the task in the process of the caller, if that has one."""
-    host, nursery = current_host(), runner.system_nursery
+    host = current_host()
+    nursery = runner.system_nursery
     if host is not None:
         context = (runner.system_context if context is None else context).copy()
         context.run(assign_to, host)

@@ -155,7 +155,8 @@ def _arranged(items: Sequence[T], decision: int) -> list[T]:
 
 def _decision(items: Sequence[T], arranged: Sequence[T]) -> int:
     """Return the number for which `_arranged` turns ``items`` into ``arranged``."""
-    left, decision = list(items), 0
+    left = list(items)
+    decision = 0
     for item in arranged:
         position = left.index(item)
         decision = decision * len(left) + position

@@ -45,7 +45,8 @@ class MarkedWait:
     @property
     def timer(self) -> Timer | None:
         """The timer that the block marks."""
-        status, timer = self.task._cancel_status, sleeper_of(self.task)
+        status = self.task._cancel_status
+        timer = sleeper_of(self.task)
         while status is not self.around and status is not None:
             status, timer = status._parent, status._scope
         return timer

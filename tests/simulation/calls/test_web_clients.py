@@ -101,7 +101,7 @@ def test_planted_bug_a_repetition_has_a_new_id(monkeypatch):
     assert any(run_simulation(repeat_writes, seed=seed) for seed in range(5))
 
 
-async def read_topics():  # noqa: PLR0915 - one scenario
+async def read_topics():
     """Return what a page has got that reconnects at random moments, and what was published, by topic."""
     topics = ["a/1", "a/2", "b/1"]
     url = f"/api/news/messages?last=3&filters={quote(json.dumps(topics))}"

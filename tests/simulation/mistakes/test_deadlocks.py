@@ -25,7 +25,7 @@ ACCOUNTS = "abcdefgh"
 class Bank:
     """Accounts that pay a cent along a way of other accounts, each of which keeps its turn meanwhile."""
 
-    def __init__(self, name="bank", **options):  # noqa: PLR0915 - a whole service
+    def __init__(self, name="bank", **options):
         app = self.app = Service(name)
         accounts = self.accounts = app.own_keys(int, **options)
         self.receiver = self

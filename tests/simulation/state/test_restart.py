@@ -24,7 +24,7 @@ both = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "dura
 
 
 class Shop:
-    def __init__(self, **options):  # noqa: PLR0915 - a whole program
+    def __init__(self, **options):
         self.app = app = Service("shop")
         self.keys = keys = app.own_keys(int, **options)
         self.wallets = Service("wallets")

@@ -34,7 +34,7 @@ class Count:
 class Counts:
     """A program, and one of its keys at the node that owns it."""
 
-    def __init__(self, **options):  # noqa: PLR0915 - the whole program
+    def __init__(self, **options):
         app = self.app = Service("counts")
         counts = app.own_keys(Count, keys=re.compile("^k"), **options)
         app.own_keys(int, keys=re.compile("^other"))

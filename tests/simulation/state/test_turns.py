@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 class Accounts:
     """A service whose handlers call their own key in several ways."""
 
-    def __init__(self, *, one_at_a_time: bool = True) -> None:  # noqa: PLR0915 - it declares the handlers
+    def __init__(self, *, one_at_a_time: bool = True) -> None:
         self.service = Service("accounts")
         self.relay = Service("relay")
         balances = self.service.own_keys(int, one_at_a_time=one_at_a_time)

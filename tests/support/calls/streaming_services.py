@@ -21,7 +21,7 @@ class Update:
 class Studio:
     """Handlers with generators and channels, and a record of their calls."""
 
-    def __init__(self) -> None:  # noqa: C901, PLR0915 - one handler beside the other
+    def __init__(self) -> None:  # noqa: C901 - one handler beside the other
         self.service = service = Service("studio")
         self.seen: list[Any] = []
         self.ended = trio.Event()
@@ -162,7 +162,7 @@ def objects(count: int) -> Objects[Update]:
 class Library:
     """Handlers that return streams with their reply."""
 
-    def __init__(self) -> None:  # noqa: PLR0915 - one handler beside the other
+    def __init__(self) -> None:
         self.service = service = Service("library")
         self.seen: list[Any] = []
         self.ended = trio.Event()

@@ -45,7 +45,7 @@ async def steps_of_sleep(seconds, *, most=math.inf):
 
 
 @asynccontextmanager
-async def every_recipe(cluster):  # noqa: PLR0915 - a line for each recipe
+async def every_recipe(cluster):
     """Start the nodes, and keep all that can stay open: locks, a waiter, a step, watches and a subscription.
 
     The end of the block checks that all of it still works.

@@ -35,7 +35,7 @@ class Refused(Exception):
 class AuditedRecords:
     """``findings`` has a sentence for each thing that must not happen."""
 
-    def __init__(self, *, find_by=("parity",), findings=None):  # noqa: PLR0915 - the handlers
+    def __init__(self, *, find_by=("parity",), findings=None):
         self.findings = [] if findings is None else findings
         self.searches = 0
         self._lines, self._notes = {}, {key: set() for key in LASTING}
