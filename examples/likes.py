@@ -8,6 +8,6 @@ likes = app.own_keys(int, durable=True)  # each key has an int, stored in SQLite
 
 @app.on("like", once=True)  # if a crash makes swimring repeat this call, it still counts once
 async def like(request: Request) -> int:
-    post = likes.of(request)
-    post.state += 1
-    return post.state
+    own = likes.of(request)
+    own.state += 1
+    return own.state

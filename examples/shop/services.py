@@ -100,10 +100,10 @@ async def credit(request: Request, cents: Annotated[int, Field(gt=0)]) -> None:
 @wallets.on("debit", once=True)
 async def debit(request: Request, cents: Annotated[int, Field(gt=0)]) -> None:
     """Take money. It needs no table of debits, because `run.call` takes effect once."""
-    wallet = balances.of(request)
-    if wallet.state < cents:
-        raise TooPoor(f"{cents - wallet.state} cents are missing")
-    wallet.state -= cents
+    own = balances.of(request)
+    if own.state < cents:
+        raise TooPoor(f"{cents - own.state} cents are missing")
+    own.state -= cents
 
 
 @wallets.on("balance", idempotent=True, shared=True)

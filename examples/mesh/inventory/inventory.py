@@ -11,18 +11,18 @@ shelves = app.own_keys(int, replicas=1)
 
 @app.implements(inventory_api.add)
 async def add(request: Request, count: int) -> Stock:
-    shelf = shelves.of(request)
-    shelf.state += _positive(count)
-    return Stock(shelf.state)
+    own = shelves.of(request)
+    own.state += _positive(count)
+    return Stock(own.state)
 
 
 @app.implements(inventory_api.reserve)
 async def reserve(request: Request, count: int) -> Stock:
-    shelf = shelves.of(request)
-    if _positive(count) > shelf.state:
-        raise OutOfStock(shelf.state)
-    shelf.state -= count
-    return Stock(shelf.state)
+    own = shelves.of(request)
+    if _positive(count) > own.state:
+        raise OutOfStock(own.state)
+    own.state -= count
+    return Stock(own.state)
 
 
 @app.implements(inventory_api.stock, shared=True)
