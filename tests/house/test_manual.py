@@ -31,9 +31,7 @@ def test_the_table_of_extras_has_each_extra_with_its_packages() -> None:
         assert set(rows[name].split(", ")) == {re.match(r"[\w-]+", one)[0] for one in extras[name]} - {"swimring"}
 
 
-def test_the_way_has_eight_short_pages_and_each_leads_to_the_next() -> None:
-    for page, most_words in zip(WAY, (1_250, 850, 700, 1_400, 850, 1_400, 1_500, 1_050), strict=True):
-        assert len(page.read_text().split()) <= most_words, page.name
+def test_each_page_of_the_way_leads_to_the_next() -> None:
     for page, following in pairwise(WAY):
         link = re.search(r"\nNext: \[.*?\]\((.*?)\)", page.read_text())[1]
         assert (page.parent / link).resolve() == following

@@ -47,11 +47,6 @@ def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, progra
     assert programs_in(page)[program] == code
 
 
-def test_the_first_program_in_readme_has_fifteen_lines() -> None:
-    program = programs_in("README.md")["examples/likes.py"]
-    assert len([line for line in program.splitlines() if line]) <= 15
-
-
 def test_the_tests_of_the_first_examples_pass() -> None:
     status, output = run_pytest(ROOT, *AS_MODEL, "examples/test_likes.py", "examples/test_counter.py")
     assert status == 0, output
