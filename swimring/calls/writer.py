@@ -4,6 +4,9 @@ One task waits for the stream. What others queue while it is busy leaves in one 
 of a burst, is sent at once where the stream allows it. That saves a wake-up of the task, and the other side can start.
 The task does the same with the rest of a burst. What is not taken at once is left to the task, so a cancelled call
 never leaves half a frame behind.
+
+A call waits behind the write that has begun. So writes of bulk grow only while the stream takes each of them whole, and
+are small again as soon as it does not, as on a slow link.
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ _BATCH: Final = 32
 """Calls, or small pieces of a stream, that are worth a write of their own: the other side can start meanwhile."""
 
 _LARGE: Final = 64 * 1024
-"""Bytes from which on more of a large transfer may follow, which has to let other tasks run."""
+"""Bytes of bulk in one write while the stream is full."""
+_LARGEST: Final = 256 * 1024
+_GROWTH: Final = 16 * 1024
 
 _KEPT: Final = 8 * 1024 * 1024
 
@@ -41,7 +46,7 @@ def tune_malloc() -> None:
 class Writer:
     """Takes bytes from the session to the stream."""
 
-    __slots__ = ("_busy", "_queued", "_send", "_send_now", "_session", "_unsent", "_work", "watched")
+    __slots__ = ("_checkpoint", "_limit", "_queued", "_send", "_send_now", "_session", "_unsent", "_work", "watched")
 
     def __init__(
         self,
@@ -50,14 +55,19 @@ class Writer:
         send: Callable[[bytes], Awaitable[object]],
         send_now: Callable[[bytes], int] | None,
         wakeup: Wakeup,
+        checkpoint: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
-        """Send by ``send_now``, which takes what it can at once and returns how much, else by ``send``."""
+        """Send by ``send_now``, which takes what it can at once and returns how much, else by ``send``.
+
+        ``checkpoint`` lets other tasks run between two writes that did not have to wait.
+        """
         self.watched = False
         """Whether `run` reports each time that all is written, also by `flush`."""
         self._session = session
         self._send = send
         self._work = wakeup
-        self._busy = False
+        self._checkpoint = checkpoint
+        self._limit = _LARGE
         self._queued = 0
         self._unsent = b""
         self._send_now = send_now
@@ -68,16 +78,14 @@ class Writer:
 
     def flush(self, *, alone: bool) -> None:
         """Write what the session has: at once if it is ``alone`` or much, else together with what follows."""
-        if self._busy or self._unsent:
+        if self._unsent:
             return  # `run` looks again when it has written what it has
         self._queued += 1
         if self._send_now is None or not (alone or self._queued >= _BATCH):
             if self._queued == 1:  # one wake-up is enough for all that follows before `run` runs
                 self._work.wake()
             return
-        self._queued = 0
-        if data := self._session.bytes_to_send():
-            self._unsent = data[self._send_now(data) :]
+        self._write_now()
         if self._unsent or self.watched or self._session.has_bytes_to_send:
             self._work.wake()
 
@@ -92,18 +100,29 @@ class Writer:
     async def run(self, written: Callable[[], None]) -> None:
         """Write until cancelled. Call ``written`` each time that nothing is left to write."""
         while True:
-            self._queued = 0
-            data = self._unsent or self._session.bytes_to_send()
-            self._unsent = b""
-            if not data:
+            if not self._unsent:
+                self._write_now()
+            if self._unsent:
+                await self._send(self._unsent)
+                self._unsent = b""
+            elif not self._session.has_bytes_to_send:
                 written()
                 await self._work.wait()
-                continue
-            if len(data) >= _LARGE:
-                tune_malloc()
-            elif self._send_now is not None:
-                data = data[self._send_now(data) :]
-            if data:
-                self._busy = True
-                await self._send(data)
-                self._busy = False
+            elif self._checkpoint is not None:
+                await self._checkpoint()
+
+    def _write_now(self) -> None:
+        """Write the next bytes of the session, and leave to `run` what the stream does not take at once."""
+        self._queued = 0
+        data = self._session.bytes_to_send(self._limit)
+        if not data:
+            return
+        if self._send_now is None:
+            self._unsent = data
+        else:
+            self._unsent = data[self._send_now(data) :]
+        if len(data) >= _LARGE:
+            tune_malloc()
+            self._limit = min(self._limit + _GROWTH, _LARGEST)
+        if self._unsent:
+            self._limit = _LARGE

@@ -2,7 +2,7 @@
 
 Nearly every call is on the fast path: a first attempt with a text key or none, and without streams,
 whose request and reply fit into one frame each. These functions return what the general way returns
-(`split_message`, `encode`, `CallHeader`, `split_frames`), or None where only the general way can tell.
+(`split_message`, `encode`, `CallHeader`, `SendQueue`), or None where only the general way can tell.
 
 `frame_codec` replaces them by compiled functions with the same arguments, results and errors where it can.
 """

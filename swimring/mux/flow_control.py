@@ -1,7 +1,7 @@
 """Flow-control windows: `ReceiveWindow` for the receiver, `SendWindow` for the sender.
 
 The receiver returns credit in steps of at least half a window, so that small reads do not cost a frame each. A stream
-whose reader has caught up returns it from `CAUGHT_UP` on, and a connection when its sender has less left than that.
+whose reader has caught up returns it from `CAUGHT_UP` on, and a connection from a 32nd of its window on.
 Otherwise streams that are not read would keep the credit that those that are read need.
 """
 
@@ -15,18 +15,21 @@ from .limits import MAX_UNSENT
 
 CAUGHT_UP: Final = 4 * 1024
 """Bytes of credit that a stream returns when everything that has arrived is read."""
+_LEAST_SHARED_STEP: Final = 16 * 1024
+"""Bytes of a connection's credit that are worth a frame while the sender has enough left."""
 
 
 class ReceiveWindow:
     """Credit that the sender has left, and bytes that were read but not yet returned as credit."""
 
-    __slots__ = ("_available", "_size", "_step", "_unannounced")
+    __slots__ = ("_available", "_shared_step", "_size", "_step", "_unannounced")
 
     def __init__(self, size: int) -> None:
         """Open a window of ``size`` bytes."""
         self._size = size
         # A sender uses at most `MAX_UNSENT` of a larger window, so it could stop before half of that is used.
         self._step = (min(size, MAX_UNSENT) + 1) // 2
+        self._shared_step = min(self._step, max(self._step // 16, _LEAST_SHARED_STEP))
         self._available = size
         self._unannounced = 0
 
@@ -58,10 +61,21 @@ class ReceiveWindow:
         """Whether the sender has less credit left than could be returned."""
         return self._available < self._unannounced
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the sender has so little credit left that a piece may wait: see `SendWindow.may_begin`."""
+        return self._available < self._size // 4
+
     def release_shared(self, count: int) -> int:
-        """Do as `release`, for all streams of a connection: return credit also when the sender is `starving`."""
+        """Do as `release`, for all streams of a connection: in small steps, and when the sender is `starving`.
+
+        The sender cannot tell credit that is held back here from bytes that are unread. It slows all streams when both
+        together reach half of the window.
+        """
         self._unannounced += count
-        return self._grant() if self.starving or self._unannounced >= self._step else 0
+        if self._unannounced >= self._shared_step or self.starving:
+            return self._grant()
+        return 0
 
     def release_read(self, count: int) -> int:
         """Do as `release`, for one stream: return credit also when the reader has caught up."""
@@ -102,6 +116,13 @@ class SendWindow:
         if count > self.available:
             raise LocalProtocolError(f"{count} bytes to send with a credit of {self.available}")
         self.available -= count
+
+    def may_begin(self, size: int) -> bool:
+        """Whether a piece that should leave whole has its credit, or is too large to wait for all of it.
+
+        A reader may hold back half of the window for ever, so only pieces of up to a quarter wait.
+        """
+        return size <= self.available or size > self._size // 4
 
     @property
     def scarce(self) -> bool:

@@ -33,7 +33,7 @@ from swimring.mux import (
     encode_fields,
     pack_reply,
 )
-from swimring.mux.frames import HEADER, HEADER_SIZE, MAX_STREAM_ID, MESSAGES, Kind
+from swimring.mux.frames import HEADER, HEADER_SIZE, MAX_STREAM_ID, MESSAGES, Kind, frame
 from tests.support.wire.session_link import Link
 
 if TYPE_CHECKING:
@@ -289,7 +289,7 @@ class Side:
     def in_flight(self) -> Traffic:
         """Return the bytes that this side sent and the peer has not parsed: on the wire and in the send queue."""
         send_queue = self.session._state.send_queue
-        bulk = [frame for queue in send_queue._bulk.values() for frame in queue]
+        bulk = [frame(kind, flags, at, body) for at, queue in send_queue._bulk.items() for kind, flags, body in queue]
         return Traffic(self.other.session._tail + self.other.wire + b"".join(send_queue.urgent) + b"".join(bulk))
 
     def check_credit(self) -> None:
@@ -312,7 +312,7 @@ class Side:
 
     def check_bounds(self) -> None:
         connection = self.session._state
-        bulk = sum(len(frame) - HEADER_SIZE for queue in connection.send_queue._bulk.values() for frame in queue)
+        bulk = sum(len(body) for queue in connection.send_queue._bulk.values() for *_, body in queue)
         assert bulk <= NARROW.connection_window + NARROW.message_window
         assert len(self.session._tail) <= NARROW.frame_body + HEADER_SIZE
         assert 0 <= connection.local_streams <= NARROW.streams
