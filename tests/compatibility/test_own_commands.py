@@ -119,6 +119,9 @@ async def test_a_node_of_a_release_has_what_the_table_says_and_serves_todays_com
         for words, shown in {**commands_of(number), "calls app ada": "no calls"}.items():
             status, out, err = await trio.to_thread.run_sync(run, *words.split(), "--join", address)
             assert (status, shown in f"\n{out}") == (0, True), (words, out, err)
+        if is_before(number, "0.8"):
+            status, _, err = await trio.to_thread.run_sync(run, "calls", "--tasks", "--join", address)
+            assert (status, err) == (1, "swimring: no list from n1: --tasks needs release 0.8 there\n")
         status, out, err = await trio.to_thread.run_sync(run, "top", "--keys", "--join", address)
         assert (status, out, err.count("\n")) == (1, "", 1)
         assert "top --keys needs swimring 0.7: update these nodes (n1)" in err

@@ -124,6 +124,34 @@ async def test_a_changed_file_restarts_the_nodes_one_at_a_time_and_no_call_fails
             assert await dev.wait_ended() == 0
 
 
+WITH_TASK = """
+import sys, trio, swimring
+
+app = swimring.Service("worker")
+
+@app.task
+async def work(node):
+    print("{version} begins", file=sys.stderr)
+    try:
+        await trio.sleep_forever()
+    finally:
+        print("{version} ends", file=sys.stderr)
+"""
+
+
+async def test_a_reload_replaces_the_tasks_of_a_service(cluster, tmp_path):
+    (tmp_path / "app.py").write_text(WITH_TASK.format(version="first"))
+    with trio.fail_after(HANGS):
+        async with started("dev", "app:app", "-n", "1", "--cluster", cluster, "--reload", cwd=tmp_path) as dev:
+            await serving(dev, "n1")
+            await dev.wait_said("first begins")
+            (tmp_path / "app.py").write_text(WITH_TASK.format(version="second"))
+            for line in ("first ends", "second begins", "* reloaded"):
+                await dev.wait_said(line)
+            dev.signal(signal.SIGTERM)
+            assert await dev.wait_ended() == 0
+
+
 async def test_a_second_signal_ends_dev_and_its_nodes_at_once(cluster: str, tmp_path: Path) -> None:
     (tmp_path / "stuck_app.py").write_text(STUCK)
     with trio.fail_after(HANGS):

@@ -78,6 +78,14 @@ async def test_hung_calls_are_listed_oldest_first_and_end_by_the_key_that_is_pri
     assert await command("calls", "inventory", plain) == (0, f"no calls of key {plain} in inventory\n", "")
 
 
+def test_an_operator_sees_the_task_tree_of_each_node(swimring):
+    status, out, err = swimring("calls", "--tasks")
+    assert (status, err, re.findall(r"(?m)^\w+$", out)) == (0, "", ["a", "b"])
+    assert out.count("\n      prober\n") == 2
+    trees = json.loads(swimring("calls", "inventory", "--tasks", "--json")[1])
+    assert "  rebalancer" in trees["b"]
+
+
 def test_parked_reminders_are_listed_dropped_and_run_by_the_identity_of_the_service(swimring, tmp_path):
     own = partial(swimring, identity="inventory")
     mails = [{"name": "mail", "id": id_, "data": "/none", "due": 0, "lost": 7, "parked": True} for id_ in ("-a", "7")]
@@ -114,6 +122,9 @@ def test_parked_reminders_are_listed_dropped_and_run_by_the_identity_of_the_serv
         ("state restart inventory kk", "ops", 1, "kk of inventory was not restarted: the key has no state"),
         ("state restart inventory k --id 7", "ops", 2, "it belongs to --drop NAME"),
         ("state restart inventory k", "orders", 1, "refuses: orders may not call swimring/restart_key"),
+        ("calls --tasks", "orders", 1, "no list from a, b: the access file shows it only to operators"),
+        ("calls --tasks --parked", "ops", 2, "give at most a service"),
+        ("calls inventory k --tasks", "ops", 2, "give at most a service"),
         ("calls", "orders", 1, "no list from a, b: the access file shows it only to operators"),
         ("calls inventory --parked --json", "orders", 1, "no list from a, b: the access file"),
     ],

@@ -89,7 +89,7 @@ class ProtocolSwitch:
                     oldest.cancel()
                 scope = trio.CancelScope(deadline=trio.current_time() + IDENTIFY_WITHIN)
                 self._unidentified[scope] = None
-                nursery.start_soon(self._receive, stream, remote, scope)
+                nursery.start_soon(self._receive, stream, remote, scope, name="swimring accepted socket")
 
     async def _receive(self, stream: trio.abc.Stream, remote: Address, scope: trio.CancelScope) -> None:
         try:

@@ -1,4 +1,4 @@
-"""The service whose code runs in the current context: that of a handler, a health check or a resource."""
+"""The service whose code runs in the current context: that of a handler, a task, a health check or a resource."""
 
 from __future__ import annotations
 

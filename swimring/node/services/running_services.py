@@ -2,7 +2,7 @@
 
 A service that is added opens its resources first, then its handlers answer, and then the cluster learns of it. One that
 is removed goes the other way: its keys are handed off while its handlers still answer, calls that the other members
-send meanwhile are served, and only then its handlers and resources go.
+send meanwhile are served, and only then its tasks, handlers and resources go.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import logging
 from contextlib import suppress
 from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -35,6 +36,7 @@ if TYPE_CHECKING:
 
     from .offered_services import OfferedServices
     from .open_resources import OpenResources
+    from .service_tasks import TaskSupervisor
 
 _log = logging.getLogger("swimring.node")
 
@@ -49,6 +51,7 @@ class RunningServices:
         answer: Callable[[Sequence[Service]], None],
         override_limits: Callable[[Mapping[str, object]], None],
         check_health: Callable[[Service], Awaitable[None]],
+        supervisor: TaskSupervisor,
         offered: OfferedServices,
         ownership: Ownership,
         prepare_keys: Callable[[Service], Awaitable[None]],
@@ -64,6 +67,7 @@ class RunningServices:
             answer: makes the node answer with the handlers of these services.
             override_limits: replaces their limits: see `Node.override_limits`.
             check_health: runs the health checks of one, until cancelled.
+            supervisor: runs the background tasks of one.
             offered: announces services.
             ownership: the keys of the node.
             prepare_keys: opens the storage, if a service that is added needs it.
@@ -79,6 +83,7 @@ class RunningServices:
         self._limits_for_all: Mapping[str, object] = {}
         self._token = trio.lowlevel.current_trio_token()
         self._check_health = check_health
+        self._supervisor = supervisor
         self._offered = offered
         self._ownership = ownership
         self._prepare_keys = prepare_keys
@@ -87,7 +92,10 @@ class RunningServices:
         self._instruments = instruments
         self._nursery = nursery
         self._services = settings.services
-        self._checks: dict[str, _Checks] = {}
+        self._checks: dict[str, _Duty] = {}
+        self._tasks: dict[str, _Duty] = {}
+        self._is_leaving = False
+        self._node_context = copy_context()
         self._changing = trio.Lock()
         if settings.access is not None:
             settings.access.keep_services(lambda: [service.name for service in self._services])
@@ -143,17 +151,33 @@ class RunningServices:
                 await self._offered.finish_handoff(name)
             # Until gossip has told all members, they still send calls here, and casts, which are not repeated.
             await trio.sleep(settings.profile.spread_time(self._offered.members))
+            tasks = self._tasks.get(name)
+            if tasks is not None:
+                tasks.scope.cancel()
             by = trio.current_time() + settings.drain_within
             # The node may end meanwhile, and code that runs in a thread cannot be cancelled.
             with trio.move_on_at(by + settings.limits.cancel_grace):
                 await self._end_calls(name, by=by)
                 await checks.ended.wait()
+                if tasks is not None:
+                    await tasks.ended.wait()
             self._services = tuple(each for each in self._services if each is not service)
             with suppress(ValueError):  # the node has ended meanwhile
                 service.observers.remove(self._on_declared)
             self._answer(self._services)
             await self._resources.close_for(service)
             _log.info("service %s was removed", name, extra={"event": "service.removed"})
+
+    def cancel_tasks(self) -> None:
+        """Cancel the background tasks of all services, and start no more, because this node leaves."""
+        self._is_leaving = True
+        for tasks in self._tasks.values():
+            tasks.scope.cancel()
+
+    async def wait_tasks_ended(self) -> None:
+        """Wait for the tasks that `cancel_tasks` has cancelled."""
+        for tasks in self._tasks.values():
+            await tasks.ended.wait()
 
     def close(self) -> None:
         """Stop following what the services declare: they may outlive this node."""
@@ -218,15 +242,18 @@ class RunningServices:
         if budget > self._settings.hand_over_within:
             text = "%s has a budget of %g s, but a drain cuts its calls after %g s: raise hand_over_within"
             _log.warning(text, service.name, budget, self._settings.hand_over_within, extra={"event": "handoff.short"})
-        checks = self._checks[service.name] = _Checks()
-        self._nursery.start_soon(self._run_checks, service, checks, name=f"swimring health of {service.name}")
+        self._checks[service.name] = self._start(partial(self._check_health, service), "health", service)
+        declared = tuple(service._swimring_tasks)  # noqa: SLF001 - for nodes
+        if declared and not self._is_leaving:
+            self._tasks[service.name] = self._start(partial(self._supervisor.run, declared), "tasks", service)
 
-    async def _run_checks(self, service: Service, checks: _Checks) -> None:
-        try:
-            with checks.scope:
-                await self._check_health(service)
-        finally:
-            checks.ended.set()
+    def _start(self, work: Callable[[], Awaitable[None]], name: str, service: Service) -> _Duty:
+        duty = _Duty()
+        # A handler may add the service, and the duty must not go on with the context variables of that call.
+        context = self._node_context.copy()
+        context.run(enter_service, self._resources, service.name)
+        context.run(self._nursery.start_soon, duty.run, work, name=f"swimring {name} of {service.name}")
+        return duty
 
     async def _end_calls(self, service: str, *, by: float) -> None:
         """Wait until no handler of ``service`` runs, and no stream of its answers; cancel what lasts past ``by``.
@@ -251,12 +278,19 @@ class RunningServices:
             self._instruments.remove(watch)
 
 
-class _Checks:
-    """The task that runs the health checks of one service."""
+class _Duty:
+    """The task that runs the health checks of one service, or its background tasks."""
 
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
+
+    async def run(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            with self.scope:
+                await work()
+        finally:
+            self.ended.set()
 
 
 class _CallEnds(Instrument):

@@ -57,6 +57,8 @@ if TYPE_CHECKING:
     from swimring.identity import Key, KeyLike
     from swimring.mux import Declared
     from swimring.patterns import Pattern
+    from swimring.service.callers.typed_caller import ChannelEndpoints, Streaming, Unary
+    from swimring.service.callers.typed_calls import ChannelCall, ItemsCall, TypedCall
     from swimring.service.host_interfaces import Machine, Store
     from swimring.service.keys.indexes import Found
     from swimring.service.keys.keyed_state import KeyState, OwnedKeys
@@ -313,7 +315,43 @@ class Attempt(Protocol):
         ...
 
 
-class NodeView(Caller, Protocol):
+class _NodeCaller(Caller, Protocol):
+    """A caller with all types of `TypedCaller`. `Caller` has fewer, so that the fakes of programs satisfy it."""
+
+    async def call(self, endpoint: Unary[P, R], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Run ``endpoint``, with or without streams, and return its result: see `TypedCaller.call`."""
+        ...
+
+    def within(self, seconds: Duration, /, *, attempt: Duration | None = None) -> _NodeCaller:
+        """Return the same caller, each of whose calls has a time limit: see `TypedCaller.within`."""
+        ...
+
+    @overload
+    def open(
+        self, endpoint: Streaming[P, T], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractAsyncContextManager[ItemsCall[T]]: ...
+
+    @overload
+    def open(
+        self,
+        endpoint: ChannelEndpoints[P, In, Out, R],
+        key: KeyLike | None = None,
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> AbstractAsyncContextManager[ChannelCall[In, Out, R]]: ...
+
+    @overload
+    def open(
+        self, endpoint: Unary[P, R], key: KeyLike | None = None, /, *args: P.args, **kwargs: P.kwargs
+    ) -> AbstractAsyncContextManager[TypedCall[R]]: ...
+
+    def open(self, endpoint: Any, key: KeyLike | None = None, /, *args: Any, **kwargs: Any) -> Any:
+        """Make a call and hold it open, with its items and streams: see `TypedCaller.open`."""
+        ...
+
+
+class NodeView(_NodeCaller, Protocol):
     """The part of a node that handlers use."""
 
     @property
@@ -373,6 +411,10 @@ class NodeView(Caller, Protocol):
         """Return a block whose calls count once over all attempts of the work ``name``: see `Node.attempt`."""
         ...
 
+    async def wait_draining(self) -> None:
+        """Wait until this node begins to drain or to leave: see `Node.wait_draining`."""
+        ...
+
     def delay_leaving(self) -> AbstractContextManager[None]:
         """Keep this node in the cluster during a block: see `Node.delay_leaving`."""
         ...
@@ -388,7 +430,7 @@ class NodeView(Caller, Protocol):
         """Report a block to observers as a span: see `Node.span`."""
         ...
 
-    def peer(self, name: str) -> Caller:
+    def peer(self, name: str) -> _NodeCaller:
         """Return a caller that addresses one member, whatever the ring says.
 
         Raises:

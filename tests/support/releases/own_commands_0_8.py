@@ -83,6 +83,7 @@ class NodeReport(typing.TypedDict):
     access: typing.NotRequired[dict[str, bool]]
     running: typing.NotRequired[list[CallRow]]
     parked_reminders: typing.NotRequired[list[ParkedRow]]
+    task_tree: typing.NotRequired[list[str]]
     ownership: typing.NotRequired[dict[str, typing.Any] | None]
     replicas: typing.NotRequired[int | None]
     schema: typing.NotRequired[str | None]

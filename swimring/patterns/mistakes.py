@@ -1,0 +1,60 @@
+"""Conditions that are valid, but cannot do what they seem to do for a message from the wire.
+
+A pattern sees a message before the annotations of a handler build objects from it. So a dataclass is still a map, and
+an enum member its value. A `Router` that is used alone may get any objects, so a `Pattern` accepts such conditions.
+"""
+
+from __future__ import annotations
+
+import enum
+import inspect
+from datetime import date, datetime
+from decimal import Decimal
+from types import NoneType
+from typing import TYPE_CHECKING, Final
+from uuid import UUID
+
+from .conditions import Satisfying, Typed, conditions_in
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+
+    from .conditions import Condition
+    from .pattern import Pattern
+
+_WIRE_TYPES: Final = (NoneType, bool, int, float, str, bytes, Decimal, UUID, datetime, list, dict, set, frozenset)
+
+
+def find_mistakes(pattern: Pattern) -> Iterator[str]:
+    """Yield a sentence for each such condition of ``pattern``, with its remedy."""
+    for _name, field in pattern.fields:
+        for condition in conditions_in(field):
+            yield from _mistakes_of(condition)
+
+
+def _mistakes_of(condition: Condition) -> Iterator[str]:
+    if isinstance(condition, Satisfying) and _is_async(condition.predicate):
+        yield f"the predicate {condition} is async, so it never runs and always matches. Write it with a plain `def`"
+    if isinstance(condition, Typed):
+        for kind in condition.types:
+            if not _arrives_as_itself(kind):
+                yield f"a {kind.__name__} does not match its class, because patterns see wire values. {_remedy(kind)}"
+
+
+def _is_async(predicate: Callable[[object], object]) -> bool:
+    return inspect.iscoroutinefunction(predicate) or inspect.iscoroutinefunction(type(predicate).__call__)
+
+
+def _arrives_as_itself(kind: type) -> bool:
+    if kind is date:  # it is the base class of a wire type, but a date travels as text
+        return False
+    try:
+        return any(issubclass(wire_type, kind) for wire_type in _WIRE_TYPES)
+    except TypeError:  # a protocol with attributes can judge only instances
+        return True
+
+
+def _remedy(kind: type) -> str:
+    if issubclass(kind, enum.Enum):
+        return "Name one of its members"
+    return "Match the map, list or text as which it travels"

@@ -1,0 +1,85 @@
+"""A condition that cannot work for wire values is logged where it is declared, and matches as any other."""
+
+import enum
+import numbers
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from typing import Protocol, runtime_checkable
+from uuid import UUID
+
+import pytest
+
+from swimring import Request, Service
+from swimring.service import Dispatcher
+
+
+@dataclass
+class Refund:
+    cents: int
+
+
+class Size(enum.StrEnum):
+    SMALL = "small"
+
+
+@runtime_checkable
+class HasYear(Protocol):
+    year: int
+
+
+class AsyncCheck:
+    async def __call__(self, value):
+        return False
+
+
+async def is_above(limit, value=0):
+    return value > limit
+
+
+async def handler(request: Request) -> None:
+    pass
+
+
+@pytest.mark.parametrize(
+    ("condition", "text"),
+    [
+        (Refund, "a Refund does not match"),
+        ({"last": Refund | None}, "a Refund does not match"),
+        (Size, "Name one of its members"),
+        (date, "a date does not match"),
+        (timedelta, "a timedelta does not match"),
+        (tuple, "a tuple does not match"),
+        (is_above, "is async"),
+        (partial(is_above, 3), "is async"),
+        (AsyncCheck(), "is async"),
+    ],
+)
+def test_a_mistaken_condition_is_logged_once(condition, text, caplog):
+    Service("shop").on({"cmd": "pay", "value": condition})(handler)
+    (record,) = caplog.records
+    assert (record.event, record.levelname) == ("pattern.mistaken", "WARNING")
+    assert text in record.message
+
+
+@pytest.mark.parametrize(
+    "condition", [int | None, datetime, Decimal, UUID, set, Mapping, Sequence, numbers.Real, HasYear, Size.SMALL, len]
+)
+def test_a_condition_that_can_match_is_not_logged(condition, caplog):
+    Service("shop").on({"cmd": "pay", "value": condition})(handler)
+    assert caplog.records == []
+
+
+def test_the_pattern_of_keys_is_checked_too(caplog):
+    Service("shop").own_keys(int, keys=is_above)
+    assert [record.event for record in caplog.records] == ["pattern.mistaken"]
+
+
+def test_an_open_enum_is_declared_and_matches_where_warnings_are_errors():
+    app = Service("shop")
+    with warnings.catch_warnings(action="error"):
+        endpoint = app.on({"cmd": "pour", "size": Size | str})(handler)
+    assert Dispatcher([app]).find({"ns": "shop", "cmd": "pour", "size": "small"}) is endpoint
