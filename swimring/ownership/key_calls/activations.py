@@ -1,4 +1,6 @@
-"""Open keys that serve calls: the first call of a key opens it, and `IdleKeys` closes it.
+"""The table of open keys: the first call of a key opens it, and `IdleKeys` closes it.
+
+A `KeyCall` uses the table in three steps: `Activations.find`, `enter` and `leave`.
 
 No task waits on behalf of an open key. A closed key costs the memory of its copy.
 """
@@ -8,42 +10,38 @@ from __future__ import annotations
 import itertools
 import math
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
 from swimring.errors import NotOwner, Overloaded
-from swimring.ownership.leases.states import State
 from swimring.ownership.open_key.activation import Activation, KeyTable
 from swimring.ownership.open_key.opening import Opening
-from swimring.ownership.open_key.state_holders import Holder, HoldingReply
-from swimring.ownership.open_key.turns import NO_TURN, TurnWatch
-from swimring.rpc import hold_turns, refuse_unless_owner
-from swimring.service import REMINDER_COMMAND, UNDECLARED, Reply
+from swimring.ownership.open_key.state_holders import HoldingReply
+from swimring.ownership.open_key.turns import TurnWatch
+from swimring.rpc import refuse_unless_owner
+from swimring.service import Reply
 from swimring.state import delays_expiry, to_state_key
 
-from .confirmed_calls import DeletedMeanwhile, run_confirmed
 from .deadlocks import DeadlockDetector, first_turn
 from .idle_keys import IdleKeys
-from .once_calls import ReminderChange, run_once
-from .repeated_calls import OnceCall
-from .row_reads import NEEDS_LEASE, RowReserved, read_row
-from .shared_reads import ReaderCheck, open_reader
+from .once_calls import ReminderChange
+from .shared_reads import ReaderCheck
 from .turn_ages import TurnAges
 from .warm_up import WarmUpHints
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Awaitable, Callable, Collection, Iterable
+    from collections.abc import Awaitable, Callable, Iterable
 
     from swimring.errors import CallError
-    from swimring.identity import CallId, Key
+    from swimring.identity import Key
     from swimring.ownership.leases.context import Context
     from swimring.ownership.leases.lease import StateBackend
     from swimring.ownership.leases.table import LeaseTable
-    from swimring.ownership.open_key.activation import Access, EndBy
+    from swimring.ownership.open_key.activation import EndBy
     from swimring.rpc import IncomingCall
-    from swimring.service import ErrorTypes, KeyedStates, KeyState, OwnedKeys, SessionStream
+    from swimring.service import KeyedStates, OwnedKeys, SessionStream
     from swimring.state import Snapshot, StateCopy, StateKey
 
 T = TypeVar("T")
@@ -56,7 +54,6 @@ WARM: Final = 30.0
 
 _MARGIN: Final = 0.001
 """Seconds by which a timer is late on purpose, so that it is not early by another clock."""
-_MOVING: Final = State.MOVING
 
 
 class UsedKeys:
@@ -86,52 +83,8 @@ class UsedKeys:
         await self._added.wait()
 
 
-def _start(
-    activation: Activation,
-    handle: Callable[[KeyState[Any]], Awaitable[T]],
-    access: Access,
-    turn: int,
-    call_id: CallId | None,
-    errors: ErrorTypes,
-    call: IncomingCall | None,
-    check: ReaderCheck | None,
-) -> Awaitable[T]:
-    """Give a handler the state in the way that ``access`` asks for."""
-    if access == "shared":
-        if check is not None and call is not None:
-            return check.run(activation, handle, call.cmd)
-        return handle(open_reader(activation))
-    if access != "turn":
-        once = None if call_id is None else OnceCall(call_id, errors, call)
-        return run_once(activation, once, handle, passed_turn=turn if access == "pure" else NO_TURN)
-    kept = activation.kept
-    if kept.may_be_invalid:
-        kept.good_state()
-    if kept.epoch.holders and turn != NO_TURN:
-        kept.look_whether_saved()
-    handling = handle(activation.own)
-    if not (call and call.cmd.startswith(REMINDER_COMMAND)):  # a reminder gets a holder for each attempt
-        handling = Holder(kept).run_in_steps(handling)
-        if check is not None and kept.feed is not None and turn != NO_TURN:
-            handling = check.after_writer(activation, handling)
-    if activation.owned._starts:  # noqa: SLF001 - see `OwnedKeys._add_start`
-        return activation.reminder_runs.starts.commit_after(handling)
-    return handling
-
-
-async def _wait_for_runs(
-    activation: Activation, access: Access, turn: int, name: str, call: IncomingCall | None
-) -> None:
-    """Let an answer wait a moment for the runs that its key has just started."""
-    # The call of a reminder would wait for itself: a key runs its reminders, and so its starts, one after the other.
-    if activation.log.reminders and access != "shared" and not name.startswith(REMINDER_COMMAND):
-        activation.end_turn(turn)
-        deadline = min(trio.current_effective_deadline(), math.inf if call is None else call.deadline)
-        await activation.reminder_runs.starts.wait_runs_exist(deadline)
-
-
-async def _run_in_scope(run: Callable[..., Awaitable[T]]) -> T:
-    """Give a call a cancel scope of its own, which ``run`` gets as the `EndBy` ``end_by``."""
+async def run_in_scope(run: Callable[[EndBy], Awaitable[T]]) -> T:
+    """Give a call a cancel scope of its own. ``run`` gets the function that cancels it."""
     scope = trio.CancelScope()
     errors = []
 
@@ -142,7 +95,7 @@ async def _run_in_scope(run: Callable[..., Awaitable[T]]) -> T:
             scope.cancel()
 
     with scope:
-        return await run(end_by=end_by)
+        return await run(end_by)
     raise errors[-1]
 
 
@@ -169,7 +122,7 @@ class Activations(KeyTable):
         self._states = states
         self.next_turn = itertools.count(first_turn(context.me, rng)).__next__
         self.deadlocks = DeadlockDetector(context, lambda: self._reminder_turns(crowding_keys()))
-        self._check = ReaderCheck() if context.finds_mistakes else None
+        self.reader_check: Final = ReaderCheck() if context.finds_mistakes else None
         self._warm_up = WarmUpHints(context)
         self._activations: dict[StateKey, Activation] = {}
         self.turn_ages: Final = TurnAges(self._activations.values(), context.now)
@@ -204,107 +157,7 @@ class Activations(KeyTable):
         self._activate(owned, key, state_key, released_by=last_owner)
         return True
 
-    async def run(  # noqa: C901 - the way of every call, in which a further method costs time
-        self,
-        owned: OwnedKeys[Any],
-        key: Key,
-        handle: Callable[[KeyState[Any]], Awaitable[T]],
-        *,
-        streams: Collection[SessionStream] = (),
-        turns: tuple[int, ...] = (),
-        idempotent: bool = False,
-        access: Access = "turn",
-        call_id: CallId | None = None,
-        errors: ErrorTypes = UNDECLARED,
-        confirmed: bool = True,
-        name: str = "",
-        end_by: EndBy | None = None,
-        call: IncomingCall | None = None,
-    ) -> T:
-        """Open the key if necessary, and run a call in it. The surrounding scope bounds the wait.
-
-        Args:
-            owned: declares the state of the key.
-            key: the key.
-            handle: runs the handler.
-            streams: the streams of the call.
-            turns: the turns that cannot end before this call.
-            idempotent: the call may only look up the key, so it runs even if there is no memory for a new one.
-            access: how the call uses the key.
-            call_id: the id of a call that takes effect once.
-            errors: the declared errors of the handler, as which such a call gets a stored error.
-            confirmed: whether a backend that confirms answers has to do so for this one.
-            name: the name of the handler, for the log.
-            end_by: cancels the call when its key is lost. Without it the call gets a cancel scope, which costs as much
-                as all the rest of this method.
-            call: the call, which may be sent to another owner, or refused for the load of its key.
-
-        Raises:
-            CallError: this node does not own the key, or too many calls wait for it; the handler did not begin.
-            OwnershipLost: this node lost the key while the handler ran.
-        """
-        if end_by is None:
-            run = partial(self.run, owned, key, handle, streams=streams, turns=turns, name=name, call=call)
-            return await _run_in_scope(
-                partial(run, idempotent=idempotent, access=access, call_id=call_id, errors=errors, confirmed=confirmed)
-            )
-        state_key = to_state_key(owned.service, key)
-        needs_lease = False
-        while True:
-            activation = self._find(owned, key, state_key, call)
-            if activation.has_lease and activation.lease.state is _MOVING:
-                await activation.lease.wait_closed()  # the ring has given the key back before it was closed
-                continue
-            if activation.callers >= MAX_CALLS:
-                raise Overloaded(f"{MAX_CALLS} calls of this key wait already", key=key, owner=self.me)
-            activation.callers += 1
-            since = activation.backend.count_call(state_key)
-            turn = None
-            is_read = False
-            if activation.opening is not None:
-                is_read = not (needs_lease or streams) and (access == "shared" or (idempotent and access == "turn"))
-                activation.opening.note_call(is_read=is_read)
-            if (deadlines := activation.backend.deadlines) is not None and call and call.deadline < math.inf:
-                deadlines.add(end_by, state_key, call.deadline)
-            try:
-                if (turn := await activation.begin_turn(turns, access, name, call)) is not None:
-                    hold_turns(turns if turn == NO_TURN else (*turns, turn))
-                    if owned.limits.exist or not activation.lease.is_admitted:
-                        self._begin_use(activation, idempotent=idempotent or access == "shared")
-                    if activation.backend.confirms_answers:
-                        start = partial(_start, activation, handle, access, turn, call_id, errors, call, self._check)
-                        handling: Awaitable[T] = run_confirmed(
-                            activation,
-                            start,
-                            access,
-                            turn,
-                            since=since,
-                            may_lag=not confirmed,
-                            has_streams=bool(streams),
-                        )
-                    else:
-                        handling = _start(activation, handle, access, turn, call_id, errors, call, self._check)
-                    result = await activation.run(handling, end_by, streams)
-                    if owned._starts:  # noqa: SLF001 - see `OwnedKeys._add_start`
-                        await _wait_for_runs(activation, access, turn, name, call)
-                    return self._bind_streams(activation, result) if isinstance(result, Reply) else result
-            except DeletedMeanwhile:
-                continue
-            except RowReserved as reserved:
-                # The row may have been read before this call arrived, and have changed since.
-                if is_read and reserved.number > since:
-                    answer: Any = await read_row(owned, key, reserved.copy, handle)
-                    if answer is not NEEDS_LEASE:
-                        return cast("T", answer)
-                    needs_lease = True
-            finally:
-                if deadlines is not None:
-                    deadlines.discard(end_by)
-                if turn:
-                    activation.end_turn(turn)
-                self._leave(activation)
-
-    def _find(self, owned: OwnedKeys[Any], key: Key, state_key: StateKey, call: IncomingCall | None) -> Activation:
+    def find(self, owned: OwnedKeys[Any], key: Key, state_key: StateKey, call: IncomingCall | None) -> Activation:
         """Return the activation of a key, which is opened if necessary.
 
         Raises:
@@ -323,7 +176,28 @@ class Activations(KeyTable):
         activation.owned_in = rings
         return activation
 
-    def _bind_streams(self, activation: Activation, result: Any) -> Any:
+    def enter(self, activation: Activation, key: Key) -> None:
+        """Count a call of ``key``, which stays open until `leave`.
+
+        Raises:
+            Overloaded: the key has too many calls.
+        """
+        if activation.callers >= MAX_CALLS:
+            raise Overloaded(f"{MAX_CALLS} calls of this key wait already", key=key, owner=self.me)
+        activation.callers += 1
+
+    def leave(self, activation: Activation) -> None:
+        """End the call of the current task. After the last call, the idle time of the key begins."""
+        activation.callers -= 1
+        if activation.owned.limits.exist:
+            handler = trio.lowlevel.current_task()
+            if activation.followers and handler in activation.followers:  # following is no use of the key
+                activation.followers.discard(handler)
+            else:
+                self._end_use(activation)
+        self._mark_idle(activation)
+
+    def bind_streams(self, activation: Activation, result: Reply[Any]) -> Reply[Any]:
         """Make the streams of a `Reply` run in the activation."""
         if not result.sources:
             return result
@@ -335,11 +209,11 @@ class Activations(KeyTable):
     ) -> None:
         """Keep the key open while the stream runs, but let other calls take their turns: see `RunStream`."""
         activation.streams += 1
-        self._begin_use(activation, idempotent=True)
+        self.begin_use(activation, idempotent=True)
         try:
             if isinstance(reply, HoldingReply):  # that of a shared handler is not: it cannot change the state
                 fill = partial(reply.holder.run_stream, fill)
-            await _run_in_scope(lambda end_by: activation.run(fill(), end_by, (stream,)))
+            await run_in_scope(lambda end_by: activation.run(fill(), end_by, (stream,)))
         finally:
             activation.streams -= 1
             self._end_use(activation)
@@ -429,7 +303,7 @@ class Activations(KeyTable):
         begun.clear()
         return running
 
-    def _begin_use(self, activation: Activation, *, idempotent: bool) -> None:
+    def begin_use(self, activation: Activation, *, idempotent: bool) -> None:
         """Admit a call of an open key, and have the use reported if other nodes would be half a grace period behind.
 
         Raises:
@@ -508,16 +382,6 @@ class Activations(KeyTable):
 
     def _is_warm(self, activation: Activation) -> bool:
         return activation.callers > 0 or activation.is_in_use or trio.current_time() < activation.idle_since + WARM
-
-    def _leave(self, activation: Activation) -> None:
-        activation.callers -= 1
-        if activation.owned.limits.exist:
-            handler = trio.lowlevel.current_task()
-            if activation.followers and handler in activation.followers:
-                activation.followers.discard(handler)
-            else:
-                self._end_use(activation)
-        self._mark_idle(activation)
 
     def _mark_idle(self, activation: Activation) -> None:
         if activation.callers or not activation.has_lease:

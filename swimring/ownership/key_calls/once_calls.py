@@ -33,8 +33,6 @@ from swimring.rpc import derive_ids
 from swimring.service import KeyState
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
 
-from .confirmed_calls import DeletedMeanwhile
-
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
     from contextlib import AbstractAsyncContextManager
@@ -48,6 +46,10 @@ if TYPE_CHECKING:
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
 _log = logging.getLogger("swimring.ownership")
+
+
+class DeletedMeanwhile(Exception):
+    """The key was deleted before the handler began, so the call has to look for it again."""
 
 
 async def run_once(

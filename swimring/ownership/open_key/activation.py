@@ -22,7 +22,7 @@ For the same reason, each wait in this file is followed by a new check of what a
     MOVING        the ring names another node; running calls may finish within their *budget*, and no call begins
     CLOSED        the fence is void; running calls are cancelled
 
-`Activations` drives each call through `begin_turn`, `run` and `end_turn`. `LeaseTable` calls `end_soon` and `ended`.
+`KeyCall` drives each call through `begin_turn`, `run` and `end_turn`. `LeaseTable` calls `end_soon` and `ended`.
 The state is in `KeptState`, which commits the writes: a state is *pending* from its write until it is *committed*.
 """
 
