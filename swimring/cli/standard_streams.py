@@ -68,6 +68,7 @@ def _lossy(stream: TextIO, original: TextIO | None) -> TextIO:
         return stream
     stream.flush()
     file = _LossyFile(stream.fileno(), "w", closefd=False)
+    file.name = stream.name
     if stream.write_through:  # PYTHONUNBUFFERED
         return TextIOWrapper(file, stream.encoding, stream.errors, write_through=True)
     return TextIOWrapper(BufferedWriter(file), stream.encoding, stream.errors, line_buffering=stream.line_buffering)

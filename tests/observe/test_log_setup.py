@@ -10,12 +10,16 @@ import signal
 import sys
 import threading
 from decimal import Decimal
+from logging.handlers import QueueHandler, QueueListener
+from queue import SimpleQueue
 
 import pytest
 
 from swimring.errors import ConfigError
+from swimring.node.failure_log import FailureLog
+from swimring.node.operations.log_level import override_log_level
 from swimring.observe import JsonFormatter, RepeatFilter, set_up_logging
-from swimring.observe.log_setup import PAUSE, REMEMBERED
+from swimring.observe.log_setup import MAX_ERROR, PAUSE, REMEMBERED
 from swimring.tracing import Trace, use_trace
 
 pytestmark = pytest.mark.quick
@@ -196,3 +200,59 @@ def test_json_lines_have_the_fields_of_extra() -> None:
         "order": {"id": 7}, "total": "1.50", "ratio": "nan", "cycle": "[[...]]", "by": "{(1, 2): 3}",
         "level": "warning", "extra_level": "gold",
     }  # fmt: skip
+
+
+def test_only_the_lines_of_swimring_are_held_back(capsys):
+    set_up_logging("info")
+    for name in ["swimring.node", "swimring_shop"] * 3:
+        logging.getLogger(name).info("again")
+    written = [json.loads(each)["logger"] for each in capsys.readouterr().err.splitlines()]
+    assert written == ["swimring.node", *["swimring_shop"] * 3]
+
+
+def test_a_line_that_the_program_brings_to_the_console_is_not_written_again(capsys, monkeypatch):
+    console = logging.StreamHandler()
+    console.setLevel(logging.WARNING)
+    console.addFilter(lambda record: record.msg != "filtered")
+    listener = QueueListener(SimpleQueue(), console, respect_handler_level=True)
+    log = logging.getLogger("shop")
+    set_up_logging("info")
+    for handler in console, QueueHandler(listener.queue):
+        monkeypatch.setattr(log, "handlers", [handler])
+        listener.start()
+        log.info("low")
+        log.error("high")
+        log.error("filtered")
+        listener.stop()
+        written = capsys.readouterr().err
+        assert [written.count(word) for word in ("low", "high", "filtered")] == [1, 1, 1]
+
+
+def test_the_level_of_the_console_takes_no_line_from_a_handler_of_the_program(capsys):
+    file = io.StringIO()
+    logging.getLogger().addHandler(logging.StreamHandler(file))
+    logging.getLogger().setLevel(logging.DEBUG)
+    set_up_logging("info")
+    for level in None, "debug", "error", None:
+        override_log_level("a node", level)
+        logging.getLogger("shop").debug("at %s", level)
+    assert file.getvalue().splitlines() == ["at None", "at debug", "at error", "at None"]
+    assert [json.loads(each)["msg"] for each in capsys.readouterr().err.splitlines()] == ["at debug"]
+
+
+@pytest.mark.parametrize("form", ["json", "text"])
+@pytest.mark.parametrize("text", ["x" * 200_000, ("x" * 99 + "\n") * 2_000], ids=["one line", "many"])
+def test_a_huge_error_loses_its_middle(capsys, form, text):
+    set_up_logging("info", form=form)
+    error = ValueError(f"first {text} last")
+    for options in {"msg": "failed", "exc_info": error}, {"msg": f"ValueError: {error}"}:
+        logging.getLogger("swimring.node").error(**options)
+        written = capsys.readouterr().err
+        assert len(written) < 1.1 * MAX_ERROR
+        assert all(part in written for part in ("ValueError: first", "cut from", " last"))
+
+
+@pytest.mark.parametrize(("key", "shown"), [("k1", "k1"), (b"\xff", r'"\xff"'), (None, None)])
+async def test_the_line_of_a_failed_call_has_its_key(caplog, key, shown):
+    FailureLog([]).handler_failed("shop", "pay", key, RuntimeError(), is_cast=False)
+    assert json.loads(JsonFormatter().format(caplog.records[0])).get("key") == shown
