@@ -15,11 +15,13 @@ import os
 import signal
 import sys
 import threading
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Final, NoReturn
 
 import trio
 from trio_util import wait_any
+
+from swimring._internal.signals import handle_signal
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -67,16 +69,13 @@ def receive_sigterm() -> Iterator[Sigterm]:
     is_ours = (
         threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
     )
-    if is_ours:
-        signal.signal(signal.SIGTERM, sigterm.handle)
-    try:
+    with ExitStack() as handlers:
+        if is_ours:
+            handlers.enter_context(handle_signal(signal.SIGTERM, sigterm.handle))
         with sigterm.starting:
             yield sigterm
         if sigterm.starting.cancelled_caught:
             _end_process()
-    finally:
-        if is_ours:
-            signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 async def shut_down_on_request(node: Node, sigterm: Sigterm) -> None:

@@ -14,6 +14,7 @@ from cyclopts import Parameter
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TextColumn
 
+from swimring._internal.signals import SignalEchoes
 from swimring.admin.bench import echo
 from swimring.admin.config import Kind, parse_value
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
@@ -203,8 +204,11 @@ class _Benchmark:
 
     async def _handle_signals(self) -> None:
         """Stop the load at the first signal, and the command at the second."""
+        echoes = SignalEchoes()
         with anyio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
-            async for _ in signals:
+            async for number in signals:
+                if echoes.is_echo(number, now=anyio.current_time()):
+                    continue
                 if self.interrupted or self._load is None:
                     raise KeyboardInterrupt
                 self.interrupted = True

@@ -162,7 +162,7 @@ class _Session:
             controls.cancel_scope.cancel()
         if self._fleet.running:
             self._output.print_event("all drain and leave; Ctrl-C once more does not wait")
-        await self._fleet.drain()
+        await self._fleet.drain(by=self._shutdown.passed_on)
 
     # ------------------------------------------------------------------------------------------------ the nodes
 

@@ -61,10 +61,13 @@ class Fleet:
         await self._nursery.start(process.run)
         return process
 
-    async def drain(self) -> None:
+    async def drain(self, *, by: signal.Signals = signal.SIGTERM) -> None:
         """Ask all nodes at once to leave, and wait until their processes have ended."""
         for process in self.running:
-            process.drain()
+            if process.serving is None:  # it may have no handlers yet, and SIGTERM ends it without a traceback
+                process.drain()
+            else:
+                process.drain(by=by)
         for process in self.running:
             await process.wait_ended()
 

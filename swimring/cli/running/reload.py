@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.signals import not_in_forked_children
 from swimring.errors import ConfigError
 from swimring.node import set_log_level
 from swimring.observe import check_logging
@@ -89,7 +90,7 @@ def open_reload_on_sighup(sources: ConfigSources, *, files: bool) -> Iterator[Re
     if not hasattr(signal, "SIGHUP") or (_has_terminal() and not (files or sources.path)):
         yield ReloadOnSighup(None, sources, files=files)
         return
-    with trio.open_signal_receiver(signal.SIGHUP) as signals:
+    with not_in_forked_children(signal.SIGHUP, trio.open_signal_receiver(signal.SIGHUP)) as signals:
         yield ReloadOnSighup(signals, sources, files=files)
 
 

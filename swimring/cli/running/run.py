@@ -16,6 +16,7 @@ from rich.text import Text
 
 from swimring._internal.durations import to_seconds
 from swimring._internal.platforms import require_unix
+from swimring._internal.signals import handle_signal
 from swimring.admin.http import Stage, create_routes, open_admin
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.config_sources import sources
@@ -29,6 +30,7 @@ from swimring.errors import ConfigError
 from swimring.net import SocketNetwork, raise_descriptor_limit
 from swimring.node import BindFailures, ServingInfo, open_node, open_parent_channel
 from swimring.observe import HumanFormatter, set_up_logging
+from swimring.observe.log_setup import LogRepair
 
 from .garbage_collector import collect_less_often
 from .program_files import report_files_to_parent
@@ -83,11 +85,8 @@ def _surviving_sigusr2(*, alone: bool) -> Iterator[None]:
         if alone:  # a worker gets it if it is sent to all processes of a service, and then the parent has it, too
             os.write(2, b"SIGUSR2 replaces workers in turn, which needs --workers 2 or more: this node goes on\n")
 
-    before = signal.signal(signal.SIGUSR2, explain)
-    try:
+    with handle_signal(signal.SIGUSR2, explain):
         yield
-    finally:
-        signal.signal(signal.SIGUSR2, before)
 
 
 def _run_node(
@@ -109,6 +108,7 @@ def _run_node(
     human.setFormatter(HumanFormatter("%(message)s", terminal=console.is_terminal))  # RichHandler adds time and level
     facts = {fact: value for fact, value in (("cluster", node.cluster), ("node", node.name)) if value is not None}
     set_up_logging(admin.log_level, form=admin.log_format, facts=facts, human=human)
+    log = LogRepair()
     sources.warn_of_relative_storage()
     raise_descriptor_limit()  # the default limit of 1,024 is less than the clients that a node can serve
     network = BindFailures(SocketNetwork())
@@ -116,8 +116,11 @@ def _run_node(
         if trial:
             return trio.run(try_start, services, settings, admin)
         with bind_public_ports(admin, services, http_socket) as public:
+            log.repair()  # after the import of the web program
             settings["tags"] = public.tags
-            return trio.run(_serve_until_signal, services, admin, public, settings, network, supervised, as_json, facts)
+            return trio.run(
+                _serve_until_signal, services, admin, public, settings, network, supervised, as_json, facts, log
+            )
     except (OSError, ExceptionGroup) as error:
         if isinstance(error, OSError) and (setting := network.setting_of(error)):
             found: Any = {**settings}
@@ -135,21 +138,27 @@ async def _serve_until_signal(
     supervised: bool,  # noqa: FBT001 - trio.run passes no keywords
     as_json: bool,  # noqa: FBT001 - the same
     facts: dict[str, str],
+    log: LogRepair,
 ) -> int:
     # Signals are handled before the node opens, so that Ctrl-C also works while it joins or waits for other nodes. The
     # admin port opens before the node, too, and reports that the node is starting.
     files = settings.get("secret_file") is not None or settings.get("tls") is not None
     routes = create_routes(write=admin.admin_write, token_file=admin.admin_token_file, hosts=admin.admin_host)
     tracing = [tracing_for(services)] if admin.tracing else []
-    with open_shutdown_signals() as shutdown, shutdown.starting, open_reload_on_sighup(sources, files=files) as reload:
+    with (
+        open_shutdown_signals(supervised=supervised) as shutdown,
+        shutdown.starting,
+        open_reload_on_sighup(sources, files=files) as reload,
+    ):
         async with (
             open_parent_channel(supervised=supervised, leave=shutdown.request) as parent,
             open_admin(admin.admin, routes, admin.admin_host) as url,
-            open_node(*services, network=network, instruments=[*routes.instruments, *tracing], **settings) as node,
+            open_node(*services, network=network, instruments=[*routes.instruments, *tracing, log], **settings) as node,
             public.serve(node, drain_within=to_seconds(settings["drain_within"])),
             trio.open_nursery() as nursery,
         ):
             shutdown.mark_started()
+            log.repair()  # after the lifespan of the web program
             facts.update(cluster=node.cluster, node=node.name)  # the defaults are known only now
             routes.attach(node)
             nursery.start_soon(routes.record_events, node, name="swimring time-line")

@@ -15,6 +15,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.signals import SignalEchoes, handle_signal
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from types import FrameType
@@ -23,19 +25,21 @@ STOP_WITHIN: Final = 0.8
 """Seconds between the second signal, which cancels all tasks, and the exit of the process without them."""
 INTERRUPTED: Final = 130
 
-_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM)
-
 
 class ShutdownSignals:
     """Reacts to SIGINT and SIGTERM."""
 
-    def __init__(self, everything: trio.CancelScope) -> None:
-        """Cancel `everything` at the second signal."""
+    def __init__(self, everything: trio.CancelScope, echoes: SignalEchoes) -> None:
+        """Cancel `everything` at the second signal. Echoes do not count."""
         self.requested: Final = trio.Event()
         """Set by the first signal."""
         self.starting: Final = trio.CancelScope()
         """Cancelled by the first signal until `mark_started` is called, so that a slow start is not awaited."""
+        self.passed_on = signal.SIGTERM
+        """The signal for workers: the kind that came first, so that it is an echo for a worker that has got it, too."""
         self._everything = everything
+        self._echoes = echoes
+        self._clock = trio.lowlevel.current_clock()
         self._token = trio.lowlevel.current_trio_token()
         self._signals = 0
         self._started = False
@@ -55,10 +59,14 @@ class ShutdownSignals:
         if not self._started:
             self.starting.cancel()
 
-    def handle(self, _number: int, _frame: FrameType | None) -> None:
+    def handle(self, number: int, _frame: FrameType | None) -> None:
         """Handle a signal. Python calls this between two bytecodes of the main thread."""
+        if self._echoes.is_echo(number, now=self._clock.current_time()):
+            return
         self._signals += 1
-        if self._signals == 2:
+        if self._signals == 1:
+            self.passed_on = signal.Signals(number)
+        elif self._signals == 2:
             # A task that ignores its cancellation can only be stopped by the end of the process.
             last_resort = threading.Timer(STOP_WITHIN, os._exit, [INTERRUPTED])
             last_resort.daemon = True
@@ -67,14 +75,9 @@ class ShutdownSignals:
 
 
 @contextmanager
-def open_shutdown_signals() -> Iterator[ShutdownSignals]:
+def open_shutdown_signals(*, supervised: bool = False) -> Iterator[ShutdownSignals]:
     """Handle SIGINT and SIGTERM while the block runs in Trio's main thread. The second signal cancels the block."""
     everything = trio.CancelScope()
-    shutdown = ShutdownSignals(everything)
-    before = {number: signal.signal(number, shutdown.handle) for number in _SIGNALS}
-    try:
-        with everything:
-            yield shutdown
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
+    shutdown = ShutdownSignals(everything, SignalEchoes(supervised=supervised))
+    with handle_signal(signal.SIGINT, shutdown.handle), handle_signal(signal.SIGTERM, shutdown.handle), everything:
+        yield shutdown

@@ -32,6 +32,9 @@ if TYPE_CHECKING:
     from .shutdown import ShutdownSignals
 
 _USAGE: Final = 2
+_FORCED: Final = (INTERRUPTED, -9)
+"""The statuses of a worker after a second signal, and after SIGKILL."""
+_CUT: Final = "a second signal has killed the workers: states in memory without another copy are lost"
 _TRIAL: Final = "0"
 """The label of the process that tries whether the program starts."""
 _SLOW: Final = 10.0
@@ -166,8 +169,12 @@ async def _supervise(
                 nursery.cancel_scope.cancel()
             if http is not None:
                 http.close()  # so that clients are refused, and do not wait, when the last worker takes none
-            await fleet.drain()
+            leaving = fleet.running
+            await fleet.drain(by=shutdown.passed_on)
+            if any(process.status in _FORCED and process.label != _TRIAL for process in leaving):
+                return workers.status or INTERRUPTED
             return workers.status
+    output.print_event(_CUT, event="cut")
     return INTERRUPTED
 
 
