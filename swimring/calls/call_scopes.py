@@ -1,0 +1,61 @@
+"""The cancel scopes in which a call was made, so that any task can read their deadline later.
+
+Trio has no public way to list the scopes of a task. Only `scopes_around` uses its private names. Without them the list
+is empty, and each call keeps its first deadline.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+
+    from .event_loop import EventLoop
+
+
+def scopes_around(task: Any) -> list[Any]:
+    """Return each `trio.CancelScope` around ``task``, the innermost first; none if it is no task of a known kind."""
+    scopes = []
+    try:
+        status = task._cancel_status  # noqa: SLF001 - there is no public way to the scopes
+        while status is not None:
+            scopes.append(status._scope)  # noqa: SLF001 - the same
+            status = status._parent  # noqa: SLF001 - the same
+    except AttributeError:
+        return []
+    return scopes
+
+
+def deadline_of(scopes: Sequence[Any]) -> float:
+    """Return the earliest deadline up to the first shield. Without scopes it is minus infinity, which moves nothing."""
+    if not scopes:
+        return -math.inf
+    deadline = math.inf
+    for scope in scopes:
+        deadline = min(deadline, scope.deadline)
+        if scope.shield:
+            break
+    return deadline
+
+
+class CallScopes:
+    """The scopes around the opening of a call. They count for all its attempts, also after their blocks have ended.
+
+    So a time limit around only the opening still ends a handler that hangs, and a limit around one read does not.
+    """
+
+    __slots__ = ("_first", "_scopes")
+
+    def __init__(self, event_loop: EventLoop) -> None:
+        """Keep the scopes around the current task."""
+        self._first = event_loop.deadline()
+        self._scopes: Sequence[Any] = ()
+        keep_scopes = event_loop._keep_scopes  # noqa: SLF001 - of this package
+        if keep_scopes is not None and self._first != math.inf:
+            self._scopes = keep_scopes()
+
+    def deadline(self) -> float:
+        """Return their current deadline, but none before that of the opening."""
+        return max(self._first, deadline_of(self._scopes))

@@ -1,0 +1,98 @@
+"""Sends the deadline of a call again when the program has put it off, as an idle time-out does at each item.
+
+A handler ends at its deadline by its own clock, so that it ends in a partition too. But Trio reports no change of a
+scope's ``deadline`` or ``shield``. So one task for each connection reads the scopes of the open calls whenever half of
+the time until the first deadline is over:
+
+    0 s      REQUEST, 4 s remain   ------>   the handler's scope ends at 4 s
+    2 s      nothing has moved
+    2.5 s    scope.deadline += 4
+    3 s      DEADLINE, 5 s remain  ------>   the handler's scope ends at 8 s
+
+Invariant: the deadline of a handler only grows. An earlier one needs no frame: it cancels the caller, which sends
+CANCEL. A call that is answered in the first half of its time costs one comparison.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring._internal.commands import is_own_call
+
+from .call_scopes import deadline_of, scopes_around
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from swimring.mux import Session
+
+    from .event_loop import EventLoop
+    from .outgoing_call import OutgoingCall
+
+_LEAST_PAUSE: Final = 0.005
+"""Seconds between two checks. A deadline that moves later than this before its end may not reach the handler."""
+_PAUSE_PER_CALL: Final = 0.000_05
+"""The same for each open call, so that the checks of a busy connection take a small share of the time."""
+
+
+class MovingDeadlines:
+    """The deadlines of the calls that one side of a connection has made."""
+
+    __slots__ = ("_calls", "_changed", "_event_loop", "_flush", "_session", "next_check")
+
+    def __init__(
+        self, calls: Mapping[int, OutgoingCall], session: Session, flush: Callable[..., Any], event_loop: EventLoop
+    ) -> None:
+        """Follow ``calls``, the table of those without an answer. `run` has to run."""
+        self._calls = calls
+        self._session = session
+        self._flush = flush
+        self._event_loop = event_loop
+        self._changed = event_loop.wakeup()
+        self.next_check = math.inf
+        """When `run` reads the scopes next. Minus infinity if the event loop hides them, so that no call is earlier."""
+        if event_loop._keep_scopes is None:  # noqa: SLF001 - of this package
+            self.next_check = -math.inf
+
+    def add(self, call: OutgoingCall) -> None:
+        """Check the deadline of a request that was just sent, at the latest when half of its time is over."""
+        if _may_move(call) and (halfway := call.deadline - call.remaining / 2) < self.next_check:
+            self.next_check = halfway
+            self._changed.wake()
+
+    async def run(self) -> None:
+        """Send the deadlines that have moved, until cancelled. Return at once if the event loop hides its scopes."""
+        if self.next_check == -math.inf:
+            return
+        while True:
+            with self._event_loop.scope(deadline=self.next_check) as pause:
+                await self._changed.wait()
+            if pause.cancelled_caught:
+                self._check(self._event_loop.now())
+
+    def _check(self, now: float) -> None:
+        first = math.inf
+        for call in self._calls.values():
+            if not _may_move(call):
+                continue
+            deadline = min(_current_deadline(call), call.own_deadline)
+            if deadline > call.deadline:
+                call.deadline = deadline
+                self._session._move_deadline(call.call_id, deadline - now)  # noqa: SLF001 - programs have no use for it
+            if call.deadline > now:
+                first = min(first, call.deadline)
+        self.next_check = now + max((first - now) / 2, _LEAST_PAUSE, _PAUSE_PER_CALL * len(self._calls))
+        if self._session.has_bytes_to_send:
+            self._flush(alone=False)
+
+
+def _may_move(call: OutgoingCall) -> bool:
+    is_from_a_scope = -math.inf < call.deadline < call.own_deadline
+    return is_from_a_scope and not is_own_call(call.ns, call.cmd)
+
+
+def _current_deadline(call: OutgoingCall) -> float:
+    if call.options.scopes is not None:
+        return call.options.scopes.deadline()
+    return deadline_of(scopes_around(call.waiter))  # the task of a plain call waits inside the scopes of that call
