@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.errors import CallError
+from swimring.errors import CallError, NodeClosed
 from swimring.service import Channel, Objects, Reply, Request, Service
 from swimring.testing import SimCluster, dice, run_simulation
 from tests.support.simulation.quiescence import check_nothing_left
@@ -133,7 +133,7 @@ async def cancel_many(kinds: Kinds, cluster: SimCluster, rng: random.Random, *, 
             left -= 1
             try:
                 await kinds.give_up(rng.choice(cluster.running).node)
-            except CallError:
+            except (CallError, NodeClosed):
                 await trio.sleep(0.01)
 
     async with trio.open_nursery() as nursery:
