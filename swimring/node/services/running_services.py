@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring.errors import ConfigError, ConnectionLost
 from swimring.instrument import Instrument
 from swimring.mux import RESERVED_STREAM
@@ -95,7 +96,6 @@ class RunningServices:
         self._checks: dict[str, _Duty] = {}
         self._tasks: dict[str, _Duty] = {}
         self._is_leaving = False
-        self._node_context = copy_context()
         self._changing = trio.Lock()
         if settings.access is not None:
             settings.access.keep_services(lambda: [service.name for service in self._services])
@@ -250,10 +250,16 @@ class RunningServices:
     def _start(self, work: Callable[[], Awaitable[None]], name: str, service: Service) -> _Duty:
         duty = _Duty()
         # A handler may add the service, and the duty must not go on with the context variables of that call.
-        context = self._node_context.copy()
-        context.run(enter_service, self._resources, service.name)
-        context.run(self._nursery.start_soon, duty.run, work, name=f"swimring {name} of {service.name}")
+        start_clean(self._nursery, self._run_duty, duty, work, service, name=f"swimring {name} of {service.name}")
         return duty
+
+    async def _run_duty(self, duty: _Duty, work: Callable[[], Awaitable[None]], service: Service) -> None:
+        enter_service(self._resources, service.name)
+        try:
+            with duty.scope:
+                await work()
+        finally:
+            duty.ended.set()
 
     async def _end_calls(self, service: str, *, by: float) -> None:
         """Wait until no handler of ``service`` runs, and no stream of its answers; cancel what lasts past ``by``.
@@ -284,13 +290,6 @@ class _Duty:
     def __init__(self) -> None:
         self.scope = trio.CancelScope()
         self.ended = trio.Event()
-
-    async def run(self, work: Callable[[], Awaitable[None]]) -> None:
-        try:
-            with self.scope:
-                await work()
-        finally:
-            self.ended.set()
 
 
 class _CallEnds(Instrument):

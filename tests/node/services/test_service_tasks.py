@@ -107,6 +107,19 @@ async def test_a_failure_is_logged_and_counted_and_disturbs_no_other_task(cluste
     assert caplog.messages.count("the task consume of shop crashed") == 1
 
 
+async def test_a_task_that_leaves_a_scope_open_has_failed_and_starts_again(cluster, app, caplog):
+    scopes = [trio.CancelScope(), trio.CancelScope()]
+
+    @app.task
+    async def consume(node):
+        if scopes:
+            scopes.pop().__enter__()
+
+    await cluster.start(1, app)
+    await trio.sleep(1)
+    assert caplog.messages.count("the task consume of shop crashed") == 2
+
+
 async def test_a_failure_in_the_clean_up_is_reported_and_ends_the_task(cluster, app):
     async def consume(password, node):
         try:
