@@ -10,9 +10,11 @@ import trio
 import trio.testing
 
 from swimring.identity import Fence
+from swimring.ownership.replicated import partition_recovery
 from swimring.ownership.replicated.partition_recovery import WITHIN
 from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
+from tests.support.state import ownership_nodes
 from tests.support.state.ownership_nodes import JOURNEY, One, open_nodes
 
 if TYPE_CHECKING:
@@ -121,3 +123,20 @@ async def test_a_node_that_was_declared_dead_asks_all_members(autojump_clock: tr
         await trio.sleep(3 * JOURNEY)
         assert open_at(a) == {"k2"}
         assert (b.asked["fences"], c.asked["fences"]) == (1, 1)
+
+
+async def test_the_questions_go_on_after_checkpoints_have_resumed(autojump_clock, monkeypatch):
+    monkeypatch.setattr(partition_recovery, "MAX_KEYS", 1)
+    owned, keys = Service("kv").own_keys(int), [f"k{number}" for number in range(64)]
+    async with open_nodes("a", "b") as (a, b):
+        for one in (a, b):
+            one.believe(a=1, b=0)
+        await open_keys(a, owned, [*keys, "kept"])
+        for key in keys:
+            b.ownership.store.promise(("kv", key.encode()), LATER)
+        monkeypatch.setattr(ownership_nodes, "JOURNEY", 0.4 * WITHIN)
+        a.ownership.on_revived()
+        await open_keys(a, owned, ["kept"])
+        assert len(open_at(a)) > 32
+        await trio.sleep(4 * WITHIN)
+        assert open_at(a) == {"kept"}

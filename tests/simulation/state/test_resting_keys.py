@@ -164,11 +164,11 @@ async def test_a_partition_that_only_the_others_have_noticed_ends_a_rest(counts)
 @simulated()
 async def test_no_rest_begins_during_a_recovery(counts):
     fence = await counts.add_and_rest()
-    running = counts.node.ownership._replicated.partition_recovery.running
-    running[trio.Event()] = None
+    recovery = counts.node.ownership._replicated.partition_recovery
+    recovery.asking += 1
     await counts.call("read")
     assert await counts.count_open() == 0
-    running.clear()
+    recovery.asking -= 1
     assert await counts.add_and_rest() > fence
 
 
