@@ -1,4 +1,4 @@
-"""The program of `many_keys.py` and `million_keys.py`: counters, and handlers that fill and measure a node.
+"""The program of the benchmarks with many keys: counters, and handlers that fill and measure a node.
 
 It runs on release 0.6 as well. All times are processor times, so they hold on a busy machine too.
 """
@@ -19,9 +19,12 @@ from swimring import Request, Service
 from swimring.codec import decode
 
 AT_ONCE = 100
+REPLICAS = int(os.environ.get("MANY_KEYS_REPLICAS", "0"))
+PADDING = int(os.environ.get("MANY_KEYS_PADDING", "0"))
+"""With padding, a state is a count of 8 bytes and so many further ones."""
 
 app = Service("many")
-counters = app.own_keys(int, keys=re.compile("^key-"), replicas=int(os.environ.get("MANY_KEYS_REPLICAS", "0")))
+counters = app.own_keys(bytes if PADDING else int, keys=re.compile("^key-"), replicas=REPLICAS)
 
 
 class Meter(trio.abc.Instrument):
@@ -80,16 +83,21 @@ def key_of(number):
     return f"key-{number:09}"
 
 
+def count_in(state):
+    return int.from_bytes(state[:8]) if PADDING else state
+
+
 @app.on("add", once=True)
 async def add(request: Request) -> int:
     own = counters.of(request)
-    own.state += 1
-    return own.state
+    count = count_in(own.state) + 1
+    own.state = count.to_bytes(8) + bytes(PADDING) if PADDING else count
+    return count
 
 
 @app.on("read", idempotent=True)
 async def read(request: Request) -> int:
-    return counters.of(request).state
+    return count_in(counters.of(request).state)
 
 
 @app.on("call_own")
@@ -115,7 +123,7 @@ async def stored(request: Request, numbers: list[int]) -> list[tuple[int, int]]:
     store = request.node.ownership.store
     copies = {number: store.get((app.name, key_of(number).encode())) for number in numbers}
     owned = [number for number, copy in copies.items() if copy and request.node.owns(key_of(number), app)]
-    return [(number, decode(copies[number].state)) for number in owned]
+    return [(number, count_in(decode(copies[number].state))) for number in owned]
 
 
 @app.on("plant")
@@ -126,8 +134,8 @@ async def plant(request: Request, numbers: list[int]) -> None:
     for count, number in enumerate(one for one in numbers if model.replicas or request.node.owns(key_of(one), app)):
         fence = replace(model.fence, number=model.fence.number - 1)
         state_key = app.name, key_of(number).encode()
-        answers = bytes(bytearray(model.answers))
-        store.put(replace(model, state_key=state_key, fence=fence, written=None, answers=answers, position=None))
+        content = {"state": bytes(bytearray(model.state)), "answers": bytes(bytearray(model.answers))}
+        store.put(replace(model, state_key=state_key, fence=fence, written=None, position=None, **content))
         if count % 256 == 0:
             await trio.lowlevel.checkpoint()
 

@@ -1,4 +1,4 @@
-"""A roll from release 0.6 and back, with so little memory that most keys rest on the nodes of today."""
+"""A roll from release 0.6 or 0.7 and back, with so little memory that most keys rest on the nodes of today."""
 
 from contextlib import AsyncExitStack
 
@@ -9,7 +9,7 @@ from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, Load, roll, start
 from tests.support.suite.hanging import HANGS
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908"], indirect=True)]
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908", "d8daa3a5"], indirect=True)]
 
 PROGRAM = """
 import re

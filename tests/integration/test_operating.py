@@ -16,7 +16,7 @@ from swimring import Service, open_node
 from swimring.builtin import describe
 from swimring.swim import Profile
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import in_terminal, swimring, swimring_json, three
+from tests.support.system.processes import in_terminal, running, swimring, swimring_json, three
 
 if TYPE_CHECKING:
     from tests.support.system.processes import Running
@@ -86,6 +86,26 @@ async def test_a_drained_node_hands_off_its_keys_and_ends_with_status_0(cluster:
             assert {**json.loads(out), "seconds": 0} == {"name": "c", "status": "left", "keys": 4, "seconds": 0}
             assert await nodes["c"].wait_ended() == 0
             assert await swimring("call", "counter", "read", "--key", "k3", *via) == (0, "1\n", "")
+
+
+async def test_a_drain_that_loses_states_fails_unless_its_node_is_the_last(cluster: str) -> None:
+    options = COUNTER, "--cluster", cluster
+    with trio.fail_after(HANGS):
+        async with running(*options, "--name", "a", "--join", "127.0.0.1:1") as a:
+            via = ("--join", await a.wait_address())
+            async with running(*options, "--name", "b", *via) as b:
+                await a.wait_said("b alive")
+                await swimring_json("cordon", "a", "--join", await b.wait_address())
+                assert (await swimring("call", "counter", "add", "--key", "k", *via))[0] == 0
+                status, out, err = await swimring("drain", "b", "--json", *via)
+                assert (status, json.loads(out)["unsaved"]) == (1, 1)
+                assert "1 of its states are lost" in err
+                assert await b.wait_ended() == 0, "or its supervisor would start it again"
+                assert "handoff.lost" in b.said
+            await swimring_json("uncordon", "a", *via)
+            assert (await swimring("call", "counter", "add", "--key", "k", *via))[0] == 0
+            status, out, err = await swimring("drain", "a", *via)
+            assert (status, out.endswith("handed over: 0\n"), "warning" in err) == (0, True, True)
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="no SIGSTOP here")

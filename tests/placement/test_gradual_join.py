@@ -239,3 +239,12 @@ async def test_a_restart_without_an_observed_death_has_a_hold_as_well() -> None:
     rings = Rings(A, B)
     assert rings.change(A, replace(B, generation=2)) == frozenset()
     assert rings.rings.held_for("b") == pytest.approx(30, abs=1)
+
+
+@pytest.mark.parametrize(
+    ("third", "share"),
+    [({}, 0), ({"phase": Phase.DRAINING}, STEP), ({"scarce": True}, STEP), ({"scarce": True, "share": STEP}, 0)],
+)
+def test_a_node_waits_only_for_a_single_drain_whose_takers_have_memory(third, share):
+    voice = Voice(STATEFUL, serving_state(member("c"), phase=Phase.DRAINING), serving_state(member("d"), **third))
+    assert voice.settling().first_share == share

@@ -13,7 +13,7 @@ from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, Client
 from swimring.builtin import describe
 from swimring.cli.common.client import open_client, run_with_client
 from swimring.cli.common.completers import MemberName
-from swimring.cli.common.output import print_json, print_text
+from swimring.cli.common.output import print_json, print_text, report
 from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
 from swimring.service import builtin_api
 from swimring.swim import LAST_INCARNATION, Status
@@ -70,6 +70,7 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
     async def run(cluster: _Cluster) -> None:
         began = anyio.current_time()
         member = cluster.member(node)
+        hand_off: builtin_api.KeysLeft = {"total": 0, "left": 0}
         with _ProgressBar(node) as bar:
             done = False
             try:
@@ -79,14 +80,34 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
                 done = True
             except ConnectionLost:
                 pass  # the node left before it could report its end, or it died: the other members know
-            status = departed_status(node, await cluster.mesh.wait_gone(node), done=done)
+            gone = await cluster.mesh.wait_gone(node)
         seconds = round(anyio.current_time() - began, 3)
-        if as_json:
-            print_json({"name": node, "status": status, "keys": bar.total, "seconds": seconds})
-        else:
-            print_text(f"{node} has {status} after {seconds:g} s; keys with state handed over: {bar.total}")
+        status = Status.DEAD.word
+        try:
+            status = departed_status(node, gone, done=done)
+        finally:
+            if as_json:
+                print_json({"name": node, "status": status, **_counts(hand_off), "seconds": seconds})
+        if unsaved := hand_off.get("unsaved"):
+            text = f"{node} has left, and {unsaved} of its states are lost: handoff.lost in its log has the cause"
+            raise CallError(text, maybe_executed=True)
+        left = hand_off["left"]
+        if not as_json:
+            moved = hand_off["total"] - left
+            print_text(f"{node} has {status} after {seconds:g} s; keys with state handed over: {moved}")
+        if left:
+            report(f"warning: no other node has confirmed {left} of the keys of {node}: its log has the cause")
 
     _run_with_cluster(run, client)
+
+
+def _counts(hand_off: builtin_api.KeysLeft) -> dict[str, int]:
+    """Return the numbers of a drain for ``--json``."""
+    counts = {"keys": hand_off["total"]}
+    if hand_off["left"]:
+        counts["left"] = hand_off["left"]
+        counts["unsaved"] = hand_off.get("unsaved", 0)
+    return counts
 
 
 def departed_status(name: str, gone: Member | None, *, done: bool) -> str:
@@ -116,7 +137,6 @@ class _ProgressBar:
         columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TextColumn("keys handed over"))
         self._progress = Progress(*columns, console=console, disable=not console.is_terminal)
         self._task = self._progress.add_task(f"draining {name}", total=None)
-        self.total = 0
 
     def __enter__(self) -> _ProgressBar:
         self._progress.start()
@@ -126,8 +146,8 @@ class _ProgressBar:
         self._progress.stop()
 
     def update(self, hand_off: builtin_api.KeysLeft) -> None:
-        self.total = hand_off["total"]
-        self._progress.update(self._task, total=self.total or None, completed=self.total - hand_off["left"])
+        total = hand_off["total"]
+        self._progress.update(self._task, total=total or None, completed=total - hand_off["left"])
 
 
 class _Cluster:

@@ -215,7 +215,10 @@ def _add_operations(service: Service, facts: Node, operations: Node | None) -> N
         """Take no more keys and leave; yield the number of keys that are left, until the hand-off ends."""
         await node().ask_to_drain()
         async for hand_off in node().hand_off.changes():
-            yield {"total": hand_off.total, "left": hand_off.left}
+            item: builtin_api.KeysLeft = {"total": hand_off.total, "left": hand_off.left}
+            if hand_off.unsaved:
+                item["unsaved"] = hand_off.unsaved
+            yield item
 
     @service.on("settings", idempotent=True)
     async def settings(request: Request, table: dict[str, Any]) -> builtin_api.MergedSettings:

@@ -21,6 +21,9 @@ OPEN_KEY_BYTES: Final = 3_072
 """The memory of an open key besides its state."""
 LEAST_SHARE: Final = 1 / 4
 """The part of ``state_memory`` that open keys may take even if the copies have used it up."""
+RESCUE_SHARE: Final = 1.5
+"""The part of its bounds that an owner may fill to save the states of a draining node. Without a limit, the last nodes
+of a cluster that shrinks too far would be killed for their memory, and lose their own states as well."""
 _MAX_RATIO: Final = 64.0
 """A state may refer to a large object that it shares with others."""
 _SAMPLE_EVERY: Final = 256
@@ -97,8 +100,16 @@ class OpenMemory:
 
     @property
     def capacity(self) -> float:
-        """The bytes that open keys may take at this moment."""
-        return max(self._bound - self._store.size, self._bound * LEAST_SHARE)
+        """The bytes that open keys may take at this moment. Copies beyond the bound take their place."""
+        free = self._bound - self._store.size
+        least = self._bound * LEAST_SHARE
+        if free >= 0:
+            return max(free, least)
+        return max(least + free, 0)
+
+    def can_rescue(self, growth: int) -> bool:
+        """Return whether copies and open keys together stay within `RESCUE_SHARE` if the copies grow by so much."""
+        return self._store.size + self.size + growth <= RESCUE_SHARE * self._bound
 
     @property
     def durable_size(self) -> int:

@@ -30,6 +30,8 @@ class HandOff:
     """Keys with state that were on this node when the hand-off began."""
     left: int = 0
     """Those that are still to be transferred."""
+    unsaved: int = 0
+    """At the end: the states that are lost with this node, although other nodes of their services stay."""
 
 
 class Progress:
@@ -45,9 +47,9 @@ class Progress:
         now: HandOff = self._state.value[0]
         return now
 
-    def update(self, *, total: int, left: int) -> None:
+    def update(self, *, total: int, left: int, unsaved: int = 0) -> None:
         """Set the progress."""
-        self._state.value = HandOff(total=total, left=left), self._state.value[1]
+        self._state.value = HandOff(total=total, left=left, unsaved=unsaved), self._state.value[1]
 
     def finish(self) -> None:
         """End the iterations of all readers."""

@@ -1,4 +1,4 @@
-"""The keys whose copies have to be transferred: in which order, and when."""
+"""The keys whose copies have to be transferred: in which order, when, and which of them are declined."""
 
 from __future__ import annotations
 
@@ -19,6 +19,8 @@ RANGES: Final = 64
 at the same time."""
 FIRST_PAUSE: Final = 0.05
 MAX_PAUSE: Final = 2.0
+DECLINED_AFTER: Final = 10.0
+"""Seconds for which an owner has to refuse a copy until that counts as its last word."""
 
 
 class _RangeQueue:
@@ -141,14 +143,17 @@ class TransferQueue:
             self._retry_at = now + self._pause
         self._rejected[state_key] = None
 
-    def update(self, *, now: float, hurry: bool = False) -> None:
-        """Move the keys whose time has come to those that are due; with ``hurry``, all except rejected ones."""
+    def update(self, *, now: float, hurry: bool = False, is_busy: bool = False) -> None:
+        """Move the keys whose time has come to those that are due; with ``hurry``, all except rejected ones.
+
+        ``is_busy`` means that keys are in flight. They may be rejected again, so the back-off goes on.
+        """
         while self._later and (hurry or next(iter(self._later.values())) <= now):
             self.add(self._later.popitem(last=False)[0])
         if self._retry_at <= now:
             self._pause = min(2 * self._pause, MAX_PAUSE)
             self._retry_rejected()
-        elif not len(self):
+        elif not len(self) and not is_busy:
             self._pause = FIRST_PAUSE
 
     def retry(self) -> None:
@@ -181,3 +186,29 @@ class TransferQueue:
         if not self._rejected:
             self._retry_at = math.inf
         return taken
+
+
+class Declines:
+    """The copies of a draining node that their owners cannot take; at most one entry for each copy.
+
+    One refusal proves little: a full owner may be closing idle keys, or sending copies to a node that has just joined.
+    """
+
+    def __init__(self) -> None:
+        self._since: dict[StateKey, float] = {}
+        self._causes: dict[StateKey, str] = {}
+
+    def note(self, state_key: StateKey, cause: str, *, now: float) -> None:
+        """Record that the owner of a key has refused its copy."""
+        since = self._since.setdefault(state_key, now)
+        if now >= since + DECLINED_AFTER:
+            self._causes[state_key] = cause
+
+    def cause(self, state_key: StateKey) -> str | None:
+        """Return why the owner declines the copy of that key; None if it may still take it."""
+        return self._causes.get(state_key)
+
+    def clear(self) -> None:
+        """Forget all refusals, because the keys may have other owners."""
+        self._since.clear()
+        self._causes.clear()

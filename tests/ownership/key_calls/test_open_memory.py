@@ -49,8 +49,8 @@ def test_a_key_counts_its_encodings_and_a_bounded_decoded_size(durable, encoding
     assert memory.size == 0
 
 
-@pytest.mark.parametrize(("copies", "capacity"), [(0, 1000), (600, 400), (900, 250), (2000, 250)])
-def test_open_keys_get_what_the_copies_leave_and_at_least_a_quarter(copies, capacity):
+@pytest.mark.parametrize(("copies", "capacity"), [(0, 1000), (600, 400), (900, 250), (1100, 150), (2000, 0)])
+def test_open_keys_get_what_the_copies_leave_and_a_quarter_unless_copies_exceed_the_bound(copies, capacity):
     assert OpenMemory(1000, SimpleNamespace(size=copies)).capacity == capacity
 
 

@@ -15,13 +15,13 @@ from swimring.codec import encode
 from swimring.identity import Fence
 from swimring.ownership import HandOff, Progress, StateCopy
 from swimring.ownership.peers.batcher import MAX_BYTES
+from swimring.ownership.peers.lanes import LANE_WIDTH
 from swimring.ownership.replicated import state_transfer
 from swimring.ownership.replicated.state_transfer import (
     AT_ONCE,
     HEAD_START,
     MAX_BATCH,
     OVERDUE_AFTER,
-    PEERS_AT_ONCE,
     _RingChange,
     batch_size,
 )
@@ -328,14 +328,13 @@ async def test_copies_that_callers_wait_for_are_sent_at_once_and_delay_the_other
         assert trio.current_time() - began > (total - MAX_BYTES) / 100_000
 
 
-async def test_copies_go_to_four_nodes_at_a_time(autojump_clock: trio.testing.MockClock) -> None:
+async def test_copies_go_to_all_nodes_at_once(autojump_clock: trio.testing.MockClock) -> None:
     async with open_nodes(*"abcdefghi") as (a, *others):
         keep(a, 1000)
         for one in (a, *others):
             one.believe(a=0, **{one.name: 1 for one in others})
-        for journeys, fed in ((1.5, PEERS_AT_ONCE), (20, len(others))):
-            await trio.sleep(HEAD_START + journeys * JOURNEY)
-            assert sum(one.asked["offer"] > 0 for one in others) == fed
+        await trio.sleep(HEAD_START + 1.5 * JOURNEY)
+        assert all(one.asked["offer"] for one in others)
 
 
 async def test_members_without_keys_do_not_make_batches_larger(autojump_clock: trio.testing.MockClock) -> None:
@@ -348,8 +347,8 @@ async def test_members_without_keys_do_not_make_batches_larger(autojump_clock: t
         for one in (a, c):
             one.believe(a=0, b=0, c=1, **idle)  # the current batch still goes to b
         await trio.sleep(10)
-        assert b.asked["offer"] < 5
-        assert c.asked["offer"] > 35
+        assert b.asked["offer"] <= 3 * LANE_WIDTH
+        assert c.asked["offer"] >= 10_000 / AT_ONCE - 3 * LANE_WIDTH
 
 
 @pytest.mark.parametrize(("nodes", "keys"), [(1, AT_ONCE), (12, 6 * AT_ONCE), (100, MAX_BATCH)])

@@ -66,9 +66,7 @@ async def test_without_a_limit_a_late_drain_warns_and_saves_all_keys(start_slow,
     assert leaving.node.hand_over_within == 30
 
 
-@pytest.mark.parametrize(
-    ("settings", "copies"), [({"hand_over_within": 30}, {}), ({}, {"replicas": 1}), ({}, {"service": cache})]
-)
+@pytest.mark.parametrize(("settings", "copies"), [({"hand_over_within": 30}, {}), ({}, {"service": cache})])
 async def test_a_drain_ends_in_time_if_its_limit_was_set_or_no_state_is_lost(start_slow, caplog, settings, copies):
     leaving, _ = await start_slow(**settings)
     store_copies(leaving, 50, **copies)
@@ -89,13 +87,6 @@ async def test_a_late_drain_ends_with_the_last_key_that_would_be_lost(start_slow
         leaving.node.ownership.store.observe(lambda *_: dropped.append(trio.current_time()))
     assert len(dropped) == 40
     assert trio.current_time() == pytest.approx(dropped[-1], abs=0.1)
-
-
-async def test_a_late_drain_ends_when_no_key_has_moved_for_five_seconds(start_slow):
-    leaving, staying = await start_slow()
-    store_copies(leaving, 60)
-    staying.node.ownership.store._memory.bound = 40_100
-    assert await time_drain(leaving) == pytest.approx(45, abs=1.5)
 
 
 async def test_a_late_drain_ends_after_five_minutes(start_slow, caplog):

@@ -35,6 +35,7 @@ class KeysLeft(typing.TypedDict):
 
     total: int
     left: int
+    unsaved: typing.NotRequired[int]
 
 
 class CallRow(typing.TypedDict):

@@ -1,0 +1,69 @@
+"""The bounds of background transfers: requests in flight to each peer, and bytes per second to all of them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+LANE_WIDTH: Final = 4
+"""Requests in flight to one peer. Its calls wait while it answers them."""
+MAX_WAITING: Final = 32 * 1024 * 1024
+"""Bytes in and before all lanes, from which on the lanes are full."""
+
+
+class Lanes:
+    """A lane for each peer, so that a slow peer delays only its own requests."""
+
+    def __init__(self) -> None:
+        self._places: dict[str, trio.Semaphore] = {}
+        self._bytes = Counter[str]()
+
+    @property
+    def are_full(self) -> bool:
+        """Whether so much waits for slow peers that the sender has to wait as well."""
+        return self._bytes.total() >= MAX_WAITING
+
+    @asynccontextmanager
+    async def enter(self, peer: str, *, size: int) -> AsyncIterator[None]:
+        """Wait for a place in the lane of ``peer``, in order to send ``size`` bytes, at least one."""
+        if peer not in self._places:
+            self._places[peer] = trio.Semaphore(LANE_WIDTH)
+        self._bytes[peer] += size
+        try:
+            async with self._places[peer]:
+                yield
+        finally:
+            self._bytes[peer] -= size
+            if not self._bytes[peer]:
+                del self._bytes[peer]
+                del self._places[peer]
+
+
+class Bandwidth:
+    """An average rate in bytes per second, which background transfers share with copies that callers wait for.
+
+    The latter are counted but not delayed; background transfers wait until the average is met again.
+    """
+
+    def __init__(self, rate: float) -> None:
+        self._rate = rate
+        self._free_at = 0.0
+        self._lock = trio.Lock()
+        self.bytes_sent = 0
+
+    def count(self, size: int) -> None:
+        """Count bytes that are about to be sent."""
+        self.bytes_sent += size
+        self._free_at = max(trio.current_time(), self._free_at) + size / self._rate
+
+    async def wait_capacity(self) -> None:
+        """Wait until the bytes counted so far fit the rate. The caller counts its own before its next checkpoint."""
+        async with self._lock:
+            while trio.current_time() < self._free_at:  # noqa: ASYNC110 - `count` may move this time while we sleep
+                await trio.sleep_until(self._free_at)

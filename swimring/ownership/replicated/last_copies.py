@@ -1,0 +1,177 @@
+"""The copies for which a leaving node stays.
+
+Invariant: a node that leaves in order does not end while it may have the only copy of a state, and a running node could
+take that copy. Only the answer of a node on the ring proves a second copy. Declared replicas prove nothing:
+
+    a and b have a key, c joins     c is ready, but takes no keys yet
+    a drains                        b has the only copy, as no other node is on the ring
+    b drains                        the ring is empty. If b trusted its replica, the key would be lost
+
+`StateTransfer` drops a copy when it has that answer. So each copy that is still in the store may be the last.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import trio
+
+from swimring._internal.value_class import value_class
+from swimring.swim import FULL_SHARE, Phase, may_hold_states
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from swimring.ownership.leases.context import Context
+    from swimring.state import StateKey
+    from swimring.swim import Metadata
+
+    from .state_transfer import StateTransfer
+
+IsRebuilt: TypeAlias = "Callable[[StateKey], bool]"
+"""Returns whether the service of a key can rebuild its state, as a cache can."""
+
+_BATCH: Final = 256
+"""Copies that are looked at without a checkpoint."""
+
+
+@value_class
+class Loss:
+    """States of one service that end with this node, although other nodes of the service stay."""
+
+    service: str
+    count: int
+    cause: str
+
+
+class LastCopies:
+    """Decides whether a draining node may end, and what is lost if it does."""
+
+    def __init__(self, context: Context, transfer: StateTransfer) -> None:
+        self._context = context
+        self._store = context.store
+        self._transfer = transfer
+        self._joined: tuple[int, set[str]] = -1, set()
+        """The number of a ring snapshot, and the services that have a joining member in it."""
+
+    async def wait_taken(self, is_rebuilt: IsRebuilt) -> None:
+        """Wait until no copy is left that is needed and has a taker. The caller bounds the time."""
+        while len(self._store):
+            self._context.rings.apply([])  # the rings may lack a member that has just joined
+            sequence = self._context.rings.sequence
+            has_waited = False
+            for service in self._store.count_copies():
+                has_waited |= await self._wait_for_service(service, is_rebuilt)
+            # Otherwise a copy that was passed over may have got a taker, and a key that closed may have left a copy.
+            if not has_waited and sequence == self._context.rings.sequence:
+                return
+
+    async def _wait_for_service(self, service: str, is_rebuilt: IsRebuilt) -> bool:
+        """Go through the copies of one service once; return whether this node had to stay for any."""
+        has_waited = False
+        for count, (state_key, _, _) in enumerate(self._store.scan(service), 1):
+            if not self._has_takers(service):
+                break
+            while not is_rebuilt(state_key) and self._stays_for(state_key):
+                has_waited = True
+                await self._transfer.wait_progress()
+            if count % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+        return has_waited
+
+    def _stays_for(self, state_key: StateKey) -> bool:
+        """Return whether the copy of a key is still here, and has a taker.
+
+        That includes a tombstone, without which an older copy on another node would bring the key back.
+        """
+        if self._transfer.declines.cause(state_key) is None:
+            has_taker = self._has_takers(state_key[0])
+        else:
+            has_taker = self._has_joiner(state_key[0])  # its next step may take the key, or relieve the owner
+        if not has_taker:
+            return False
+        copy = self._store.get(state_key)
+        return copy is not None and not self._store.has_ended(copy, now=self._context.boot_time())
+
+    def _has_takers(self, service: str) -> bool:
+        """Return whether a member takes keys of ``service``, or soon will. A silent one counts until it is dead."""
+        return len(self._context.rings.ring(service)) > 0 or self._has_joiner(service)
+
+    def _has_joiner(self, service: str) -> bool:
+        sequence, services = self._joined
+        if sequence != self._context.rings.sequence:
+            services = {name for one in self._others() if _is_joining(one) for name in one.services}
+            self._joined = self._context.rings.sequence, services
+        return service in services
+
+    def _others(self) -> list[Metadata]:
+        members = self._context.rings.snapshot.members
+        return [one.metadata for name, one in members.items() if name != self._context.me]
+
+    # ----------------------------------------------------------------------------------------------------- what is left
+
+    async def count_left(self) -> int:
+        """Return the number of copies here; 0 if all are of keys that have ended, which are never transferred."""
+        for count, copy in enumerate(self._store, 1):
+            if not self._store.has_ended(copy, now=self._context.boot_time()):
+                return len(self._store)
+            if count % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+        return 0
+
+    async def has_states(self, is_rebuilt: IsRebuilt) -> bool:
+        """Return whether any state is left that its service would miss."""
+        for count, (state_key, _, _) in enumerate(self._store.scan(), 1):
+            if not is_rebuilt(state_key) and self._is_state(state_key):
+                return True
+            if count % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+        return False
+
+    async def losses(self, is_rebuilt: IsRebuilt) -> list[Loss]:
+        """Return what would be lost with this node. A service that stops as a whole is left out."""
+        staying = [one for one in self._others() if one.serving_state.phase != Phase.DRAINING]
+        losses = []
+        for service in self._store.count_copies():
+            goes_on = any(may_hold_states(one, service) for one in staying)
+            if goes_on and (loss := await self._loss_of(service, is_rebuilt)) is not None:
+                losses.append(loss)
+        return losses
+
+    async def _loss_of(self, service: str, is_rebuilt: IsRebuilt) -> Loss | None:
+        causes = Counter[str]()
+        for count, (state_key, _, replicas) in enumerate(self._store.scan(service), 1):
+            is_lost = not is_rebuilt(state_key) and not self._may_have_replica(state_key, replicas)
+            # To decode a million copies would take many seconds. So they are decoded only up to the first state.
+            if is_lost and (causes or self._is_state(state_key)):
+                causes[self._cause(state_key)] += 1
+            if count % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+        if not causes:
+            return None
+        [(cause, _)] = causes.most_common(1)
+        without_tombstones = max(1, self._store.count_states(service))
+        return Loss(service=service, count=min(causes.total(), without_tombstones), cause=cause)
+
+    def _may_have_replica(self, state_key: StateKey, replicas: int) -> bool:
+        holders = len(self._context.rings.ring(state_key[0]))
+        if self._transfer.declines.cause(state_key) is not None:
+            holders -= 1
+        return replicas > 0 and holders > 0
+
+    def _is_state(self, state_key: StateKey) -> bool:
+        copy = self._store.get(state_key)
+        if copy is None or self._store.has_ended(copy, now=self._context.boot_time()):
+            return False
+        return not copy.is_deleted or bool(copy.reminders)
+
+    def _cause(self, state_key: StateKey) -> str:
+        if not self._has_takers(state_key[0]):
+            return "the nodes that stay take no keys; uncordon or add one before a drain"
+        return self._transfer.declines.cause(state_key) or "the time is over; raise hand_over_within"
+
+
+def _is_joining(member: Metadata) -> bool:
+    wants_keys = member.serving_state.phase == Phase.SERVING and member.weight > 0
+    return wants_keys and member.serving_state.share < FULL_SHARE
