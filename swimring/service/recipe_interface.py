@@ -15,6 +15,7 @@ from swimring.errors import CallError, StorageError
 
 from .callers.typed_caller import TypedCaller
 from .host_interfaces import Turn
+from .keys.lost_assignments import fields_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -22,12 +23,13 @@ if TYPE_CHECKING:
     from swimring.identity import Key
 
     from .handlers.endpoint import Caller, NodeView
-    from .keys.keyed_state import OwnedKeys
+    from .keys.keyed_state import KeyState, OwnedKeys
 
 __all__ = [
     "Turn",
     "can_detach",
     "failover_within",
+    "fields_of",
     "gaps_of",
     "is_deadlock",
     "is_lasting_refusal",
@@ -35,6 +37,7 @@ __all__ = [
     "new_turn",
     "origin_of",
     "rights_in",
+    "watch_assignments",
 ]
 
 
@@ -64,6 +67,13 @@ def rights_in(caller: Caller, service: str, identity: str = "") -> frozenset[str
     """
     origin = _origin_behind(caller)
     return frozenset() if origin is None else origin._rights_in(service, identity)  # noqa: SLF001 - made for this file
+
+
+def watch_assignments(handle: object, own: KeyState[Any], fields: frozenset[str], *, advice: str) -> None:
+    """Have a recipe's ``handle`` around ``own`` watched, if its node looks for mistakes: see `AssignmentCheck`."""
+    check = own._assignment_check  # noqa: SLF001 - made for this file
+    if check is not None:
+        check.watch(handle, fields, service=own.owned.service, advice=advice)
 
 
 def failover_within(caller: Caller) -> float:

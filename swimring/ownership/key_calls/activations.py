@@ -21,6 +21,7 @@ from swimring.ownership.open_key.state_holders import HoldingReply
 from swimring.ownership.open_key.turns import TurnWatch
 from swimring.rpc import refuse_unless_owner
 from swimring.service import Reply
+from swimring.service.keys.lost_assignments import AssignmentCheck
 from swimring.state import delays_expiry, to_state_key
 
 from .deadlocks import DeadlockDetector, first_turn
@@ -123,6 +124,7 @@ class Activations(KeyTable):
         self.next_turn = itertools.count(first_turn(context.me, rng)).__next__
         self.deadlocks = DeadlockDetector(context, lambda: self._reminder_turns(crowding_keys()))
         self.reader_check: Final = ReaderCheck() if context.finds_mistakes else None
+        self.assignment_check = AssignmentCheck() if context.finds_mistakes else None
         self._warm_up = WarmUpHints(context)
         self._activations: dict[StateKey, Activation] = {}
         self.turn_ages: Final = TurnAges(self._activations.values(), context.now)

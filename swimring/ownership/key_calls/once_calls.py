@@ -30,7 +30,6 @@ from swimring.ownership.open_key.kept_state import OpenChange
 from swimring.ownership.open_key.memento import Memento
 from swimring.ownership.open_key.state_holders import TransactionHolder
 from swimring.rpc import derive_ids
-from swimring.service import KeyState
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
 
 if TYPE_CHECKING:
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
 
     from swimring.ownership.open_key.activation import Activation
     from swimring.rpc import OuterCall
-    from swimring.service import NewReminder, RecordKeeper
+    from swimring.service import KeyState, NewReminder, RecordKeeper
     from swimring.state import Reminders, Snapshot, StoredReminder
 
     from .repeated_calls import OnceCall
@@ -136,7 +135,7 @@ class Change(OpenChange):
         """Run the handler, and begin the write of its change; return its answer. After an error nothing is changed."""
         key = self._key
         kept = self._kept
-        own = KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=self)
+        own = key.make_own(self)
         try:
             if key.owned.one_at_a_time:
                 kept.begin_change(self)

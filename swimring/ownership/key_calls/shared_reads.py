@@ -12,13 +12,12 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 from swimring.errors import LocalProtocolError
 from swimring.ownership.open_key.change_feed import is_immutable
-from swimring.service import KeyState
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from swimring.ownership.open_key.activation import Activation
-    from swimring.service import OwnedKeys, RecordKeeper
+    from swimring.service import KeyState, OwnedKeys, RecordKeeper
 
 T = TypeVar("T")
 
@@ -29,7 +28,7 @@ _log = logging.getLogger("swimring.ownership")
 
 def open_reader(key: Activation) -> KeyState[Any]:
     """Return the state of ``key`` as a shared handler sees it that begins at this moment."""
-    return KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=_Reader(key, _view_of(key)))
+    return key.make_own(_Reader(key, _view_of(key)))
 
 
 def _view_of(key: Activation) -> _CommittedView:
@@ -181,7 +180,7 @@ class ReaderCheck:
         reader = _CheckedReader(key, _view_of(key))
         service = key.owned.service
         try:
-            return await handle(KeyState(None, key=key.key, fence=key.lease.fence, owned=key.owned, keeper=reader))
+            return await handle(key.make_own(reader))
         finally:
             if (service, name) not in self._logged and (changed := reader.find_changed()) is not None:
                 self._logged.add((service, name))

@@ -42,7 +42,7 @@ import trio
 from swimring.errors import ConfigError, DeadlineExceeded, InvalidRequest, Overloaded, OwnershipLost, failure_in
 from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turns_of
-from swimring.service import REMINDER_COMMAND, Reply
+from swimring.service import REMINDER_COMMAND, KeyState, Reply
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
 from .change_feed import Changes
@@ -62,7 +62,8 @@ if TYPE_CHECKING:
     from swimring.ownership.leases.lease import Lease, StateBackend
     from swimring.ownership.leases.table import LeaseTable
     from swimring.rpc import IncomingCall
-    from swimring.service import KeyState, NewReminder, NodeView, OwnedKeys, RecordKeeper, SessionStream
+    from swimring.service import NewReminder, NodeView, OwnedKeys, RecordKeeper, SessionStream, StateKeeper
+    from swimring.service.keys.lost_assignments import AssignmentCheck
     from swimring.state import Snapshot, StateKey, WriteLog
 
     from .turns import TurnWatch
@@ -102,6 +103,8 @@ class KeyTable(ABC):
     context: Context
     leases: LeaseTable
     turn_watch: TurnWatch
+    assignment_check: AssignmentCheck | None
+    """None unless the node looks for mistakes of its program."""
     next_turn: Callable[[], int]
     """Returns a number that no other turn of the cluster has."""
     enter_service: Callable[[str], NodeView | None]
@@ -609,8 +612,16 @@ class Activation:
     def own(self) -> KeyState[Any]:
         """The state as handlers see it that neither are shared nor take effect once."""
         if self._own is None:
-            self._own = self.owned.opened(None, key=self.key, fence=self.lease.fence, keeper=self)
+            self._own = self.make_own(self)
         return self._own
+
+    def make_own(self, keeper: StateKeeper) -> KeyState[Any]:
+        """Return a handle for a handler, through which it reaches the state that ``keeper`` gives it."""
+        own = KeyState(None, key=self.key, fence=self.lease.fence, owned=self.owned, keeper=keeper)
+        check = self._table.assignment_check
+        if check is not None and (fields := self.owned._fields):
+            check.watch(own, fields, service=self.owned.service, advice="assign own.state.{} instead")
+        return own
 
     def _check_held(self) -> None:
         if not self._table.leases.holds(self.lease):

@@ -24,6 +24,7 @@ from swimring.patterns import Order, Pattern, Router
 from swimring.state import KeyLimits
 
 from .indexes import Indexes
+from .lost_assignments import AssignmentCheck, fields_of
 from .records import RecordKeeper, Records
 from .reminders import REMINDERS_AT_ONCE, NewReminder, ReminderEndpoint, read_id, read_time
 from .state_form import StateForm
@@ -227,6 +228,8 @@ class KeyState(Generic[S]):
     """
 
     _is_deleted_in_test = False
+    _assignment_check: AssignmentCheck | None = None
+    """Set by `AssignmentCheck.watch`, so that a recipe can have its own handle watched too."""
 
     def __init__(
         self,
@@ -566,6 +569,7 @@ class OwnedKeys(Generic[S]):
             may_be_missing=not auto_create,
         )
         self._initial: Callable[..., S | Awaitable[S]] = initial
+        self._fields: Final = fields_of(kind)
         self._has_initial: Final = initial is not kind and not isinstance(initial, type)
         if initial is kind and get_origin(kind) is defaultdict:  # called without arguments, it would have no factory
             self._initial = functools.partial(self.form.load, encode({}))
