@@ -859,8 +859,8 @@ class Activation:
                 self.finish()
                 return True
             self._hand_off()
-        elif not log.exists and self.owned._has_initial:  # noqa: SLF001 - no program needs it
-            return False  # a second call of ``initial`` could return another state, or be costly
+        elif not log.exists and state != self.owned._constant_first_state:  # noqa: SLF001 - no program needs it
+            return False  # nothing is stored, and the next call might begin with another state
         self._table.leases.rest(self.lease)
         return True
 

@@ -23,6 +23,7 @@ from swimring.identity import Fence, check_name
 from swimring.patterns import Order, Pattern, Router
 from swimring.state import KeyLimits
 
+from .first_states import constant_first_state
 from .indexes import Indexes
 from .lost_assignments import AssignmentCheck, fields_of
 from .records import RecordKeeper, Records
@@ -570,7 +571,8 @@ class OwnedKeys(Generic[S]):
         )
         self._initial: Callable[..., S | Awaitable[S]] = initial
         self._fields: Final = fields_of(kind)
-        self._has_initial: Final = initial is not kind and not isinstance(initial, type)
+        self._first_class: Final = initial if initial is kind or isinstance(initial, type) else None
+        """The class that makes the state of a new key; None if a function does."""
         if initial is kind and get_origin(kind) is defaultdict:  # called without arguments, it would have no factory
             self._initial = functools.partial(self.form.load, encode({}))
         self.service: Final = service
@@ -747,6 +749,13 @@ class OwnedKeys(Generic[S]):
         except ConfigError as error:
             text = "%s. Ignore this if all keys are imported, or if a validator supplies these fields"
             _log.warning(text, error, extra={"event": "state.cannot_begin"})
+
+    @functools.cached_property
+    def _constant_first_state(self) -> bytes | None:
+        """The encoded state with which each key begins; None if making it again could give another, or be costly."""
+        if self._first_class is None:
+            return None
+        return constant_first_state(self._first_class, self.first_state)
 
     def first_state(self) -> bytes:
         """Return an initial state as bytes, for members that do not know deletions.

@@ -2,6 +2,7 @@
 
 import gc
 import math
+import random
 import re
 from dataclasses import dataclass, field
 from functools import partial
@@ -143,6 +144,24 @@ async def test_a_key_that_was_elsewhere_while_it_rested_has_the_later_state(coun
     while len(counts.node.ring("counts")) < 3:  # noqa: ASYNC110 - the first moment matters
         await trio.sleep(0.01)
     assert await counts.call("read") == 2
+
+
+async def test_a_key_that_was_only_read_keeps_the_defaults_that_it_has_drawn(cluster):
+    @dataclass
+    class Session:
+        group: int = field(default_factory=partial(random.Random(0).randrange, 2))
+
+    app = Service("sessions")
+    sessions = app.own_keys(Session)
+
+    @app.on("read", idempotent=True)
+    async def read(request: Request) -> int:
+        return sessions.of(request).state.group
+
+    (one,) = await cluster.start(1, app, state_memory=NO_OPEN_KEY)
+    groups = [await one.node.call(read, key) for key in range(30)]
+    await trio.sleep(1)
+    assert [await one.node.call(read, key) for key in range(30)] == groups
 
 
 @simulated()
