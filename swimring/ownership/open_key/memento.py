@@ -7,6 +7,10 @@ takes. Any other attribute may lead out of the state:
 
 Such an attribute may also be an index of the fields, which only a decoding builds anew. So if one has a mutable value,
 the memento stays empty. It also leaves out objects of unknown types. Compare the encoded state after `put_back`.
+
+An object in a field counts as the state's own, even if the program also keeps it elsewhere. So an undo takes back what
+other code has changed in it meanwhile. Such a change cannot be told from one by a task or thread of the failed handler,
+which has to be undone. The manual tells programs to put a copy into the state.
 """
 
 from __future__ import annotations
