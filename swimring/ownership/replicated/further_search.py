@@ -8,6 +8,7 @@ confirmed that it holds nothing that belongs elsewhere. `RecentChanges` knows th
 overflowed. A round of `SettledRounds` yields the latter, also in a node's first minute and after a partition.
 
 No claim waits for a round, since rounds fail just while the rings change. It only requests one for later claims.
+A large service does not even wait for a claim: see `FurtherSearch.prepare`.
 """
 
 from __future__ import annotations
@@ -28,6 +29,12 @@ if TYPE_CHECKING:
 
     from .settled_rounds import SettledRounds
 
+MANY_MEMBERS: Final = 32
+"""Above so many members, a node requests a round before any claim needs it."""
+MANY_RINGS: Final = 16
+"""Above so many remembered rings, their holders alone are a large part of the members."""
+RESTED_AFTER: Final = 5.0
+"""Seconds without a change of the ring, after which that round is likely to succeed."""
 _FIRST_PAUSE: Final = 1.0
 _MAX_PAUSE: Final = 8.0
 _TIDY_INTERVAL: Final = 60.0
@@ -62,6 +69,7 @@ class FurtherSearch:
         self._context = context
         self._rounds = rounds
         self._timers = defaultdict[str, _Timers](_Timers)
+        self._preparing: set[str] = set()
 
     def gap(self, service: str) -> Gap:
         """Return the gap in the history of ``service`` at this moment."""
@@ -109,6 +117,35 @@ class FurtherSearch:
         if now >= timers.tidy_at and history.has_earlier_rings(service) and not history.is_unsettled(service, now=now):
             timers.tidy_at = now + _TIDY_INTERVAL
             self._request_round(service)
+
+    def prepare(self, service: str) -> None:
+        """Request a round as soon as the ring of a large service rests, if its claims would ask many members.
+
+        Otherwise the first keys of a young cluster make all members dial each other at once. The round that would
+        end this search competes with it for the processors, and each node that stalls under that load voids its own.
+        """
+        if service not in self._preparing and self._needs_early_round(service):
+            self._preparing.add(service)
+            self._context.nursery.start_soon(self._request_early_rounds, service, name="swimring history")
+
+    def _needs_early_round(self, service: str) -> bool:
+        is_large = len(self._context.peers.offering(service)) > MANY_MEMBERS
+        if not (is_large and self._rounds.is_shared(service)):
+            return False
+        if self.gap(service) >= Gap.RECENT:
+            return True
+        history = self._context.history
+        return history.is_unsettled(service, now=self._context.now()) and history.count_rings(service) > MANY_RINGS
+
+    async def _request_early_rounds(self, service: str) -> None:
+        """Request rounds until one succeeds, or for a minute after the last change."""
+        rings = self._context.rings
+        while self._needs_early_round(service):
+            with trio.move_on_after(RESTED_AFTER) as rest:
+                await rings.wait_changed(rings.sequence)
+            if rest.cancelled_caught and self._needs_early_round(service):
+                self._request_round(service)
+        self._preparing.remove(service)
 
     def _request_round(self, service: str) -> None:
         timers = self._timers[service]

@@ -9,6 +9,7 @@ import trio
 
 from swimring import Request, Service
 from swimring.instrument import Instrument
+from swimring.ownership.replicated import further_search
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.claims.stage import rest
 
@@ -90,6 +91,26 @@ def test_few_of_24_members_are_asked_about_new_keys_and_deleted_ones():
             nodes[3].resume()
             await trio.sleep(8)
             assert await requests.asked_about_new_keys(nodes[5]) <= 9
+
+    run_simulation(scenario, seed=1)
+
+
+def test_the_very_first_keys_of_a_large_service_ask_only_their_holders(monkeypatch):
+    monkeypatch.setattr(further_search, "MANY_MEMBERS", 8)
+
+    async def scenario():
+        requests = Requests()
+        async with open_sim_cluster(rules=()) as cluster:
+            nodes = await cluster.start(12, app, beside=requests.observe)
+            await trio.sleep(further_search.RESTED_AFTER + 7)
+            assert len(requests.answered["all_settled"]) <= 2 * len(nodes)
+            for one in nodes:
+                requests.answered.clear()
+                await one.node.call(add, requests.new_key(one))
+                assert len(set(requests.answered["claims"])) == 3
+
+            await trio.sleep(2 * further_search.RESTED_AFTER)
+            assert requests.answered["all_settled"] == []
 
     run_simulation(scenario, seed=1)
 

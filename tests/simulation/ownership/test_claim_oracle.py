@@ -5,6 +5,7 @@ tests/support/claims has the oracle, the scenarios and the planted bugs.
 
 import pytest
 
+from swimring.ownership.replicated import further_search
 from swimring.ownership.replicated.acquisition import LeaseAcquirer
 from swimring.testing import InvariantBroken
 from tests.support.claims.drawn import draw, drawn
@@ -57,6 +58,13 @@ def test_keys_that_resume_from_rest_are_checked():
 
 def test_no_claim_misses_anything_under_drawn_events(seed):
     print(draw(seed))  # noqa: T201 - pytest shows it after a failure
+    assert play_and_compare(drawn, seed)["claimed"] >= 10
+
+
+@pytest.mark.costly
+def test_no_claim_misses_anything_after_the_early_rounds_of_a_large_service(monkeypatch, seed):
+    monkeypatch.setattr(further_search, "MANY_MEMBERS", 8)
+    monkeypatch.setattr(further_search, "RESTED_AFTER", 1.0)
     assert play_and_compare(drawn, seed)["claimed"] >= 10
 
 
