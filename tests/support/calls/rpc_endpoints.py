@@ -130,6 +130,7 @@ async def open_end(
     cluster: str = "test",
     generation: int = 1,
     is_suspect: Callable[[str], bool] = lambda _name: False,
+    lag: float = 0.0,
 ) -> AsyncIterator[End]:
     witness = Witness()
     lost: list[str] = []
@@ -144,6 +145,7 @@ async def open_end(
         limits=limits,
         connection_lost=lost.append,
         is_suspect=is_suspect,
+        recent_lag=lambda: lag,
     ) as pool:
         wires.listen(address, pool)
         yield End(pool, address, witness, lost)
