@@ -91,6 +91,17 @@ async def test_a_copy_is_dropped_only_after_the_replicas_have_it_as_well(
         assert (holds(a), holds(owner), holds(replica)) == (False, True, True)
 
 
+async def test_a_node_that_leaves_without_a_drain_confirms_no_copy(autojump_clock):
+    async with open_nodes("a", "b") as (a, b):
+        a.ownership.store.put(copy(replicas=0))
+        for one in (a, b):
+            one.believe(a=0, b=1)
+        b.ownership.close()
+        with trio.move_on_after(10):
+            await a.ownership.hand_over(Progress())
+        assert holds(a)
+
+
 def lose_for_a_while(one: One, absent: str) -> None:
     """Let ``one`` take that member for dead, and hold its place for a restart."""
     records = []
