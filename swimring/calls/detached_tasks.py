@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextvars import copy_context
 from typing import TYPE_CHECKING
 
 from swimring.errors import NodeClosed
@@ -13,21 +14,21 @@ if TYPE_CHECKING:
 
 
 class DetachedTasks:
-    """The tasks of `TypedCaller.detach`."""
+    """The tasks of `TypedCaller.detach`, and those that feed a call over all its attempts."""
 
     def __init__(self, event_loop: EventLoop) -> None:
         """Take functions from here on. They begin with `run_beside`."""
         self._event_loop = event_loop
         self._nursery: Nursery | None = None
         self._has_ended = False
-        self._functions: dict[Event, Callable[[], Awaitable[object]]] = {}  # by their ends
+        self._functions: dict[Event, Callable[[Nursery], None]] = {}  # each begins a task, by its end
 
     async def run_beside(self, main: Callable[[], Awaitable[object]]) -> None:
         """Run the tasks, and ``main``, until cancelled."""
         try:
             async with self._event_loop.nursery() as self._nursery:
-                for function in self._functions.values():  # detached before this task began
-                    self._nursery.start_soon(function)
+                for begin in self._functions.values():  # detached before this task began
+                    begin(self._nursery)
                 try:
                     await main()
                 finally:
@@ -36,11 +37,12 @@ class DetachedTasks:
         finally:
             self._has_ended = True
 
-    def start(self, function: Callable[[], Awaitable[object]]) -> None:
+    def start(self, function: Callable[[], Awaitable[object]], *, name: str = "swimring detached") -> None:
         """Run ``function`` in a task; raises `NodeClosed` when the node or client ends."""
         if self._has_ended:
             raise NodeClosed("this node or client has ended")
         ended = self._event_loop.event()
+        context = copy_context()
 
         async def run() -> None:
             try:
@@ -49,9 +51,12 @@ class DetachedTasks:
                 del self._functions[ended]
                 ended.set()
 
-        self._functions[ended] = run
+        def begin(nursery: Nursery) -> None:
+            context.run(nursery.start_soon, run, name=name)
+
+        self._functions[ended] = begin
         if self._nursery is not None:
-            self._nursery.start_soon(run)
+            begin(self._nursery)
 
     async def wait(self) -> None:
         """Wait until the tasks have ended."""

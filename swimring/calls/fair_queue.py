@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final
 
+from swimring.errors import LocalProtocolError
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -58,3 +60,39 @@ class FairQueue:
         """Let the first task check its condition again."""
         if self.queue:
             self.queue[0][0].wake()
+
+
+class FairLock:
+    """A lock that costs no checkpoint while it is free, because each item of a stream takes it."""
+
+    __slots__ = ("_is_held", "_tasks", "_waiting")
+
+    def __init__(self, event_loop: EventLoop | None) -> None:
+        """Without an event loop, as over the stand-in of a unit test, no task can wait."""
+        self._waiting = None if event_loop is None else FairQueue(event_loop)
+        self._is_held = False
+        self._tasks = 0  # that wait
+
+    def acquire_nowait(self) -> bool:
+        """Take the lock if it is free and no task waits; return whether so."""
+        if self._is_held or self._tasks:
+            return False
+        self._is_held = True
+        return True
+
+    async def acquire(self) -> None:
+        """Take the lock, behind the tasks that came earlier."""
+        if self._waiting is None:
+            raise LocalProtocolError("another task is sending or receiving on this stream")
+        self._tasks += 1
+        try:
+            await self._waiting.wait_in_line(lambda: not self._is_held)
+        finally:
+            self._tasks -= 1
+        self._is_held = True
+
+    def release(self) -> None:
+        """Free the lock."""
+        self._is_held = False
+        if self._tasks and self._waiting is not None:
+            self._waiting.wake_first()

@@ -29,6 +29,11 @@ _LARGE: Final = 64 * 1024
 _LARGEST: Final = 256 * 1024
 _GROWTH: Final = 16 * 1024
 
+FIRST_READ: Final = 64 * 1024
+"""Bytes that a connection reads at once, until a read is full. Before `tune_malloc`, more would need fresh pages."""
+LARGE_READ: Final = 576 * 1024
+"""The same afterwards: more than a stream's window with its headers, or a few bytes would need a read of their own."""
+
 _KEPT: Final = 8 * 1024 * 1024
 
 
@@ -78,7 +83,7 @@ class Writer:
 
     def flush(self, *, alone: bool) -> None:
         """Write what the session has: at once if it is ``alone`` or much, else together with what follows."""
-        if self._unsent:
+        if self._unsent != b"":
             return  # `run` looks again when it has written what it has
         self._queued += 1
         if self._send_now is None or not (alone or self._queued >= _BATCH):

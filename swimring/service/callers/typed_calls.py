@@ -5,9 +5,11 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, Protocol, TypeVar
 
-from swimring.calls.item_stream import In, ItemKinds, ItemStream, Out
-from swimring.errors import CallError, HandlerFailed, InvalidResult
-from swimring.mux import ITEMS, RESERVED_STREAM
+from swimring.calls import OpenCallHandle
+from swimring.calls.item_stream import In, ItemKinds, ItemReceiver, ItemStream, Out
+from swimring.calls.movable_call import MovableCall
+from swimring.errors import CallError, HandlerFailed, InvalidResult, StreamLost, StreamReset
+from swimring.mux import ITEMS, RESERVED_STREAM, ResetCode
 from swimring.service.handlers.declared_errors import raise_as_declared
 from swimring.service.handlers.endpoint import ResultEndpoint
 from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, StreamingEndpoint
@@ -50,7 +52,7 @@ class OpenedCall(Protocol):
         ...
 
     async def reopen(self, refusal: CallError, /) -> OpenedCall | None:
-        """Make the call again after ``refusal``; see `swimring.calls.OpenCallHandle.reopen`."""
+        """Make the call again after ``refusal``; return None if that is not possible."""
         ...
 
     def note_error(self, error: CallError, /) -> None:
@@ -124,6 +126,8 @@ class _Items(ItemStream[In, Out]):
     If the handler may end its direction and go on (``ends_alone``), an end is one without waiting for the answer.
     """
 
+    _drops_half_item = True
+
     def __init__(self, call: OpenedCall, kinds: ItemKinds, *, ends_alone: bool) -> None:
         super().__init__(call.streams[ITEMS], kinds)
         self._call = call
@@ -131,7 +135,7 @@ class _Items(ItemStream[In, Out]):
 
     async def _receive(self) -> bytes:
         try:
-            return await super()._receive()
+            return await self._stream.receive()
         except CallError:
             await self._call.result()
             raise
@@ -141,15 +145,8 @@ class _Items(ItemStream[In, Out]):
             await self._call.result()
         await super()._at_end()
 
-    async def _send(self, data: bytes) -> None:
-        try:
-            await super()._send(data)
-        except CallError:
-            await self._call.result()
-            raise
 
-
-class ItemsCall(OpenCall, Generic[T]):
+class ItemsCall(OpenCall, ItemReceiver[T], Generic[T]):
     """The items that a handler yields. Iterating raises the error of the handler after the items before it."""
 
     _usage_hint = "its handler yields, so `async for item in call`"
@@ -157,8 +154,8 @@ class ItemsCall(OpenCall, Generic[T]):
     def __init__(self, endpoint: StreamingEndpoint[Any, T], call: OpenedCall) -> None:
         """Made by `open`."""
         super().__init__(call)
-        self._kinds: Final = endpoint.item_kinds
-        self._items: _Items[T, Any] = _Items(call, self._kinds, ends_alone=False)
+        self._items: Final[_Items[T, Any]] = _Items(call, endpoint.item_kinds, ends_alone=False)
+        self._loop = self._items._loop  # noqa: SLF001 - of the same base class
 
     def __aiter__(self) -> ItemsCall[T]:
         return self
@@ -166,27 +163,25 @@ class ItemsCall(OpenCall, Generic[T]):
     async def __anext__(self) -> T:
         """Return the next item, checked against the annotation.
 
-        If the call was refused before the handler began, because the key moves, it is made again where the key is.
-
         Raises:
             CallError: the handler failed, or the connection did.
             RemoteProtocolError: the item does not fit.
         """
-        while True:
-            try:
-                return await anext(self._items)
-            except CallError as error:
-                self._call.note_error(error)
-                call = await self._call.reopen(error)
-                if call is None:
-                    raise
-            self._call, self._items = call, _Items(call, self._kinds, ends_alone=False)
+        try:
+            return await anext(self._items)
+        except CallError as error:
+            self._call.note_error(error)
+            raise
+
+    async def _close_items(self) -> None:
+        self._call.streams[ITEMS].reset(ResetCode.CANCELLED, "the caller has closed the items")  # cancels the handler
+        await self._items._close_items()  # noqa: SLF001 - of the same base class
 
 
-class ChannelCall(TypedCall[R], Generic[In, Out, R]):
+class ChannelCall(TypedCall[R], ItemReceiver[Out], Generic[In, Out, R]):
     """A call with a channel. The handler receives ``In``, which this side sends, and sends ``Out``.
 
-    One task may send while another receives.
+    Any number of tasks may send and receive.
     """
 
     _usage_hint = "`await call.send(item)`, `async for item in call`, `await call.result()`"
@@ -195,16 +190,21 @@ class ChannelCall(TypedCall[R], Generic[In, Out, R]):
         """Made by `open`."""
         super().__init__(endpoint, call)
         self._items: Final[_Items[Out, In]] = _Items(call, endpoint.item_kinds, ends_alone=True)
+        self._loop = self._items._loop  # noqa: SLF001 - of the same base class
         self._ended = False
 
     async def send(self, item: In, /) -> None:
-        """Send one item, waiting while the handler does not read. If cancelled, it was sent, will be, or was not.
+        """Send one item, waiting while the handler does not read. For a cancellation see `ItemStream.send`.
 
         Raises:
             InvalidRequest: it does not fit the annotation; nothing was sent.
             CallError: the handler failed, or returned without reading it (`StreamReset`).
         """
-        await self._items.send(item)
+        try:
+            await self._items.send(item)
+        except (StreamReset, StreamLost):
+            await self._call.result()  # the answer gives the reason
+            raise
 
     async def send_eof(self) -> None:
         """End the sending direction, and so the iteration of the handler. Receiving goes on.
@@ -212,8 +212,8 @@ class ChannelCall(TypedCall[R], Generic[In, Out, R]):
         Raises:
             CallError: the handler failed, or returned before.
         """
-        self._ended = True
         await self._items.send_eof()
+        self._ended = True
 
     def __aiter__(self) -> ChannelCall[In, Out, R]:
         return self
@@ -238,10 +238,16 @@ class ChannelCall(TypedCall[R], Generic[In, Out, R]):
             CallError: it did not return.
         """
         if not self._ended:
-            self._ended = True
-            with suppress(CallError):  # the call has ended already, and the answer gives the reason
+            # The call may have ended, and then the answer gives the reason. Or another task sends the end first.
+            closed = CallError if self._loop is None else self._loop.closed
+            with suppress(CallError, closed):
                 await self._items.send_eof()
+            self._ended = True
         return await super().result()
+
+    async def _close_items(self) -> None:
+        self._ended = True
+        await self._items._close_items()  # noqa: SLF001 - of the same base class
 
 
 class _AsDeclared:
@@ -274,8 +280,13 @@ class _AsDeclared:
         return None if call is None else _AsDeclared(call, self._errors)
 
 
-def wrap_open_call(endpoint: BaseEndpoint[...], untyped: OpenedCall) -> Any:
+def wrap_open_call(endpoint: BaseEndpoint[...], untyped: OpenedCall | OpenCallHandle) -> Any:
     """Return the typed object for an open call of ``endpoint``."""
+    if isinstance(untyped, OpenCallHandle):  # a call to one member, which has one attempt
+        untyped = MovableCall(untyped)
+    if isinstance(untyped, MovableCall):
+        untyped.only_yields = isinstance(endpoint, StreamingEndpoint) and len(untyped.streams) == 1
+        untyped.rebuild_error = endpoint.errors.rebuild
     call = _AsDeclared(untyped, endpoint.errors)
     if isinstance(endpoint, StreamingEndpoint):
         return ItemsCall(endpoint, call)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import logging
 import math
 from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
@@ -63,6 +64,8 @@ if TYPE_CHECKING:
     from swimring.service.keys.indexes import Found
     from swimring.service.keys.keyed_state import KeyState, OwnedKeys
     from swimring.swim import Member
+
+_log = logging.getLogger("swimring.calls")
 
 _S = TypeVar("_S")
 K = TypeVar("K", bound="KeyLike")
@@ -788,6 +791,8 @@ class BaseEndpoint(Generic[P]):
 class ResultEndpoint(BaseEndpoint[P], Generic[P, R_co]):
     """An endpoint whose handler returns one value at its end."""
 
+    _has_warned = False
+
     def compile(self) -> None:
         """Check and compile the function with its result."""
         super().compile()
@@ -836,6 +841,12 @@ class ResultEndpoint(BaseEndpoint[P], Generic[P, R_co]):
         answer: Any = Reply(result, opened=opened or {}) if self._returns_reply else result
         return cast("R_co", answer)
 
+    def _warn_of_dropped_streams(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            text = "%s returns the Reply of another call, whose streams do not travel: open that call inside a source"
+            _log.warning(text, self, extra={"event": "reply.dropped"})
+
     def dump_result(self, value: object) -> Any:
         """Return the wire value of the handler's result; with streams, a `Reply` that contains it.
 
@@ -844,6 +855,8 @@ class ResultEndpoint(BaseEndpoint[P], Generic[P, R_co]):
         """
         try:
             if self._returns_reply and isinstance(value, Reply):
+                if value._was_received:  # noqa: SLF001 - `Reply` is public
+                    self._warn_of_dropped_streams()
                 return Reply(self._result.dump(value.value), value.sources)
             return self._result.dump(value)
         except ShapeError as error:

@@ -50,6 +50,11 @@ class Reply(Generic[T]):
         self.streams: Final = opened
         """At the caller: the streams by name, until the block of the call ends. Empty unless the call was opened."""
 
+    @property
+    def _was_received(self) -> bool:
+        """Whether this is the result of a call, and not made by a handler."""
+        return self.streams is not _NO_STREAMS
+
     def __repr__(self) -> str:
         return f"Reply({self.value!r}, streams={[*self.sources, *self.streams]})"
 

@@ -48,6 +48,8 @@ class Channel(ItemStream[In, Out]):
     handler does not catch it.
     """
 
+    _drops_half_item = True
+
     def __init__(self, stream: ByteStream, kinds: ItemKinds, request: Request) -> None:
         """Made for each call. A unit test passes any `ByteStream`."""
         super().__init__(stream, replace(kinds, misfit_in=InvalidRequest))

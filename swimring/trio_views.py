@@ -1,0 +1,221 @@
+"""Streams and channels of calls with the interfaces, the errors and the checkpoints of `trio.abc`.
+
+The streams themselves raise the errors of swimring, have no ``aclose`` for items, and let other tasks run only now and
+then. A view adds Trio's stricter rules, for libraries that rely on them.
+"""
+
+# ruff: noqa: SLF001 - streams and channels are public classes, so the members that only a view uses are private
+
+from __future__ import annotations
+
+import operator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+import trio
+from trio.lowlevel import checkpoint
+
+from swimring.calls import ItemStream
+from swimring.calls.item_stream import ItemReceiver, LiveStream
+from swimring.errors import ConnectionLost, StreamReset
+from swimring.service import ChannelCall
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+    from types import TracebackType
+
+    from swimring.calls import ByteStream, EventLoop, FollowedStream
+    from swimring.service import ItemsCall, OpenChannel
+
+Received = TypeVar("Received")
+Sent = TypeVar("Sent")
+
+
+class _Direction:
+    """The operations of one direction of a view: it detects conflicts, ends them when closed, and translates errors."""
+
+    def __init__(self, activity: str, event_loop: EventLoop | None, *, is_shared: bool) -> None:
+        self._activity = activity
+        self._is_shared = is_shared
+        self._closed_error = trio.ClosedResourceError if event_loop is None else event_loop.closed
+        self._running: list[trio.CancelScope] = []
+        self.is_closed = False
+
+    def close(self) -> None:
+        """Let running and later operations raise `trio.ClosedResourceError`."""
+        self.is_closed = True
+        for scope in self._running:
+            scope.cancel()
+
+    @contextmanager
+    def operation(self) -> Iterator[None]:
+        """Run the block as one operation."""
+        if self.is_closed:
+            raise trio.ClosedResourceError(f"this side has ended {self._activity}")
+        if self._running and not self._is_shared:
+            raise trio.BusyResourceError(f"another task is {self._activity} on this stream")
+        scope = trio.CancelScope()
+        self._running.append(scope)
+        try:
+            with scope:
+                yield
+                return
+        except (StreamReset, ConnectionLost) as error:
+            if not self.is_closed:
+                raise trio.BrokenResourceError(str(error)) from error
+        except self._closed_error as error:
+            raise trio.ClosedResourceError(str(error)) from None
+        finally:
+            self._running.remove(scope)
+        raise trio.ClosedResourceError(f"another task has ended {self._activity}")
+
+
+class StreamView(trio.abc.HalfCloseableStream):
+    """A stream of bytes, for one sending and one receiving task."""
+
+    def __init__(self, stream: ByteStream) -> None:
+        """Made by `as_trio`."""
+        event_loop = stream._event_loop if isinstance(stream, LiveStream) else None
+        self._stream = stream
+        self._sending = _Direction("sending", event_loop, is_shared=False)
+        self._receiving = _Direction("receiving", event_loop, is_shared=False)
+
+    def __repr__(self) -> str:
+        return f"as_trio({self._stream!r})"
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """Send all of ``data``, waiting for credit."""
+        with self._sending.operation():
+            await checkpoint()
+            await self._stream.send(data)
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """Wait until the stream has credit."""
+        with self._sending.operation():
+            await checkpoint()
+            if isinstance(self._stream, LiveStream):
+                await self._stream._wait_sendable()
+
+    async def send_eof(self) -> None:
+        """End the sending direction. A second call does nothing."""
+        if self._sending.is_closed and not self._receiving.is_closed:
+            await checkpoint()
+            return
+        with self._sending.operation():
+            await checkpoint()
+            await self._stream.send_eof()
+        self._sending.close()
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """Return the next bytes, and ``b""`` at the end."""
+        if max_bytes is not None:
+            max_bytes = operator.index(max_bytes)
+        with self._receiving.operation():
+            await checkpoint()
+            return await self._stream.receive(max_bytes)
+
+    async def aclose(self) -> None:
+        """End the sending direction behind what was sent, and refuse what is not read."""
+        await self.__aexit__(None, None, None)
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._sending.close()
+        self._receiving.close()
+        # An error resets the stream, so that the other side does not take a part for the whole.
+        await self._stream.__aexit__(exc_type, exc_value, traceback)
+
+
+class ItemsView(trio.abc.ReceiveChannel[Received]):
+    """Items, for any number of receiving tasks."""
+
+    def __init__(self, items: ItemReceiver[Received]) -> None:
+        """Made by `as_trio`."""
+        self._items = items
+        self._receiving = _Direction("receiving", items._loop, is_shared=True)
+
+    def __repr__(self) -> str:
+        return f"as_trio({self._items!r})"
+
+    async def receive(self) -> Received:
+        """Return the next item, or raise `trio.EndOfChannel`."""
+        with self._receiving.operation():
+            await checkpoint()
+            return await self._items.receive()
+
+    async def aclose(self) -> None:
+        """Refuse further items."""
+        self._receiving.close()
+        await self._items._close_items()
+
+
+class ChannelView(ItemsView[Received], trio.abc.SendChannel[Sent], Generic[Received, Sent]):
+    """Items in both directions, for any number of tasks."""
+
+    def __init__(self, channel: ItemStream[Received, Sent] | ChannelCall[Sent, Received, Any]) -> None:
+        """Made by `as_trio`."""
+        super().__init__(channel)
+        self._channel = channel
+        self._sending = _Direction("sending", channel._loop, is_shared=True)
+        self._ending = trio.Lock()
+
+    async def send(self, value: Sent) -> None:
+        """Send one item, waiting for credit."""
+        with self._sending.operation():
+            await checkpoint()
+            await self._channel.send(value)
+
+    async def send_eof(self) -> None:
+        """End the sending direction, behind the items of other tasks. A second call does nothing."""
+        async with self._ending:
+            if self._sending.is_closed and not self._receiving.is_closed:
+                return
+            with self._sending.operation():
+                await self._channel.send_eof()
+            self._sending.close()
+
+    async def aclose(self) -> None:
+        """End the sending direction behind the items that were sent, and refuse further items."""
+        self._sending.close()
+        await super().aclose()
+
+
+trio.abc.Channel.register(ChannelView)  # as a base class, it would allow only one type for both directions
+
+
+@overload
+def as_trio(end: ByteStream, /) -> trio.abc.HalfCloseableStream: ...
+
+
+@overload
+def as_trio(end: ItemStream[Received, Sent], /) -> ChannelView[Received, Sent]: ...
+
+
+@overload
+def as_trio(end: OpenChannel[Sent, Received, Any], /) -> ChannelView[Received, Sent]: ...
+
+
+@overload
+def as_trio(end: ItemsCall[Received] | FollowedStream[Received], /) -> trio.abc.ReceiveChannel[Received]: ...
+
+
+def as_trio(end: Any, /) -> Any:
+    """Return one end of a stream or channel with the interface of `trio.abc`, in a node or in a client on Trio.
+
+    A stream of bytes becomes a ``HalfCloseableStream``. A channel, or a stream of objects, becomes a ``Channel`` that
+    also has ``send_eof``. The items of a handler that yields, from ``open`` or ``follow``, become a ``ReceiveChannel``.
+
+    Each operation is a full checkpoint. After a reset or a lost connection it raises ``trio.BrokenResourceError``,
+    whose cause is the error of swimring. Closing the result closes both directions of ``end``.
+
+    Raises:
+        TypeError: ``end`` is none of these.
+    """
+    if isinstance(end, (ItemStream, ChannelCall)):
+        return ChannelView(end)
+    if isinstance(end, ItemReceiver):
+        return ItemsView(end)
+    if hasattr(end, "receive") and hasattr(end, "reset"):  # also the stand-in of a unit test
+        return StreamView(end)
+    raise TypeError(f"as_trio takes a channel, items or a stream such as call.streams[name], not {type(end).__name__}")
