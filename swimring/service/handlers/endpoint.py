@@ -720,7 +720,7 @@ class BaseEndpoint(Generic[P]):
         except ConfigError:
             reason = f"{self}: key: found {show(key)}, allowed is str, bytes, int or UUID"
         else:
-            reason = str(error)  # the key may as well be meant, and an argument be missing
+            reason = error.reason  # the key may as well be meant, and an argument be missing
         return InvalidRequest(f"{reason}. The key comes before the arguments: pass None for no key")
 
     # ------------------------------------------------------------------------------------------ the side of the handler
