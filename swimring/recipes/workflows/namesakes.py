@@ -1,0 +1,119 @@
+"""Tell apart two steps of one name, such as ``Bank.refund`` and ``Points.refund``.
+
+The id of a step has only its bare name, so that its function can move or get a wrapper. That allows this failure:
+
+    Bank.refund has run, and is stored as "refund 1"
+    a deploy puts Points.refund before it, which gets the outcome of "refund 1" and never runs
+    Bank.refund is "refund 2" now, and the bank pays again
+
+So a journal also stores the *origin* of each step. Another origin is a mismatch if the workflow still refers to the
+stored function, and neither of the two functions refers to the other, as a wrapper does. References are followed
+without running any code of the program. If the search misses the stored function, that function counts as moved.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import TYPE_CHECKING, Any, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+_MOST_OBJECTS: Final = 2_000
+"""Objects that one search looks at, the nearest first."""
+_MOST_ITEMS: Final = 100
+_LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "swimring", "trio"})
+
+
+def origin_of(function: Any) -> str:
+    """Return MODULE:QUALIFIED_NAME. A method has the class of its object, since two classes can inherit it."""
+    if isinstance(function, MethodType):
+        owner = function.__self__
+        kind = owner if isinstance(owner, type) else type(owner)
+        return f"{kind.__module__}:{kind.__qualname__}.{function.__name__}"
+    return f"{function.__module__}:{function.__qualname__}"
+
+
+def is_other_step(stored: str, step: Any, *, workflow: Any) -> bool:
+    """Return whether the origin ``stored`` is that of another step of ``workflow`` than the function ``step``."""
+    earlier = _find(stored, workflow, always=frozenset({step.__name__}))
+    if earlier is None:
+        return False
+    return _find(stored, step) is None and _find(origin_of(step), earlier) is None
+
+
+def _find(origin: str, start: object, *, always: frozenset[str] = frozenset()) -> object | None:
+    """Return the function of ``origin`` if ``start`` refers to it. ``always`` are attributes to try on each object."""
+    left = deque([(start, always)])
+    seen: dict[object, object] = {}  # it keeps the objects alive, and so their ids unique
+    while left and len(seen) < _MOST_OBJECTS:
+        one, names = left.popleft()
+        if (id(one), names) in seen:
+            continue
+        seen[id(one), names] = one
+        function = one.__func__ if type(one) is MethodType else one
+        if type(function) is not FunctionType:
+            left.extend((part, names) for part in _parts_of(one, names))
+        elif origin_of(one) == origin:
+            return one
+        elif str(function.__module__).partition(".")[0] not in _LIBRARIES:
+            names = always.union(_names_in(function.__code__))
+            left.extend((value, names) for value in _variables_of(function))
+            if type(one) is MethodType:
+                left.append((one.__self__, names))
+    return None
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Yield the globals, attributes and imports that ``code`` names, also in its inner functions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
+
+
+def _variables_of(function: FunctionType) -> list[object]:
+    # A name that is no global may be a module that the function imports.
+    variables = [function.__globals__.get(name, sys.modules.get(name)) for name in _names_in(function.__code__)]
+    variables += function.__defaults__ or ()
+    for cell in function.__closure__ or ():
+        with suppress(ValueError):  # the variable has no value yet
+            variables.append(cell.cell_contents)
+    return variables
+
+
+def _parts_of(owner: Any, names: frozenset[str]) -> Iterator[object]:
+    """Yield the items of a container, or the attributes ``names`` of a module, a class or an object."""
+    kind = type(owner)
+    if kind in (list, tuple):
+        yield from owner[:_MOST_ITEMS]
+    elif kind is dict:
+        yield from islice(owner.values(), _MOST_ITEMS)
+    elif kind is partial:
+        yield from (owner.func, owner.args, owner.keywords)
+    elif kind is ModuleType:
+        yield from map(vars(owner).get, sorted(names))
+    elif issubclass(kind, type) or kind.__module__ != "builtins":
+        yield from (_attribute_of(owner, name) for name in sorted(names))
+
+
+def _attribute_of(owner: Any, name: str) -> object:
+    """Return an attribute without running a property. A method is bound to ``owner``, even if that is a class."""
+    value = inspect.getattr_static(owner, name, None)
+    if type(value) is staticmethod:
+        return value.__func__
+    if type(value) is classmethod:
+        return MethodType(value.__func__, owner)
+    if type(value) is MemberDescriptorType:  # a slot
+        with suppress(AttributeError, TypeError):
+            return value.__get__(owner)
+    kind = owner if issubclass(type(owner), type) else type(owner)
+    if type(value) is FunctionType and value is inspect.getattr_static(kind, name, None):
+        return MethodType(value, owner)
+    return value
