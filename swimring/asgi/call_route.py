@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from .result_route import ResultRoute
 
 _NO_JSON: Final = "the body is JSON: send Content-Type: application/json, as curl --json does"
+_KEEPS_BODY: Final = "_body" in Request.body.__code__.co_names
+"""Whether Starlette keeps a body that was read under this private name."""
 
 
 def read_origins(origins: Iterable[str]) -> frozenset[str]:
@@ -93,7 +95,11 @@ class CallRoute(APIRoute):
             return await super().handle(scope, _beginning_with(error, receive), send)
         if (sent := _read_whole_object(first)) is None:
             return await super().handle(scope, _beginning_with(first, receive), send)
-        request._body = first["body"]  # noqa: SLF001 - where Starlette keeps a body that was read
+        if _KEEPS_BODY:
+            request._body = first["body"]  # noqa: SLF001 - it spares a second request and its reading
+        else:
+            request = ExactRequest(scope, _beginning_with(first, receive))
+            await request.body()
         try:
             response = await self._call.respond_by_plan(plan, request, sent)
         except (RequestValidationError, CallError, NodeClosed) as error:

@@ -235,3 +235,16 @@ async def test_a_failed_call_keeps_its_status_and_still_renews_the_session():
         status, headers, *_ = await ask(web, "/renew/shop/buy", body=b'{"count": 0}', **{"x-status": "201"})
     assert status == 500
     assert [name for name, _ in headers].count(b"set-cookie") == 2
+
+
+@pytest.mark.parametrize(
+    ("module", "flag", "planned"), [(dependency_plan, "_CAN_READ_FIELDS", 1), (call_route, "_KEEPS_BODY", 2)]
+)
+async def test_the_answer_is_the_same_without_a_private_name(plans, monkeypatch, module, flag, planned):
+    assert getattr(module, flag)
+    async with serving() as web:
+        expected = await ask(web, "/open/shop/buy")
+    monkeypatch.setattr(module, flag, False)
+    async with serving() as web:
+        assert await ask(web, "/open/shop/buy") == expected
+    assert len(plans) == planned

@@ -38,6 +38,8 @@ async def program(scope, receive, send):
     await send({"type": "http.response.body"})
     if scope["path"] == "/background":
         await trio.sleep(2)
+    if scope["path"] == "/long-background":
+        await trio.sleep(60)
 
 
 def post(path="/"):
@@ -160,3 +162,11 @@ async def test_the_waits_for_idle_connections_and_for_streams_have_bounds_and_do
     for path in paths:
         await server.ask(path)
     assert await server.seconds_until_left() == seconds
+
+
+@pytest.mark.parametrize(("path", "lines"), [("/long-background", 1), ("/background", 0), ("/events", 0)])
+async def test_cancelled_background_tasks_are_one_line_of_the_log(autojump_clock, server, caplog, path, lines):
+    for _ in range(2):
+        await server.ask(path)
+    await server.seconds_until_left()
+    assert caplog.text.count("cancels 2 requests or their background tasks") == lines
