@@ -8,6 +8,7 @@ import pytest
 
 from swimring.admin.http.cluster_report import handlers_of
 from swimring.admin.http.json_views import SHOWN_ARCS, ring_arcs
+from swimring.admin.http.traffic_rows import TrafficRows
 from swimring.observe.handler_stats import bucket_of
 from swimring.ring import CIRCLE, HashRing, ring_seed
 
@@ -70,3 +71,13 @@ def test_a_call_that_times_out_is_one_failure_whichever_side_reports_it() -> Non
         made = row("add", 0.0, 1.0, 0) | {"failed": 0, "calls_timed_out": reported_by_callers}
         (add,) = handlers_of([{"name": "a", "traffic": [handled]}, {"name": "b", "traffic": [made]}])
         assert (add["failed"], add["timed_out"]) == (failed, failed - 1)
+
+
+def test_errors_are_summed_by_class_up_to_a_bound_and_also_beside_a_node_that_reports_none():
+    traffic = TrafficRows(lambda: 0.0)
+    for outcome in "ok", "cancelled", *"ABCDEFGA":
+        traffic.handler_finished("shop", "add", None, outcome, 0.1)
+    old = row("add", 1.0, 1.0, 10)
+    new = old | {"error_classes": traffic.error_classes("shop", "add")}
+    (add,) = handlers_of([{"name": "a", "traffic": [one]} for one in (old, new, new)])
+    assert add["error_classes"] == {"A": 4, "other": 4, "B": 2, "C": 2, "D": 2, "E": 2}

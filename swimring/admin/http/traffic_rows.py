@@ -44,6 +44,10 @@ class TrafficRows(Traffic):
         if side == "server" or not cmd.startswith(REMINDER_COMMAND):
             super().error_classified(side, ns, cmd, outcome, kind)
 
+    def error_classes(self, ns: str, cmd: str) -> dict[str, int]:
+        """Return the failed calls of a row in the last minute, by the class of their error."""
+        return dict(self._errors_of(ns, cmd))
+
     def is_awaited(self, ns: str, cmd: str) -> bool:
         """Return whether a caller waits for the one answer of this row. Jobs, reminders and streams last by design."""
         if cmd.startswith((REMINDER_COMMAND, JOB)):

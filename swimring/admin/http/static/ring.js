@@ -128,7 +128,7 @@ function animateMoves(moved) {
 }
 
 function showLegend() {
-  const roles = new Map(pinned ? [...pinned.replicas.map((name, index) => [name, `replica ${index + 1}`]), [pinned.owner, "owner"]] : []);
+  const roles = new Map(pinned ? [...pinned.replicas.map((name, index) => [name, index ? "after that" : "next owner"]), [pinned.owner, "owner"]] : []);
   const names = [...ring.nodes].sort((a, b) => (roles.has(b) - roles.has(a)) || a.localeCompare(b));
   keyed(legend, names, (name) => name, (name) => h("li", {}, h("button", { type: "button", class: "quiet", onclick: () => choose(name, null) },
     swatch(name), h("span", {}, name), h("span", { class: "role" }), h("span", { class: "num" }))), (item, name) => {
