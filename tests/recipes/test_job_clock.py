@@ -231,3 +231,11 @@ def test_a_missing_package_for_cron_expressions_is_named(monkeypatch: pytest.Mon
     with pytest.raises(MissingExtra, match=r"pip install '/path/to/swimring\[cron\]'"):
         JobTimes("0 3 * * *").check("job x")
     JobTimes(every=300.0).check("job x")
+
+
+@pytest.mark.parametrize(
+    ("days", "same"), [("SAT-SUN", "6,0"), ("tue,fri-sun", "2,5,6,0"), ("5-0/2", "5,0"), ("SUN-SUN", "0")]
+)
+def test_a_range_of_days_can_end_on_sunday(days, same):
+    found, expected = (dues(JobTimes(cron=f"0 9 * * {one}"), NOON) for one in (days, same))
+    assert [next(found) for _ in range(8)] == [next(expected) for _ in range(8)]

@@ -27,6 +27,7 @@ import anyio
 import anyio.lowlevel
 from cyclopts import Parameter
 
+from swimring._internal.control_characters import escape_control
 from swimring._internal.error_codes import ErrorCode, code_of, item_of
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import open_client, run_with_client
@@ -35,6 +36,7 @@ from swimring.cli.common.key_lines import read_key
 from swimring.cli.common.output import print_json, print_text
 from swimring.cli.standard_streams import is_of_stdout
 from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
+from swimring.codec.values.json_values import find_unknown_fields, takes_text
 from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NotJoined
 from swimring.service import (
     Channel,
@@ -58,6 +60,8 @@ if TYPE_CHECKING:
 _CHUNK: Final = 64 * 1024
 _KEPT: Final = 1024 * 1024
 """Bytes of stdin that are kept. A node grants credit for more only after it has accepted the call."""
+_MOST_WARNINGS: Final = 100
+_PYTHON_WORDS: Final = {"True": True, "False": False, "None": None}
 
 _UNDECODED: Final = re.compile(r"[\udc80-\udcff]")
 """What Python reads for bytes of the command line that are no text in the encoding of the locale."""
@@ -174,6 +178,8 @@ def parse_arguments(fields: Sequence[str], schema: Mapping[str, Any] | None = No
 
 def _read_value(text: str, schema: Mapping[str, Any], definitions: Mapping[str, Any]) -> object:
     """Return the wire value of a text: that of its JSON, unless it is none or the handler takes it only as text."""
+    if text in _PYTHON_WORDS and not takes_text(text, schema, definitions):
+        return _PYTHON_WORDS[text]
     try:
         value = json.loads(text, parse_float=Decimal)
     except json.JSONDecodeError as error:
@@ -188,7 +194,7 @@ def _read_value(text: str, schema: Mapping[str, Any], definitions: Mapping[str, 
 
 
 class StandardInput:
-    """Standard input. Up to 1 MiB of it can be read again from the beginning."""
+    """Standard input, or another pipe. Up to 1 MiB of it can be read again from the beginning."""
 
     def __init__(self, descriptor: int) -> None:
         """Read from `descriptor` when iterated."""
@@ -241,6 +247,7 @@ class InputFiles:
         self.schema: Mapping[str, Any] = {}
         """That of the handler, by which the items are read."""
         self._blank_lines: list[int] = []
+        self._unknown_fields: set[str] = set()
         self._stdin_used = False
         for option in options:
             name, equals, path = option.partition("=")
@@ -275,6 +282,7 @@ class InputFiles:
     def _read_line(self, line: bytes, number: int) -> object:
         try:
             value = json.loads(line.decode("utf-8-sig"), parse_float=Decimal)
+            self._warn_of_unknown_fields(value, number)
             return from_json(value, self.schema.get("receives", {}), self.schema.get("$defs", {}))
         except UnicodeDecodeError as error:
             cause = f"byte {error.start + 1} is no UTF-8; convert the file"
@@ -283,6 +291,14 @@ class InputFiles:
         except (ValueError, ArithmeticError, RecursionError) as error:
             cause = str(error)
         raise _LineError(number, cause)
+
+    def _warn_of_unknown_fields(self, item: object, number: int) -> None:
+        """Name each unknown field once. A node accepts it, because the caller may have a newer version of the type."""
+        for path, known in find_unknown_fields(item, self.schema.get("receives", {}), self.schema.get("$defs", {})):
+            if path not in self._unknown_fields and len(self._unknown_fields) < _MOST_WARNINGS:
+                self._unknown_fields.add(path)
+                text = f"file: line {number}: the handler has no field {path!r}; it has {', '.join(known) or 'none'}"
+                sys.stderr.write(f"swimring: warning: {escape_control(text)}\n")
 
     def with_line(self, error: Exception) -> Exception:
         """Return ``error`` with the number of the line, if the handler has refused an item."""
@@ -295,14 +311,23 @@ class InputFiles:
         return InvalidRequest(f"file: line {number}: {found.cause}")
 
     def _source(self, path: str, option: str) -> StreamSource:
-        if path != "-":
-            if not Path(path).is_file():
-                raise ConfigError("file", option, "[NAME=]PATH of a file, or - for stdin")
-            return Path(path)
+        if path not in {"-", "/dev/stdin"}:
+            return _open_path(Path(path), option)
         if self._stdin_used:
             raise ConfigError("file", option, "stdin can be read once")
         self._stdin_used = True
         return StandardInput(sys.stdin.fileno())
+
+
+def _open_path(path: Path, option: str) -> StreamSource:
+    try:
+        if path.is_file():
+            return path
+        if path.is_fifo() or path.is_char_device():  # such as <(...) of a shell, which can be read only once
+            return StandardInput(os.open(path, os.O_RDONLY))
+    except OSError as error:
+        raise ConfigError("file", option, error.strerror or str(error)) from None
+    raise ConfigError("file", option, "[NAME=]PATH of a file, or - for stdin")
 
 
 async def _call_and_print(

@@ -201,6 +201,7 @@ class Schemas:
                 omitsDefaults=isinstance(struct, ClassType) and struct.parses and not struct.is_dataclass,
                 writesVersion=downs and version - downs,
                 title=struct.name,
+                aliases=dict(struct.aliases),  # for `find_unknown_fields`
                 defaults=default_checksums({field.name: field.default for field in struct.fields if not field.hidden}),
             )
             return found if self._web else _with_versions(found, version)

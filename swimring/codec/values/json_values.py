@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import datetime, timedelta
 from decimal import Decimal
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 
@@ -284,6 +284,36 @@ def takes_only_as_text(value: object, schema: _Schema, definitions: _Schema) -> 
     ]
     is_seconds = isinstance(value, (int, Decimal)) and any(one.get("format") == "duration" for one in texts)
     return bool(texts) and not is_seconds and not any(_has_type(one, value) for one in members)
+
+
+def takes_text(text: str, schema: _Schema, definitions: _Schema) -> bool:
+    """Return whether a schema accepts ``text`` as plain text, and not only as the notation of a date or the like."""
+    plain = [one for one in _members(schema, definitions) if "format" not in one and one.get("pattern") not in _READERS]
+    return any(_has_type(one, text) for one in plain)
+
+
+def find_unknown_fields(
+    value: object, schema: Any, definitions: _Schema, path: str = ""
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield the path of each field in a value of JSON that its class lacks, with the fields that the class has."""
+    if not isinstance(value, (list, dict)) or not isinstance(schema, dict):
+        return
+    able = [one for one in _members(schema, definitions) if _has_type(one, value)]
+    if not able:
+        return
+    if isinstance(value, list):
+        parts = chain(able[0].get("prefixItems", ()), repeat(able[0].get("items")))
+        for item, part in zip(value, parts, strict=False):
+            yield from find_unknown_fields(item, part, definitions, path)
+        return
+    best = max(able, key=lambda one: _likeness(one, value, definitions))
+    named = best.get("properties", {})
+    for name, item in value.items():
+        field = name if name in named else best.get("aliases", {}).get(name)
+        part = named.get(field, best.get("additionalProperties"))
+        if part is False and not name.startswith("$"):  # the marks of swimring begin so
+            yield path + name, [one for one in named if not one.startswith("$")]
+        yield from find_unknown_fields(item, part, definitions, f"{path}{name}.")
 
 
 def _members(schema: _Schema, definitions: _Schema, depth: int = 8) -> list[_Schema]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from itertools import takewhile
@@ -123,6 +124,13 @@ def _is_between(least: float, seconds: object, most: float) -> bool:
     return isinstance(seconds, int | float) and least <= seconds <= most
 
 
+def _with_sunday_last(expression: str) -> str:
+    """Write Sunday as 7 where it ends a range of days, as in ``SAT-SUN``. cronsim reads its name as 0."""
+    *others, days = expression.split()
+    days = re.sub(r"(?i)\b(MON|TUE|WED|THU|FRI|SAT|[1-6])-(SUN|0)\b", r"\1-7", days)
+    return " ".join([*others, days])
+
+
 def _read_cron(expression: str, after: datetime) -> Iterator[datetime]:
     """Return an iterator over the times of a cron expression.
 
@@ -135,7 +143,7 @@ def _read_cron(expression: str, after: datetime) -> Iterator[datetime]:
     except ImportError as missing:
         raise MissingExtra("cron", "cronsim") from missing
     try:
-        return CronSim(expression, after)
+        return CronSim(_with_sunday_last(expression), after)
     except CronSimError as error:
         raise ValueError(str(error)) from None
 

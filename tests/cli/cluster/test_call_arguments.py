@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import math
+import os
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Literal
@@ -10,9 +13,10 @@ from uuid import UUID
 
 import pytest
 
-from swimring import ConfigError
-from swimring.cli.cluster.call import parse_arguments
+from swimring import Channel, ConfigError, Service
+from swimring.cli.cluster.call import InputFiles, parse_arguments
 from swimring.codec import Schemas, compile_validator
+from swimring.service import requested_description
 from tests.support.values.value_types import Card, Cash, Rank, User
 
 
@@ -28,6 +32,13 @@ def read(hint, text):
         (str, "8001", "8001"),
         (str, "1.10", "1.10"),
         (str, "true", "true"),
+        (str, "True", "True"),
+        (Any, "True", "True"),
+        (str | None, "None", "None"),
+        (Literal["True", "no"], "True", "True"),
+        (bool, "True", True),
+        (bool | None, "False", False),
+        (date | None, "None", None),
         (str, "NaN", "NaN"),
         (str, '{"a": 1}', '{"a": 1}'),
         (str, "[draft] a", "[draft] a"),
@@ -79,3 +90,29 @@ def test_a_value_is_read_as_its_annotation_says(hint, text, value):
 def test_the_error_of_a_value_names_the_argument_and_the_form(hint, text, message):
     with pytest.raises(ConfigError, match=message):
         read(hint, text)
+
+
+@dataclass
+class Order:
+    buyers: list[User]
+    notes: dict[str, str]
+    gift: bool = False
+
+
+async def test_items_come_from_a_pipe_and_each_unknown_field_gets_one_warning(capsys):
+    app = Service("shop")
+
+    @app.on("load")
+    async def load(channel: Channel[Order, str]) -> None: ...
+
+    right = {"buyers": [{"name": "A", "homeAddress": {"zipCode": "8001"}}], "notes": {"any": "text"}}
+    items = [right, {**right, "gfit": True}, {"buyers": [{"nmae": "B"}], "gfit": True}]
+    reading, writing = os.pipe()
+    with os.fdopen(reading), os.fdopen(writing, "w") as pipe:
+        pipe.write("\n".join(map(json.dumps, items)))
+        files = InputFiles([f"/dev/fd/{reading}"])
+    files.schema = requested_description([app], {"message": {"ns": "shop", "cmd": "load"}})
+    assert [item async for item in files.read_items()] == items
+    first, second = capsys.readouterr().err.splitlines()
+    assert first == "swimring: warning: file: line 2: the handler has no field 'gfit'; it has buyers, notes, gift"
+    assert "line 3: the handler has no field 'buyers.nmae'" in second

@@ -2,6 +2,8 @@
 
 import gc
 import os
+import subprocess
+import sys
 import weakref
 
 import pytest
@@ -77,3 +79,17 @@ async def test_a_forked_worker_gets_the_default_thresholds(autojump_clock, nurse
     if (child := os.fork()) == 0:
         os._exit(int(gc.get_threshold() != DEFAULT))
     assert (os.waitpid(child, 0)[1], gc.get_threshold()[0]) == (0, garbage_collector.THRESHOLD)  # noqa: ASYNC222
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("command", "is_short"), [("call", True), ("run", False)])
+def test_only_a_short_command_collects_rarely_and_not_at_its_exit(command, is_short):
+    program = """
+import atexit, gc
+from swimring.cli import main
+threshold, frozen = gc.get_threshold(), gc.get_freeze_count()
+atexit.register(lambda: print(gc.get_threshold() > threshold, gc.get_freeze_count() > frozen + 10_000))
+main()
+"""
+    done = subprocess.run([sys.executable, "-c", program, command], capture_output=True, text=True, check=False)
+    assert done.stdout == f"{is_short} {is_short}\n"
