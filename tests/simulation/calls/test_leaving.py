@@ -149,7 +149,7 @@ def test_a_node_that_cannot_hand_off_leaves_after_the_time_limit(seed: int, monk
     async def scenario() -> None:
         counters = Counters(replicas=1, idle=1.0)
         async with open_sim_cluster() as cluster:
-            leaver, *_ = await cluster.start(3, counters.service, gradual=False)
+            leaver, *_ = await cluster.start(3, counters.service, gradual=False, hand_over_within=30)
             await cluster.settled()
             await counters.add_one(cluster, key_of(leaver))
             await trio.sleep(3)

@@ -309,7 +309,7 @@ def test_state_that_a_drain_could_not_hand_off_survives_on_replicas(seed: int, r
 
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:
-            nodes = await cluster.start(3, app)
+            nodes = await cluster.start(3, app, hand_over_within=30)
             asker, _ = await cluster.start(2, app, weight=0)
             await cluster.settled()
             keys = [f"k{number}" for number in range(30)]
