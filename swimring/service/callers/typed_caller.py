@@ -21,13 +21,12 @@ from swimring.service.handlers.declared_errors import UNDECLARED, raise_as_decla
 from swimring.service.handlers.endpoint import (
     BaseEndpoint,
     Endpoint,
-    TalkingEndpoint,
     WithStreams,
     YieldingEndpoint,
     meaning_of,
     streams_of_call,
 )
-from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, StreamingEndpoint
+from swimring.service.handlers.streaming_endpoints import StreamingEndpoint
 
 from .key_pages import list_keys
 from .many_calls import ManyCalls
@@ -41,13 +40,12 @@ if TYPE_CHECKING:
     from swimring._internal.durations import Duration
     from swimring.calls import CallSender, EventLoop, FollowedStream, OutgoingCall, StreamSource
     from swimring.identity import Key, KeyLike
-    from swimring.service.handlers.endpoint import KeyResult
+    from swimring.service.handlers.endpoint import ChannelEndpoints, KeyResult, Streaming, Unary
+    from swimring.service.handlers.open_calls import ChannelCall, ItemsCall, OpenedCall, TypedCall
     from swimring.service.host_interfaces import Turn
     from swimring.service.keys.indexes import Found
     from swimring.service.keys.keyed_state import OwnedKeys
     from swimring.service.service import Service
-
-    from .typed_calls import ChannelCall, ItemsCall, OpenedCall, TypedCall
 
 _MOST_GENERATIONS = 2**28
 _P = ParamSpec("_P")
@@ -57,13 +55,6 @@ _In = TypeVar("_In")
 _Out = TypeVar("_Out")
 _E = TypeVar("_E", bound="BaseEndpoint[...]")
 _K = TypeVar("_K", bound="KeyLike")
-
-Unary: TypeAlias = Endpoint[_P, _R] | WithStreams[Endpoint[_P, _R]]
-"""An endpoint with one result, with or without streams."""
-Streaming: TypeAlias = YieldingEndpoint[_P, _T] | WithStreams[StreamingEndpoint[_P, _T]]
-"""An endpoint that yields items."""
-ChannelEndpoints: TypeAlias = TalkingEndpoint[_P, _In, _Out, _R] | WithStreams[ChannelEndpoint[_P, _In, _Out, _R]]
-"""An endpoint with a channel."""
 
 
 Streams: TypeAlias = "Mapping[str, StreamSource]"

@@ -58,12 +58,12 @@ if TYPE_CHECKING:
     from swimring.identity import Key, KeyLike
     from swimring.mux import Declared
     from swimring.patterns import Pattern
-    from swimring.service.callers.typed_caller import ChannelEndpoints, Streaming, Unary
-    from swimring.service.callers.typed_calls import ChannelCall, ItemsCall, TypedCall
     from swimring.service.host_interfaces import Machine, Store
     from swimring.service.keys.indexes import Found
     from swimring.service.keys.keyed_state import KeyState, OwnedKeys
     from swimring.swim import Member
+
+    from .open_calls import ChannelCall, ItemsCall, TypedCall
 
 _log = logging.getLogger("swimring.calls")
 
@@ -902,6 +902,14 @@ class WithStreams(Generic[E_co]):
     """The endpoint to call."""
     streams: Mapping[str, StreamSource]
     """The source of each stream, by name."""
+
+
+Unary: TypeAlias = Endpoint[P, R] | WithStreams[Endpoint[P, R]]
+"""An endpoint with one result, with or without streams."""
+Streaming: TypeAlias = YieldingEndpoint[P, T] | WithStreams[YieldingEndpoint[P, T]]
+"""An endpoint that yields items."""
+ChannelEndpoints: TypeAlias = TalkingEndpoint[P, In, Out, R] | WithStreams[TalkingEndpoint[P, In, Out, R]]
+"""An endpoint with a channel."""
 
 
 def _with_advice(error: ShapeError) -> str:

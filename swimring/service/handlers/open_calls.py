@@ -1,0 +1,260 @@
+"""The objects that `open` of a node or client returns: calls with items, channels and streams.
+
+`NodeView` names these types, so they stand below the endpoints, and see an endpoint through a protocol.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, Protocol, TypeVar
+
+from swimring.calls.item_stream import In, ItemKinds, ItemReceiver, ItemStream, Out
+from swimring.errors import CallError, InvalidResult, StreamLost, StreamReset
+from swimring.mux import ITEMS, RESERVED_STREAM, ResetCode
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from swimring.calls.item_stream import ByteStream
+
+R = TypeVar("R")
+T = TypeVar("T")
+R_co = TypeVar("R_co", covariant=True)
+
+
+class _HasResult(Protocol[R_co]):
+    def load_result(self, value: Any, opened: Mapping[str, ByteStream] | None = None) -> R_co: ...
+
+
+class _HasItems(Protocol):
+    @property
+    def item_kinds(self) -> ItemKinds: ...
+
+
+class _HasChannel(_HasItems, _HasResult[R_co], Protocol[R_co]):
+    pass
+
+
+class OpenedCall(Protocol):
+    """An open call without types, as `swimring.calls` has it."""
+
+    @property
+    def streams(self) -> Mapping[str, ByteStream]:
+        """All streams that the call was made with, by name."""
+        ...
+
+    @property
+    def offered(self) -> Mapping[str, ByteStream]:
+        """The streams that came with the answer, by name."""
+        ...
+
+    @property
+    def outcome(self) -> str:
+        """See `OpenCall.outcome`."""
+        ...
+
+    async def result(self) -> Any:
+        """Wait for the wire value of the answer. It can be called any number of times.
+
+        Raises:
+            CallError: the handler failed, or the connection did.
+        """
+        ...
+
+    async def reopen(self, refusal: CallError, /) -> OpenedCall | None:
+        """Make the call again after ``refusal``; return None if that is not possible."""
+        ...
+
+    def note_error(self, error: CallError, /) -> None:
+        """Let the observers count ``error`` as that of this call."""
+
+
+class OpenCall:
+    """The common part of all open calls."""
+
+    _usage_hint: ClassVar[str]
+
+    def __init__(self, call: OpenedCall) -> None:
+        """Made by `open`."""
+        self._call = call
+        self.streams: Final[Mapping[str, ByteStream]] = {
+            name: stream for name, stream in call.streams.items() if not name.startswith(RESERVED_STREAM)
+        }
+        """The named streams that the call was made with."""
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {self.outcome}>"
+
+    if not TYPE_CHECKING:  # type checkers find the mistake without it
+
+        def __getattr__(self, name: str) -> NoReturn:
+            """Say how this kind of call is used."""
+            raise AttributeError(f"this call has no {name!r}: {self._usage_hint}", name=name, obj=self)
+
+    @property
+    def outcome(self) -> str:
+        """The state of the call: ``open``, ``ok``, the class of the error that ended it, ``cancelled`` or ``orphaned``.
+
+        Cancelled: it was given up here and has ended there. Orphaned: it was given up, and within ``cancel_grace`` the
+        other side did not say that it has ended; it will with its deadline at the latest, or with the connection.
+        """
+        return self._call.outcome
+
+
+class TypedCall(OpenCall, Generic[R]):
+    """A call that ends with one value, with its streams by name."""
+
+    _usage_hint = "its handler returns one value, so `await call.result()`"
+
+    def __init__(self, endpoint: _HasResult[R], call: OpenedCall) -> None:
+        """Made by `open`."""
+        super().__init__(call)
+        self._endpoint: Final = endpoint
+
+    async def result(self) -> R:
+        """Wait for the result of the handler.
+
+        Raises:
+            CallError: it did not return.
+        """
+        try:
+            return self._endpoint.load_result(await self._call.result(), self._call.offered)
+        except InvalidResult as error:
+            self._call.note_error(error)
+            raise
+
+    if not TYPE_CHECKING:
+
+        def __aiter__(self) -> NoReturn:
+            """Say how this kind of call is used."""
+            raise TypeError(f"this call has no items: {self._usage_hint}")
+
+
+class _Items(ItemStream[In, Out]):
+    """The stream of items of a call. When it ends, the answer is awaited, because it gives the reason.
+
+    If the handler may end its direction and go on (``ends_alone``), an end is one without waiting for the answer.
+    """
+
+    _drops_half_item = True
+
+    def __init__(self, call: OpenedCall, kinds: ItemKinds, *, ends_alone: bool) -> None:
+        super().__init__(call.streams[ITEMS], kinds)
+        self._call = call
+        self._ends_alone = ends_alone
+
+    async def _receive(self) -> bytes:
+        try:
+            return await self._stream.receive()
+        except CallError:
+            await self._call.result()
+            raise
+
+    async def _at_end(self) -> NoReturn:
+        if not self._ends_alone or self._call.outcome != "open":
+            await self._call.result()
+        await super()._at_end()
+
+
+class ItemsCall(OpenCall, ItemReceiver[T], Generic[T]):
+    """The items that a handler yields. Iterating raises the error of the handler after the items before it."""
+
+    _usage_hint = "its handler yields, so `async for item in call`"
+
+    def __init__(self, endpoint: _HasItems, call: OpenedCall) -> None:
+        """Made by `open`."""
+        super().__init__(call)
+        self._items: Final[_Items[T, Any]] = _Items(call, endpoint.item_kinds, ends_alone=False)
+        self._loop = self._items._loop  # noqa: SLF001 - of the same base class
+
+    def __aiter__(self) -> ItemsCall[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        """Return the next item, checked against the annotation.
+
+        Raises:
+            CallError: the handler failed, or the connection did.
+            RemoteProtocolError: the item does not fit.
+        """
+        try:
+            return await anext(self._items)
+        except CallError as error:
+            self._call.note_error(error)
+            raise
+
+    async def _close_items(self) -> None:
+        self._call.streams[ITEMS].reset(ResetCode.CANCELLED, "the caller has closed the items")  # cancels the handler
+        await self._items._close_items()  # noqa: SLF001 - of the same base class
+
+
+class ChannelCall(TypedCall[R], ItemReceiver[Out], Generic[In, Out, R]):
+    """A call with a channel. The handler receives ``In``, which this side sends, and sends ``Out``.
+
+    Any number of tasks may send and receive.
+    """
+
+    _usage_hint = "`await call.send(item)`, `async for item in call`, `await call.result()`"
+
+    def __init__(self, endpoint: _HasChannel[R], call: OpenedCall) -> None:
+        """Made by `open`."""
+        super().__init__(endpoint, call)
+        self._items: Final[_Items[Out, In]] = _Items(call, endpoint.item_kinds, ends_alone=True)
+        self._loop = self._items._loop  # noqa: SLF001 - of the same base class
+        self._ended = False
+
+    async def send(self, item: In, /) -> None:
+        """Send one item, waiting while the handler does not read. For a cancellation see `ItemStream.send`.
+
+        Raises:
+            InvalidRequest: it does not fit the annotation; nothing was sent.
+            CallError: the handler failed, or returned without reading it (`StreamReset`).
+        """
+        try:
+            await self._items.send(item)
+        except (StreamReset, StreamLost):
+            await self._call.result()  # the answer gives the reason
+            raise
+
+    async def send_eof(self) -> None:
+        """End the sending direction, and so the iteration of the handler. Receiving goes on.
+
+        Raises:
+            CallError: the handler failed, or returned before.
+        """
+        await self._items.send_eof()
+        self._ended = True
+
+    def __aiter__(self) -> ChannelCall[In, Out, R]:
+        return self
+
+    async def __anext__(self) -> Out:
+        """Return the next item of the handler, checked against the annotation. Iteration ends when it has returned.
+
+        Raises:
+            CallError: the handler failed, or the connection did.
+            RemoteProtocolError: the item does not fit.
+        """
+        try:
+            return await anext(self._items)
+        except CallError as error:
+            self._call.note_error(error)
+            raise
+
+    async def result(self) -> R:
+        """Wait for the result of the handler. This ends the sending direction, as `send_eof` does.
+
+        Raises:
+            CallError: it did not return.
+        """
+        if not self._ended:
+            # The call may have ended, and then the answer gives the reason. Or another task sends the end first.
+            closed = CallError if self._loop is None else self._loop.closed
+            with suppress(CallError, closed):
+                await self._items.send_eof()
+            self._ended = True
+        return await super().result()
+
+    async def _close_items(self) -> None:
+        self._ended = True
+        await self._items._close_items()  # noqa: SLF001 - of the same base class
