@@ -14,7 +14,7 @@ import math
 from collections import deque
 from typing import Final
 
-from .admission import LATE, PATIENCE, PROOF_LASTS, SIMILAR, Departures
+from .admission import LATE, PATIENCE, PROOF_LASTS, SIMILAR, CallerPatience
 
 _RUN: Final = 16
 """Answers that the means cover, and that have to be slow in a row."""
@@ -26,7 +26,7 @@ _LEAST_BOUND: Final = 16
 class HandlerLoad:
     """The calls of one handler that have begun to wait in it."""
 
-    __slots__ = ("_ahead", "_by_ahead", "_departures", "_last", "_quickest", "_time", "_took", "in_flight", "until")
+    __slots__ = ("_ahead", "_by_ahead", "_callers", "_last", "_quickest", "_time", "_took", "in_flight", "until")
 
     def __init__(self) -> None:
         """Start without calls."""
@@ -40,7 +40,7 @@ class HandlerLoad:
         self._last: deque[float] = deque(maxlen=_RUN)
         self._quickest = math.inf  # since the last proof
         self._time = 0.0  # the longest of a late call in this proof
-        self._departures = Departures()
+        self._callers = CallerPatience()
 
     def answered(self, *, ahead: int, took: float) -> None:
         """Take in an answer to a call that began with ``ahead`` calls in flight, itself included."""
@@ -51,12 +51,12 @@ class HandlerLoad:
             self._quickest = took
         mean = self._by_ahead.get(level := ahead.bit_length(), took)
         self._by_ahead[level] = mean + (took - mean) / _RUN_OF_LEVEL
-        self._departures.stayed(took)
+        self._callers.stayed(took)
 
     def unanswered(self, *, ahead: int, took: float, time: float, cancelled: bool, now: float) -> bool:
         """Take in a call that has ended without an answer; return whether it proves overload."""
         if took < LATE * time:
-            if not (cancelled and self._departures.gave_up(waited=took, time=time, now=now)):
+            if not (cancelled and self._callers.gave_up(waited=took, time=time, now=now)):
                 return False
             time = took
         self._time = max(self._time, time) if now < self.until else time
@@ -76,7 +76,7 @@ class HandlerLoad:
 
         Refusals prolong this proof, because each new one costs the answers of a whole deadline.
         """
-        patience = self._departures.patience(time, now=now)
+        patience = self._callers.patience(time, now=now)
         if patience == math.inf and time > SIMILAR * self._time:
             return False  # the rate was measured with few calls in flight, and a batch may get a far higher one
         time = min(time, patience)
@@ -87,7 +87,7 @@ class HandlerLoad:
             self.until = now
             return False
         self.until = now + PROOF_LASTS
-        self._departures.prolong(now=now)
+        self._callers.prolong(now=now)
         return True
 
     def _bound(self, time: float) -> float:
