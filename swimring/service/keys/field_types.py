@@ -1,8 +1,19 @@
 """The declared type of a field of ``find_by``, and the values that a search may compare with it.
 
-An entry holds a number, a text or bytes, and all numbers sort before all texts. So the bound ``"2"`` on a field of
-numbers would not be an error, but lie behind every key. A value of another kind than its field is therefore converted
-exactly, or refused. Constraints do not apply: a bound need not be a value that a state could have.
+An index has an *entry* for each key: the value of the field as a number, a text or bytes. A search compares entries
+with a value that they have to equal, or with a *bound*, which is the start or the stop of a range.
+
+All numbers sort before all texts. So the bound ``"2"`` on a field of numbers would not be an error, but lie behind
+every key. A value of another kind than its field is therefore converted exactly, or refused:
+
+    field      given                  compared as
+    int        "2"                    2
+    int        "two"                  refused
+    datetime   a date                 its midnight in UTC
+    date       "2030-01" as a bound   that text, which sorts just before the entry "2030-01-01"
+
+The *base* of a class is the class in `_READERS` from which it derives, and decides the form of its entries.
+Constraints of the field do not apply: a bound need not be a value that a state could have.
 """
 
 from __future__ import annotations
@@ -27,7 +38,9 @@ if TYPE_CHECKING:
 
 def _read_moment(text: str) -> datetime:
     moment = datetime.fromisoformat(text)
-    return moment if moment.utcoffset() is not None else moment.replace(tzinfo=UTC)
+    if moment.utcoffset() is None:
+        return moment.replace(tzinfo=UTC)
+    return moment
 
 
 def _read_day(text: str) -> date:
@@ -50,17 +63,18 @@ _READERS: Final[Mapping[type, Callable[[str], object]]] = {
     date: _read_day,
     time: time.fromisoformat,
 }
-"""The classes that can be indexed, each with what reads it from a text. A class stands before its base."""
+"""The bases, each with the function that reads it from a text. The first match counts, so `bool` precedes `int`."""
 _NUMBERS: Final = frozenset({bool, int, float, Decimal, timedelta})
+"""The bases whose entries are numbers."""
 _SHAPES: Final[Mapping[type, str]] = {
     UUID: "00000000-0000-0000-0000-000000000000",
     datetime: "0000-00-00T00:00:00.000000",
     date: "0000-00-00",
     time: "00:00:00.000000",
 }
-"""The classes whose entries are texts. The beginning of such a text is a bound, too: ``"2030-01"``."""
+"""The bases whose entries are texts of a fixed form. Each 0 stands for a digit."""
 _OF_PYDANTIC: Final[Mapping[str, type]] = {"Datetime": datetime, "Date": date, "EmailStr": str}
-"""By the end of their names, markers such as ``AwareDatetime``, which are no subclasses of their values' class."""
+"""The classes for which markers of pydantic stand, such as ``AwareDatetime``, by the end of the marker's name."""
 
 
 class FieldType:
@@ -76,8 +90,9 @@ class FieldType:
         self._name = name
         self._is_optional = NoneType in classes
         self._classes = [one for one in classes if one is not NoneType]
-        # A base of a class that can be indexed, such as Sequence or object, may stand for any value.
+        """The members of a union without None, or the only class."""
         self._is_open = not self._classes or any(map(_is_abstract, self._classes))
+        """Whether the annotation leaves open which kind of value the field has."""
         self._bases = [base for one in self._classes for base in _bases_of(one)]
 
     def __str__(self) -> str:
@@ -85,7 +100,7 @@ class FieldType:
 
     @property
     def can_be_indexed(self) -> bool:
-        """Whether any value of the type can."""
+        """Whether any value of the type can have an entry."""
         return self._is_open or bool(self._bases)
 
     def convert(self, value: object, *, is_bound: bool) -> object:
@@ -95,39 +110,51 @@ class FieldType:
             ConfigError: no such value means the same.
         """
         plain = value.value if isinstance(value, enum.Enum) else value
-        base = _base_of(type(plain))
-        bases = self._bases
-        if self._is_open or base is None or not bases or base in bases:
+        if self._needs_no_conversion(plain):
             return value
-        if (base in _NUMBERS and not _NUMBERS.isdisjoint(bases)) or (base in _SHAPES and str in bases):
-            return value  # their entries are alike
-        if isinstance(plain, str) and bases != [bytes]:
+        if isinstance(plain, str) and self._bases != [bytes]:  # for bytes, a text could mean UTF-8 or hexadecimal
             return self.read(plain, is_bound=is_bound)
-        if isinstance(plain, datetime) and date in bases:
-            if plain.time() == time():
+        if isinstance(plain, datetime) and date in self._bases:
+            is_midnight = plain.time() == time()
+            if is_midnight:
                 return plain.date()
-            if is_bound and plain.date() < date.max:  # a day counts as its first moment, which lies before this one
+            # A day counts as its midnight. So the first day that is not before this bound is the next one.
+            if is_bound and plain.date() < date.max:
                 return plain.date() + timedelta(days=1)
-        elif isinstance(plain, date) and datetime in bases:
+        elif isinstance(plain, date) and datetime in self._bases:
             return datetime.combine(plain, time(), UTC)
         raise self._refusal(value)
 
+    @property
+    def _is_unknown(self) -> bool:
+        """Whether the annotation names no base to which a value could be converted."""
+        return self._is_open or not self._bases
+
+    def _needs_no_conversion(self, value: object) -> bool:
+        """Return whether the entry of ``value`` is of the field's kind already, or one of the two kinds is unknown."""
+        base = _base_of(type(value))
+        if self._is_unknown or base is None:
+            return True
+        both_are_numbers = base in _NUMBERS and not _NUMBERS.isdisjoint(self._bases)
+        both_are_texts = base in _SHAPES and str in self._bases
+        return base in self._bases or both_are_numbers or both_are_texts
+
     def read(self, text: str, *, is_bound: bool) -> object:
         """Return the value that a text means, as the first class of a union that can read it; raises as `convert`."""
-        if self._is_open or not self._bases:
+        if self._is_unknown:
             with suppress(ValueError):
                 return json.loads(text, parse_float=Decimal)
             return text
-        for one in self._classes:
-            if issubclass(one, enum.Enum):
-                members = {**one.__members__, **{str(member.value): member for member in one}}
+        for kind in self._classes:
+            if issubclass(kind, enum.Enum):
+                by_value = {str(member.value): member for member in kind}
+                members = {**kind.__members__, **by_value}
                 if text in members:
                     return members[text]
-                if not is_bound:
+                if not is_bound:  # only a bound may lie between the members
                     continue
-            for base in _bases_of(one):
-                shape = re.sub("[0-9a-f]" if base is UUID else "[0-9]", "0", text)
-                if is_bound and base in _SHAPES and _SHAPES[base].startswith(shape):
+            for base in _bases_of(kind):
+                if is_bound and _begins_an_entry(text, base):
                     return text
                 with suppress(ValueError, KeyError, ArithmeticError):
                     return self.convert(_READERS[base](text), is_bound=is_bound)
@@ -137,7 +164,8 @@ class FieldType:
         """Return what `read` does for an argument of a command, in which ``null`` is None, and ``"42"`` a text."""
         if text == "null" and self._is_optional:
             return None
-        if str in self._bases and {*self._bases} != {str} and re.fullmatch('".*"', text):
+        is_ambiguous = str in self._bases and set(self._bases) != {str}  # in `int | str`, only quotes make 42 a text
+        if is_ambiguous and re.fullmatch('".*"', text):
             return text[1:-1]
         return self.read(text, is_bound=is_bound)
 
@@ -145,17 +173,34 @@ class FieldType:
         return ConfigError(self._name, value, f"a value of the type {self}")
 
 
+def _begins_an_entry(text: str, base: type) -> bool:
+    """Return whether an entry of ``base`` could begin with ``text``, as that of a date can with ``"2030-01"``."""
+    if base not in _SHAPES:
+        return False
+    digit = "[0-9a-f]" if base is UUID else "[0-9]"
+    return _SHAPES[base].startswith(re.sub(digit, "0", text))
+
+
 def _hint_of(kind: Any, name: str) -> Any:
-    member = inspect.getattr_static(get_origin(kind) or kind, name, None)
-    if (getter := getattr(member, "fget", None) or getattr(member, "func", None)) is not None:
+    """Return the annotation of a property, a field or another attribute of ``kind``."""
+    plain_class = get_origin(kind) or kind
+    member = inspect.getattr_static(plain_class, name, None)
+    getter = getattr(member, "fget", None) or getattr(member, "func", None)  # of `property` or `cached_property`
+    if getter is not None:
         return get_type_hints(getter)["return"]
     described = struct_type(kind, name)
-    fields = {} if described is None else {field.name: field.hint for field in described.fields}
-    return fields[name] if name in fields else get_type_hints(get_origin(kind) or kind)[name]
+    if described is not None:
+        for field in described.fields:
+            if field.name == name:
+                return field.hint
+    return get_type_hints(plain_class)[name]
 
 
 def _classes_in(hint: Any) -> Iterator[type]:
-    origin = get_origin(hint := unwrap(hint))
+    """Yield the classes that a value with this annotation can have; `object` if it can have any."""
+    hint = unwrap(hint)
+    origin = get_origin(hint)
+    kind = origin or hint
     if origin is Literal:
         yield from map(type, get_args(hint))
     elif origin in {Union, UnionType}:
@@ -163,23 +208,38 @@ def _classes_in(hint: Any) -> Iterator[type]:
             yield from _classes_in(member)
     elif (meant := getattr(hint, "__value__", None)) is not None:
         yield from _classes_in(meant)  # an alias with arguments
-    elif not isinstance(kind := origin or hint, type) or kind is Any:
+    elif not isinstance(kind, type) or kind is Any:
         yield object
     else:
-        markers = _OF_PYDANTIC.items() if kind.__module__.startswith("pydantic.") else ()
-        yield next((meant for end, meant in markers if kind.__name__.endswith(end)), kind)
+        yield _without_marker(kind)
+
+
+def _without_marker(kind: type) -> type:
+    """Return the class for which a marker of pydantic stands, or else ``kind`` itself."""
+    if kind.__module__.startswith("pydantic."):
+        for ending, meant in _OF_PYDANTIC.items():
+            if kind.__name__.endswith(ending):
+                return meant
+    return kind
 
 
 def _is_abstract(kind: type) -> bool:
-    return getattr(kind, "_is_protocol", False) or (
-        _base_of(kind) is None and any(issubclass(base, kind) for base in (*_READERS, enum.Enum))
-    )
+    """Return whether ``kind`` has no base itself, but its values may have one, as with ``Sequence`` or `object`."""
+    if getattr(kind, "_is_protocol", False):
+        return True
+    if _base_of(kind) is not None:
+        return False
+    return any(issubclass(base, kind) for base in (*_READERS, enum.Enum))
 
 
 def _base_of(kind: type) -> type | None:
+    """Return the base of a class; None if it has none."""
     return next((base for base in _READERS if issubclass(kind, base)), None)
 
 
 def _bases_of(kind: type) -> list[type]:
-    kinds = dict.fromkeys(type(member.value) for member in kind) if issubclass(kind, enum.Enum) else [kind]
-    return [base for one in kinds if (base := _base_of(one)) is not None]
+    """Return the base of a class, if it has one. An enum has the bases of its members' values."""
+    kinds = [kind]
+    if issubclass(kind, enum.Enum):
+        kinds = list(dict.fromkeys(type(member.value) for member in kind))
+    return [base for base in map(_base_of, kinds) if base is not None]
