@@ -82,9 +82,9 @@ class MissingKeyLog(WriteLog):
         """See `WriteLog.confirm_repetition`. As an error does, the answer of a missing key leaves the state alone."""
         return super().confirm_repetition(is_error=is_error or self.last == _MISSING)
 
-    def take(self) -> tuple[bytes, bool]:
-        """See `WriteLog.take`. The undo of a first write is a deletion: a replica may have stored the refused state."""
-        state, is_write = super().take()
+    def begin_commit(self) -> tuple[bytes, bool]:
+        """See `WriteLog.begin_commit`. The undo of a first write is a deletion: a replica may have stored it."""
+        state, is_write = super().begin_commit()
         self._took_missing = state == _MISSING
         return self._to_store(state), is_write
 

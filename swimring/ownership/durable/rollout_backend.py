@@ -84,7 +84,7 @@ class RolloutBackend(DurableBackend):
             if in_memory is not None:
                 lease.is_for_reads = None  # the copy in memory may be later than the row
             try:
-                copy = await self._take(row, self._next_fence() if in_memory is None else in_memory.fence)
+                copy = await self._take_row(row, self._next_fence() if in_memory is None else in_memory.fence)
             except FenceTooLow as refusal:
                 if in_memory is not None:  # the next claim in memory has to be above the fence of the row
                     self._context.store.promise(lease.state_key, Fence(refusal.floor + 1, ""))
@@ -145,7 +145,7 @@ class RolloutBackend(DurableBackend):
         lease = row.lease
         copy = replace(copy, fence=lease.fence, sequence=sequence, written=None if is_write else copy.last_write)
         if lease.records is not None:
-            lease.records.take(copy.state)
+            lease.records.begin_commit(copy.state)
         row.set_newest(copy)
         row.was_sole = not row.in_memory
         try:

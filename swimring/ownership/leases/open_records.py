@@ -78,7 +78,7 @@ class OpenRecords(RecordKeeper):
 
     # ----------------------------------------------------------------------------------------------------------- saves
 
-    def take(self, state: bytes) -> None:
+    def begin_commit(self, state: bytes) -> None:
         """Pair the state of a copy that is being made with the last write of the records."""
         if state == NO_STATE and self.log.written.life:  # a deletion that no handler has made
             self.log.write(deletes=True)

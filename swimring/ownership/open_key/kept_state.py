@@ -10,6 +10,13 @@ A state passes three stages, and a crash leaves only the last:
 encodes the working state for the log, gives the backend one commit at a time, and reports the outcome.
 
 Invariant: a write returns only after a commit that contains it has succeeded, and at most one commit is in flight.
+
+For an ordinary write, read `KeptState.checkpoint` and then `wait_committed`. The first writer is the *leader*, and
+makes the commit. Writers that come meanwhile wait, and one of them then leads one commit for all of them.
+
+Beside the state, a write stores *edits* of the key's records, and *starts*, which are requests for workflow runs. A key
+is *missing* while it has no state, which needs ``auto_create=False``. The section on calls that overlap uses the terms
+holder, epoch, ending, rider and memento. `state_holders.py` opens with their account, and their legal combinations.
 """
 
 from __future__ import annotations
@@ -53,7 +60,7 @@ class OpenChange:
     before: bytes
     """The state that an error of the handler restores."""
     refusal: Overloaded | None
-    """Why the writes were undone on which the change builds."""
+    """Set if the change builds on earlier writes that the backend has refused. The handler's call then raises it."""
     riders: tuple[StateUser, ...]
     """The followers that have changed the state meanwhile, outside of a turn. An undo erases their changes too."""
     waiting: trio.lowlevel.ParkingLot | None
@@ -89,6 +96,7 @@ class KeptState(WorkingState):
             self.log.use_records(lease.records.log)
         self._answers: KeyAnswers | None = None
         self._is_committing = False
+        """Whether a leader has a commit in flight."""
         self._waiting_writes: WaitingWrites | None = None
         self.change: OpenChange | None = None
         """The change of the handler with ``once=True`` that has the turn."""
@@ -96,12 +104,14 @@ class KeptState(WorkingState):
         self.feed: ChangeFeed[Any] | None = None
         """The committed states for the handlers that follow the key, if any does."""
         self.epoch = UNREAD
-        """It has an ending from a deletion until the next state exists."""
+        """The epoch of the working state. It has an ending from a deletion until the next state exists."""
         self.deletions = 0
+        """How often handlers have deleted the key since it was opened."""
         self.is_disturbed = False
-        """Whether a deletion or an undo may ever have harmed a running call. Until then, no holder needs a check."""
+        """Whether a deletion or an undo may have harmed a call, so that holders need checks. It then stays true."""
 
     def _restore_found(self) -> bytes:
+        """Decode the stored state, if there is one; return it as this program encodes it."""
         copy = self.lease.restored
         if copy is None or copy.is_deleted:
             return NO_STATE
@@ -138,16 +148,20 @@ class KeptState(WorkingState):
         raw = raw or self.encoded()
         if self._state is None and raw == self.owned.form.missing:
             self._check_missing(reminders)
-        beside = size_of_reminders(reminders + self.log.starts) if reminders or self.log.starts else 0
+        beside = 0
+        if reminders or self.log.starts:
+            beside = size_of_reminders(reminders + self.log.starts)
         if len(raw) + beside > MAX_STATE_BYTES:
             self.may_be_invalid = True
-            found = f"a state of {len(raw)} bytes" + (f", and reminders of {beside}" if beside else "")
+            found = f"a state of {len(raw)} bytes"
+            if beside:
+                found += f", and reminders of {beside}"
             error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
             raise with_code(ErrorCode.TOO_LARGE, error)
         return raw
 
     def _check_missing(self, reminders: Reminders) -> None:
-        """Refuse what only a state can have. Starts need none, as they also outlast a deletion."""
+        """Refuse new records and reminders of a missing key. Starts are allowed, as they also outlast a deletion."""
         records = self.lease.records
         has_edits = records is not None and records.log.has_changes and bool(records.log.last.life)
         if has_edits and self.has_holders(beside=self.holder):
@@ -155,7 +169,8 @@ class KeptState(WorkingState):
         elif has_edits:
             self.undo_edits()
         added = tuple(one for one in reminders if one not in self.log.reminders)
-        if has_edits or added != self.log.only_starts(added):
+        has_new_reminders = added != self.log.only_starts(added)
+        if has_edits or has_new_reminders:
             raise NoSuchKey(self.owned.service, self.key)
 
     @property
@@ -193,7 +208,8 @@ class KeptState(WorkingState):
     def new_id(self) -> bytes:
         """Return 16 bytes that no other call of this method returns, for any key on any node."""
         fence = self.lease.fence
-        count = self.lease.ids = self.lease.ids + 1
+        self.lease.ids += 1
+        count = self.lease.ids
         text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {count}"  # keys can share a fence
         return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
 
@@ -203,7 +219,9 @@ class KeptState(WorkingState):
     def holder(self) -> StateUser | None:
         """The holder of the current call. Code outside of the handlers of this key has none, and is not restricted."""
         holder = current_holder.get()
-        return holder if holder is not None and holder.kept is self else None
+        if holder is not None and holder.kept is self:
+            return holder
+        return None
 
     def enter_epoch(self) -> Epoch:
         """Count one more holder of the current epoch, and return that."""
@@ -226,23 +244,30 @@ class KeptState(WorkingState):
         if holder and self.is_disturbed:
             holder.check_assignment(state)
         if (ending := self.epoch.ending) is not None:
-            # The deleter's own assignment counts only where an assignment is what creates a key.
-            if holder and (holder is not ending.deleter or self.owned.form.missing):
-                raw = self.checked(self.log.reminders, self.owned.dump(state))
-                if holder is not ending.deleter:
-                    self.undo_edits()
-                self.log.write(raw)  # this is the next state, which no first state may replace
-                self._unknown = ()
-                if holder is ending.deleter and state is ending.state:
-                    self._revoke_deletion()
-                else:
-                    self.epoch = UNREAD
-            elif state is not self._state:  # the key stays deleted, so other calls may only read this object too
-                self.epoch = Epoch()
-                self.epoch.ending = Ending(state, ending.deleter, None)
+            self._assign_after_deletion(state, holder, ending)
         if holder:
             holder.hold()
         self._state = state
+
+    def _assign_after_deletion(self, state: Any, holder: StateUser | None, ending: Ending) -> None:
+        """Let ``state`` be the next state of a deleted key, or take the place of the deleted object."""
+        is_deleter = holder is ending.deleter
+        # The deleter's own assignment counts only with ``auto_create=False``, where an assignment creates a key.
+        creates_key = holder is not None and (not is_deleter or self.owned.form.missing)
+        if not creates_key:
+            if state is not self._state:  # the key stays deleted, so other calls may only read this object too
+                self.epoch = Epoch()
+                self.epoch.ending = Ending(state, ending.deleter, None)
+            return
+        raw = self.checked(self.log.reminders, self.owned.dump(state))
+        if not is_deleter:
+            self.undo_edits()
+        self.log.write(raw)  # this is the next state, which no first state may replace
+        self._unknown = ()
+        if is_deleter and state is ending.state:
+            self._revoke_deletion()
+        else:
+            self.epoch = UNREAD
 
     def go_back_to(self, raw: bytes, memento: Memento | None = None) -> None:
         """Undo a change. With a ``memento``, or if nothing has changed, the objects stay for their holders."""
@@ -262,6 +287,7 @@ class KeptState(WorkingState):
             rider.fail(UNDONE)
 
     def _replace(self, raw: bytes, *, unsaved: object = None) -> None:
+        """Decode a new working state. The old object is read-only for its holders. For ``unsaved``, see `Ending`."""
         if self.epoch.holders:
             self._end_epoch(None, unsaved)
             self.epoch = UNREAD
@@ -276,11 +302,17 @@ class KeptState(WorkingState):
             self.epoch.ending.protect(self.owned.dump)
 
     def has_holders(self, *, beside: StateUser | None) -> bool:
-        """Return whether another running call has read the state."""
-        return self.epoch.holders > (beside is not None and beside.epoch is self.epoch)
+        """Return whether a running call other than ``beside`` has read the state."""
+        others = self.epoch.holders
+        if beside is not None and beside.epoch is self.epoch:
+            others -= 1
+        return others > 0
 
     def note_deletion(self, deleter: StateUser, *, is_final: bool = True) -> None:
-        """End the reminder that runs. End the epoch too, unless the same write brings the state back."""
+        """Record a deletion, after which a reminder that runs beside ``deleter`` may store nothing.
+
+        A deletion that ``is_final`` ends the epoch. It is not final if the same write brings the state back.
+        """
         self.is_disturbed = True
         self.deletions += 1
         deleter.note_deletion()
@@ -294,6 +326,7 @@ class KeptState(WorkingState):
             holder.check_revival()
 
     def _revoke_deletion(self) -> None:
+        """Make the deleted object the live state again, if the key is deleted."""
         if self.epoch.ending is not None:
             self.epoch.ending.revoke()
             self.epoch.ending = None
@@ -302,7 +335,9 @@ class KeptState(WorkingState):
     def needs_next_state(self) -> bool:
         """Whether the current call goes on to a new state, because the call that has deleted this one has ended."""
         ending = self.epoch.ending
-        return ending is not None and not ending.deleter_runs and self.holder is not None and self.holder.is_plain
+        if ending is None or ending.deleter_runs:
+            return False
+        return self.holder is not None and self.holder.is_plain
 
     def fingerprint(self) -> tuple[bytes, int]:
         """Return a value that differs after any change of the state or its records."""
@@ -310,7 +345,11 @@ class KeptState(WorkingState):
 
     @property
     def save_point(self) -> object:
-        """A value that changes within an epoch only at moments when a write contains all changes."""
+        """A value that changes within an epoch only at moments when a write contains all changes.
+
+        Each holder notes it when it runs. If the state later cannot be stored, and goes back to the last write, only
+        the holders that have noted the current value may have lost a change, and only these fail.
+        """
         return self.log.last, self.epoch.times_seen_saved
 
     def note_wait(self) -> None:
@@ -319,7 +358,10 @@ class KeptState(WorkingState):
             self.epoch.has_waited = True
 
     def look_whether_saved(self) -> None:
-        """Move the `save_point` before a plain call's turn, so that its invalid state fails no follower needlessly."""
+        """Move the `save_point` if all changes are committed. Call it before the turn of a handler without ``once``.
+
+        If that handler leaves a state that cannot be stored, the followers have then lost nothing, and go on.
+        """
         if self.epoch.has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
             self.epoch.times_seen_saved += 1
         self.epoch.has_waited = False
@@ -372,7 +414,7 @@ class KeptState(WorkingState):
         if self.change is not None or self.is_disturbed:
             await self.wait_writable()
             self._check_revival()
-        if self._state is None and self.is_missing:
+        if self._state is None and self.is_missing:  # the first half saves most writes the call of a property
             await self.commit_with(self.log.reminders)
             return
         self.log.write(self.checked(self.log.reminders))
@@ -382,7 +424,7 @@ class KeptState(WorkingState):
     async def delete(self) -> None:
         """Delete the state: see `KeyState.delete`."""
         await self.wait_change_ended()
-        holder = self.holder or StateUser()
+        holder = self.holder or StateUser()  # the second stands for code outside of a handler
         holder.check_write(overwrites=True)  # a call that is going to fail must not delete first
         self.note_deletion(holder)
         self.log.delete()
@@ -406,7 +448,7 @@ class KeptState(WorkingState):
         await self.wait_change_ended()
         if self.log.starts and self.log.is_usable:
             self.log.write(self.checked(self.log.reminders))
-        elif self.log.starts:
+        elif self.log.starts:  # the key is deleted, and a write of its state would bring it back
             self.log.delete()
         if self.log.is_pending:
             await self.wait_committed()
@@ -453,19 +495,24 @@ class KeptState(WorkingState):
         """
         if self._is_committing:
             self._waiting_writes = self._waiting_writes or WaitingWrites()
-            if await self._waiting_writes.wait(self.log.begun, self._has_leader):
+            is_committed = await self._waiting_writes.wait(self.log.begun, self._has_leader)
+            if is_committed:  # else this task was woken to lead the next commit
                 return
         self._is_committing = True
         lease = self.lease
         try:
-            copy = None if yields else lease.backend.commit_nowait(lease, self._take)
-            copy = copy or await lease.backend.commit(lease, self._take)  # None: the commit has to wait
+            copy = None
+            if not yields:
+                copy = lease.backend.commit_nowait(lease, self._begin_commit)  # None if the commit has to wait
+            if copy is None:
+                copy = await lease.backend.commit(lease, self._begin_commit)
         except BaseException as error:
             if isinstance(error, Overloaded):
                 self._refuse(error)
             self._pass_lead()
             raise
-        self._is_committing, through = False, self.log.acknowledge(copy)
+        through = self.log.acknowledge(copy)
+        self._is_committing = False
         if self.feed is not None and self.log.is_write:
             self.feed.publish(copy)
         if self._waiting_writes is not None:
@@ -484,20 +531,24 @@ class KeptState(WorkingState):
     def _has_leader(self) -> bool:
         return self._is_committing
 
-    def _take(self) -> Content:
+    def _begin_commit(self) -> Content:
         """Return the last write. The backend asks when it is ready to send, so writes that began meanwhile join."""
-        state, self.lease.is_write = self.log.take()
+        state, self.lease.is_write = self.log.begin_commit()
         return self._content(state)
 
     def _content(self, state: bytes) -> Content:
+        """Return all that the backend stores together: ``state``, the answers of calls, and the reminders."""
         if self._watch is not None:
             self._watch(state)
         # The backend adds one for its copy, which so gets the number of the last write in it. Programs use that number.
         if self.log.begun > self.lease.sequence:
             self.lease.sequence = self.log.begun - 1
-        return state, self.log.found_answers if self._answers is None else self._answers.encoded(), self.log.reminders
+        if self._answers is None:
+            return state, self.log.found_answers, self.log.reminders
+        return state, self._answers.encoded(), self.log.reminders
 
     def _refuse(self, error: Overloaded) -> None:
+        """Fail the writes of a commit that found no capacity, and undo them if `WriteLog.refuse` decides so."""
         refusal = self.log.refuse(self._state_without_change)
         for call in refusal.calls:
             self.answers.discard(call)
@@ -513,7 +564,9 @@ class KeptState(WorkingState):
 
     def _state_without_change(self) -> bytes:
         """Return the working state without the change that a handler is making; `NO_STATE` if it cannot be encoded."""
-        return self.try_encoded() if self.change is None else self.change.before
+        if self.change is not None:
+            return self.change.before
+        return self.try_encoded()
 
     # -------------------------------------------------------------------------------------------------------- hand-off
 
@@ -526,8 +579,8 @@ class KeptState(WorkingState):
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         # If the working state cannot be stored, a pending write still has to reach the next owner.
-        may_go_back = (
-            self.may_be_invalid or self.is_missing or self.log.starts or (self.log.is_pending and self.log.last)
-        )
-        if (state := self.log.take_final(self.good_state if may_go_back else self.encoded)) is not None:
+        has_pending_state = self.log.is_pending and self.log.last
+        may_go_back = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
+        state = self.log.take_final(self.good_state if may_go_back else self.encoded)
+        if state is not None:
             self.lease.backend.hand_off(self.lease, self._content(state))

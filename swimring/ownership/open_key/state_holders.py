@@ -14,6 +14,35 @@ The object of an ended epoch is read-only, except for the call that has deleted 
 Python does not report who changes an object. So each call has a `Holder`, which compares the ended objects that the
 call has read with their last bytes, before a write or an answer. While the deleting call could see a change, it also
 compares around each *step*, which is the handler's code between two waits, and puts the change back.
+
+The terms, for this file and for `kept_state.py`:
+
+    holder        the record of one running call. It *holds* an epoch from its first use of ``own.state`` on
+    epoch         the life of one state, until it is deleted, or replaced by one that is decoded from earlier bytes
+    ending        what an epoch leaves: its object, and its *deleter*, which is None if the object was replaced
+    transaction   a handler with ``once=True``. Its change is undone if it raises
+    memento       shallow copies of the state's objects, by which an undo restores them without ending the epoch
+    follower      a handler that has given its turn back by ``own.changes()``, and so runs beside later calls
+    rider         a follower that has changed the state during a transaction. An undo erases that too, and fails it
+
+A key is in one of three situations, by `KeptState.epoch`:
+
+    situation   epoch             it becomes
+    unread      `UNREAD`          held, when a call uses the state; deleted, by a deletion
+    held        has no ending     unread, when the last holder ends or the object is replaced; deleted, by a deletion
+    deleted     has an ending     unread, when the next state exists; held, when the deletion is *revoked*, because
+                                  its deleter makes a checkpoint or its commit is undone
+
+And a call is in one of four, by `Holder.epoch`:
+
+    its epoch                 the call has             if it changes that object
+    None                      not used the state       -
+    the key's, no ending      the live state           the change counts
+    the key's, with ending    the deleted state        it fails, unless it is the deleter
+    another, with ending      an outdated object       the same. Its next use of ``own.state`` takes the key's epoch
+
+An epoch that a call holds is never given up without an ending. A memento and riders exist only during a transaction,
+and only beside another holder. Without an ending or a failed rider nothing is compared: see `KeptState.is_disturbed`.
 """
 
 from __future__ import annotations
@@ -55,14 +84,19 @@ class _OwnDeletion:
     """The state that a call has deleted, and may want to bring back: see `Holder.check_revival`."""
 
     baseline: Baseline
+    """The contents of the object after the deletion."""
     was_assigned: bool = False
+    """Whether the deleter has assigned another object to ``own.state`` since."""
     is_superseded: bool = False
     """Whether another call has made the next state."""
     expects_revival: bool = False
     """Whether the deleter has made a checkpoint after that."""
 
     def find_lost_change(self) -> bool:
-        return self.expects_revival and (self.was_assigned or self.baseline.find_change(puts_back=False))
+        """Return whether the deleter takes a change for stored that has not reached the live state."""
+        if not self.expects_revival:
+            return False
+        return self.was_assigned or self.baseline.find_change(puts_back=False)
 
 
 class Holder(StateUser):
@@ -73,16 +107,19 @@ class Holder(StateUser):
     """None after the end of the call."""
     is_transaction = False
     _streams: _Streams | None = None
+    """Set when the handler returns a reply with streams."""
     _deletions: int | None = None
-    """For a reminder, the `KeptState.deletions` that do not end it."""
+    """For a reminder, the value of `KeptState.deletions` if no other call deletes the key; None for other calls."""
     _failure = ""
-    """Why the call may store nothing more; empty while it may."""
+    """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
     _earlier: tuple[Ending, ...] = ()
+    """The endings of the epochs that the call has held before. It may still have their objects in variables."""
     _watched: tuple[Ending, ...] = ()
     """The deleted objects that are compared around each step."""
     _save_point: object = ()
     """The `KeptState.save_point` when it has last run."""
     _in_step = True
+    """False while the handler waits. Only a task or thread that it has started can use the state then."""
     _after_step: Callable[[], object] | None = None
     """Looks at what the current step has done to the live state."""
     _outdated: Ending | None = None
@@ -90,6 +127,7 @@ class Holder(StateUser):
     _after_edits: Callable[[], None] | None = None
     """Decides whether the edits of the current step stay."""
     _deleted: _OwnDeletion | None = None
+    """Set after the call has deleted the key, if other calls can run beside it."""
 
     def __init__(self, kept: KeptState) -> None:
         self.kept = kept
@@ -111,7 +149,11 @@ class Holder(StateUser):
 
     @types.coroutine
     def run_in_steps(self, running: Awaitable[T]) -> Generator[Any, Any, T]:
-        """Await the handler; raises as `check` in place of its result or its error."""
+        """Await the handler; raises as `check` in place of its result or its error.
+
+        The loop does what ``await running`` does: it passes each *trap*, the handler's request to wait, on to Trio, and
+        Trio's answer back. It is written out so that `_wait` and `_begin_step` run around each wait.
+        """
         current_holder.set(self)
         steps = running.__await__()
         try:
@@ -119,7 +161,8 @@ class Holder(StateUser):
             while True:
                 self._wait()
                 try:
-                    resume, sent = steps.send, (yield trap)
+                    sent = yield trap
+                    resume = steps.send
                 except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
                     resume = steps.throw
                     sent = error
@@ -129,7 +172,7 @@ class Holder(StateUser):
             value: T = ended.value
             if self._streams or self.kept.is_disturbed or isinstance(value, Reply):
                 return cast("T", self._finish(value, answers=True))
-            self.release()
+            self.release()  # the fast path: there is nothing to check, and no stream follows
             return value
         except BaseException as error:
             self._finish(answers=isinstance(error, Exception))
@@ -157,14 +200,15 @@ class Holder(StateUser):
             return result
         finally:
             self._end_step()
-            if not (self._streams and (self._streams.running or self._streams.to_come)):
+            has_streams_left = self._streams and (self._streams.running or self._streams.to_come)
+            if not has_streams_left:
                 self.release()
 
     def release(self) -> None:
         """End the call. A task that it has started elsewhere keeps the holder, and must not keep the key in memory."""
         if self.epoch is self.kept.epoch:
             self.kept.leave_epoch()
-        self.__dict__.clear()
+        self.__dict__.clear()  # each field has the default of its class again
 
     # ------------------------------------------------------------------------------------------- what the handler does
 
@@ -180,7 +224,8 @@ class Holder(StateUser):
         if self.epoch is None:
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
-        if kept.change is not None and not self.is_transaction and self._in_step and self._after_step is None:
+        is_beside_transaction = kept.change is not None and not self.is_transaction
+        if is_beside_transaction and self._in_step and self._after_step is None:
             self._after_step = partial(self._ride_if_changed, kept.fingerprint())
 
     def _catch_up(self) -> None:
@@ -207,8 +252,9 @@ class Holder(StateUser):
         if self._outdated is None and self.epoch is not None:
             self._outdated = self.epoch.ending
         if self._outdated is not None and self._in_step and self._after_edits is None:
-            before = *self.kept.fingerprint(), len(self.kept.log.starts)
-            self._after_edits = partial(self._undo_edits_if_failed, self._outdated, *before)
+            state, position = self.kept.fingerprint()
+            starts = len(self.kept.log.starts)
+            self._after_edits = partial(self._undo_edits_if_failed, self._outdated, state, position, starts)
 
     def note_deletion(self) -> None:
         """Record that the handler has deleted the key, which does not end its own reminder."""
@@ -223,7 +269,8 @@ class Holder(StateUser):
     def check(self, *, is_item: bool = False) -> None:
         """Raise `OwnershipLost` if a change of the handler may be lost.
 
-        An item compares only the object that was read last, or each deletion would make all later items dearer.
+        Before an item of a stream (``is_item``), only the object that was read last is compared. Otherwise each
+        deletion would make all later items cost more.
         """
         self._notice_losses()
         if self.epoch is not None and (last := self.epoch.ending) is not None:
@@ -241,12 +288,14 @@ class Holder(StateUser):
     def check_write(self, *, overwrites: bool = False) -> None:
         """Raise as `check`, and also if a write would build on a state that another call has deleted.
 
-        A plain handler that ``overwrites`` the state may go on: two logouts look exactly like two payouts.
+        A plain handler that ``overwrites`` the state may go on. Two logouts that both delete a session must succeed,
+        although nothing tells them from two payouts of one balance.
         """
         ending = self.kept.epoch.ending
         if self.is_transaction and self.epoch is not None:  # what it has read decides, even if the next state exists
             ending = self.epoch.ending
-        if ending is not None and ending.deleter is not self and not (overwrites and self.is_plain):
+        may_go_on = overwrites and self.is_plain
+        if ending is not None and ending.deleter is not self and not may_go_on:
             self.fail(ending.reason)
         self.check()
 
@@ -262,15 +311,21 @@ class Holder(StateUser):
 
     def check_assignment(self, state: object) -> None:
         """Raise as `check_write`, and also if ``state`` is a read-only object."""
-        for ending in (*self._earlier, self.epoch.ending if self.epoch else None):
-            if ending is not None and ending.deleter is not self and state is not None and state is ending.state:
+        endings = self._earlier
+        if self.epoch is not None and self.epoch.ending is not None:
+            endings += (self.epoch.ending,)
+        for ending in endings:
+            is_ended_object = state is not None and state is ending.state
+            if is_ended_object and ending.deleter is not self:
                 self.fail(ending.reason)
         self.check_write(overwrites=True)
         if self._deleted and not self._deleted.is_superseded and state is not self.kept.state_object:
             self._deleted.was_assigned = True
 
     def _notice_losses(self) -> None:
-        if self._deletions not in (None, self.kept.deletions):
+        """Fail the call for the losses that `_compare` cannot find."""
+        is_reminder = self._deletions is not None
+        if is_reminder and self._deletions != self.kept.deletions:
             self.fail(DELETED)
         if self._deleted and self._deleted.find_lost_change():
             self.fail(_TOO_LATE)
@@ -279,13 +334,16 @@ class Holder(StateUser):
             self.fail(UNDONE)
 
     def _compare(self, ending: Ending) -> None:
-        is_guilty = ending.find_change(by=self if self._in_step and ending in self._watched else None)
+        """Fail the call if it has changed the read-only object of ``ending``, or may have."""
+        has_run_alone = self._in_step and ending in self._watched  # since the object was last compared
+        is_guilty = ending.find_change(by=self if has_run_alone else None)
         if (is_guilty or ending.blames_all) and ending.deleter is not self:
             self.fail(ending.reason)
 
     # ----------------------------------------------------------------------------------------------------------- steps
 
     def _begin_step(self) -> None:
+        """Catch up with what other calls have done while the handler waited."""
         self._in_step = True
         if self.epoch is None:
             return
@@ -304,6 +362,7 @@ class Holder(StateUser):
                 self._after_step = partial(Baseline(kept.state_object, kept.owned.dump).find_change, puts_back=True)
 
     def _follow_own_deletion(self, ending: Ending) -> None:
+        """Keep the record that `check_revival` needs of a deletion by this call."""
         kept = self.kept
         is_superseded = self.epoch is not kept.epoch
         may_overlap = not kept.owned.one_at_a_time or kept.feed is not None
@@ -315,15 +374,18 @@ class Holder(StateUser):
         """Compare an ended object at the end of this step, if its deleter or ``own.state`` could show a change."""
         if ending is None or ending in self._watched:
             return
-        # Knowing the changer also spares the other readers. But followers have steps for each write, and would slow it.
+        # Watching also shows which call has made a change, so that the other holders need not fail. That alone is not
+        # worth it in a key with followers: they run a step for each write, and would encode the object each time.
         is_cheap = self.kept.feed is None and self.epoch is not None and ending is self.epoch.ending
-        if ending.deleter_runs or ending is self.kept.epoch.ending or is_cheap:
-            ending.find_change(by=None)
+        is_visible = ending.deleter_runs or ending is self.kept.epoch.ending
+        if is_visible or is_cheap:
+            ending.find_change(by=None)  # a change from before this step is not this step's
             if ending.deleter is not self:
                 ending.protect(self.kept.owned.dump)
             self._watched = (*self._watched[-MAX_ENDED:], ending)
 
     def _end_step(self) -> None:
+        """Check what the step has changed, before any other call can see it."""
         for ending in self._watched:
             self._compare(ending)
         if self._after_edits is not None:
@@ -335,9 +397,10 @@ class Holder(StateUser):
         self._in_step = False
         self.kept.note_wait()
 
-    _wait = _end_step
+    _wait = _end_step  # `TransactionHolder` does more before a wait than at the end of the handler
 
     def _undo_edits_if_failed(self, outdated: Ending, state: bytes, position: int, starts: int) -> None:
+        """Take back the step's edits if the call has failed. The last three arguments are from before these edits."""
         self._notice_losses()
         self._compare(outdated)
         if self._failure and self.kept.try_encoded() == state:  # a change of the live state stays, with its edits
@@ -345,6 +408,7 @@ class Holder(StateUser):
             self.kept.log.drop_starts(keep=starts)
 
     def _ride_if_changed(self, before: object) -> None:
+        """Become a rider of the running transaction, if this step has changed the state or its records."""
         if self.kept.change is not None and self.kept.fingerprint() != before:
             self.kept.change.add_rider(self)
 
@@ -353,21 +417,23 @@ class TransactionHolder(Holder):
     """The holder of a handler with ``once=True``."""
 
     is_transaction = True
-    _around_waits: tuple[Callable[[], None], Callable[[], None]] | None = None
+    _before_wait: Callable[[], None] | None = None
+    _after_wait: Callable[[], None] | None = None
 
     def call_around_waits(self, before: Callable[[], None], after: Callable[[], None]) -> None:
         """Call these functions around each wait of the handler."""
-        self._around_waits = before, after
+        self._before_wait = before
+        self._after_wait = after
 
     def _wait(self) -> None:
-        if self._around_waits:
-            self._around_waits[0]()
+        if self._before_wait:
+            self._before_wait()
         self._end_step()
 
     def _begin_step(self) -> None:
         super()._begin_step()
-        if self._around_waits:
-            self._around_waits[1]()
+        if self._after_wait:
+            self._after_wait()
 
 
 class HoldingReply(Reply[Any]):

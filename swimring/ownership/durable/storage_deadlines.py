@@ -36,7 +36,7 @@ class _Call(NamedTuple):
     ends_at: float
 
 
-class CallDeadlines(DeadlineWatch):
+class StorageDeadlines(DeadlineWatch):
     """The running calls of durable keys that have a deadline, by the function that ends each."""
 
     def __init__(self, client: StorageClient, rows: Mapping[StateKey, OpenRow]) -> None:
