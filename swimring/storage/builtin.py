@@ -22,6 +22,8 @@ class BuiltinStorage(ABC):
     """Whether a copy of the database has its id."""
     has_atomic_records: ClassVar[bool] = True
     """Whether a read of records sees all edits of a save, or none."""
+    may_have_cut_times: ClassVar[bool] = False
+    """Whether `correct_cut_times` can find rows."""
 
     def read_only(self) -> Self:
         """Return a view whose reads also work where the database cannot be written. They may be out of date then."""
@@ -37,6 +39,15 @@ class BuiltinStorage(ABC):
 
     def advice(self) -> str | None:
         """Return what an administrator has to run so that keys are spread over the shards; None if nothing."""
+        return None
+
+    async def correct_cut_times(
+        self, service: str, after: bytes | None, due_of: Callable[[bytes], float | None]  # noqa: ARG002 - for subclasses
+    ) -> bytes | None:  # fmt: skip
+        """Correct some rows whose ``due`` an earlier release has cut; return the next ``after``, or None at the end.
+
+        ``due_of`` returns for a content the seconds from its save until it is due, or None to leave its row alone.
+        """
         return None
 
     @abstractmethod

@@ -167,3 +167,20 @@ async def test_a_user_that_may_not_write_a_message_gets_the_grant_once_and_its_r
         primary.execute(record.message.partition("Run: ")[2])
         refused_at = storage._primary._barrier_refused_at
         assert (await scan(storage), storage._primary._barrier_refused_at) == (b"one", refused_at)
+
+
+@pytest.mark.parametrize(("due_in", "waits"), [(None, 0), (30, 1)])
+async def test_only_a_take_that_its_own_condition_has_refused_waits_for_the_standby(
+    replicated, monkeypatch, due_in, waits
+):
+    async def note(_primary, reader):
+        noted.append(reader)
+
+    noted, other = [], ("links", b"other")
+    monkeypatch.setattr(postgres_primary.Primary, "_wait_for_standby", note)
+    async with open_storage(replicated.url, cluster="c") as storage:
+        await storage.save([replace(SAVE, due_in=due_in), replace(SAVE, key=other)])
+        await storage.take(
+            [Take(key=KEY, fence=Fence(2, "n2"), unless_due_later=True), Take(key=other, fence=Fence(3, "n2"))]
+        )
+    assert len(noted) == waits

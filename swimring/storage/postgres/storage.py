@@ -16,9 +16,10 @@ import trio
 from swimring.errors import ConfigError, StorageError
 from swimring.identity import Fence
 from swimring.storage.interface import RowsLocked, Save, Take
-from swimring.storage.sql import DELETED_INDEX, DUE_INDEX, FARTHEST, SCHEMA_VERSION, check_schema, read_row
+from swimring.storage.sql import DELETED_INDEX, DUE_INDEX, SCHEMA_VERSION, check_schema, clamp_due, read_row
 
 from .connection import ROW_SECURITY_REMEDY, StatementFailed
+from .cut_times import correct_page
 from .indexes import build_index, missing_steps
 from .options import ConnectionOptions
 from .primary import Guarded, LockTimeout, Primary, Refused
@@ -127,6 +128,7 @@ class PostgresStorage(PostgresRecords):
 
     kind = "postgresql"
     can_be_copied = True
+    may_have_cut_times = True
     AGE = "date_part('epoch', now() - used)"
     DUE_IN = "date_part('epoch', due - now())"
     TIME_IN = "now() + :seconds::float8 * interval '1 s'"
@@ -171,7 +173,7 @@ class PostgresStorage(PostgresRecords):
 
         def may_answer_a_read(rows: Rows) -> bool:  # a take that its condition has refused has committed nothing
             return any(
-                (take := stored[number - 1]).unless_due_later and Fence(fence, owner) != take.fence
+                (take := stored[number]).unless_due_later and Fence(fence, owner) != take.fence
                 for number, fence, owner, *_ in rows
             )
 
@@ -203,8 +205,8 @@ class PostgresStorage(PostgresRecords):
             "owners": [save.fence.owner for save in saves],
             "sequences": [save.sequence for save in saves],
             "present": [save.exists for save in saves],
-            "ages": [_clamp(save.age) for save in saves],
-            "due_in": [None if save.due_in is None else _clamp(save.due_in) for save in saves],
+            "ages": [-clamp_due(-save.age) for save in saves],
+            "due_in": [None if save.due_in is None else clamp_due(save.due_in) for save in saves],
             "contents": [save.content for save in saves],
             "may_insert": [save.may_insert for save in saves],
             "follows": [save.follows for save in saves],
@@ -243,6 +245,12 @@ class PostgresStorage(PostgresRecords):
         """See `Storage.purge`."""
         condition, values = self.condition(ended)
         return len(await self._primary.write(PURGE.format(condition=condition), {**values, **self._values_of(keys)}))
+
+    async def correct_cut_times(
+        self, service: str, after: bytes | None, due_of: Callable[[bytes], float | None]
+    ) -> bytes | None:
+        """See `BuiltinStorage.correct_cut_times`."""
+        return await correct_page(self._primary, self._cluster, service, after, due_of)
 
     def read_only(self) -> Self:
         """See `BuiltinStorage.read_only`."""
@@ -295,7 +303,3 @@ class PostgresStorage(PostgresRecords):
             raise StorageError(self.name, "the database was replaced; restart the node", maybe_executed=False)
         check_schema(self.name, found[0][1])
         self.id = found[0][0]
-
-
-def _clamp(seconds: float) -> float:
-    return max(-FARTHEST, min(float(seconds), FARTHEST))
