@@ -22,6 +22,8 @@ class BuiltinStorage(ABC):
     """Whether a copy of the database has its id."""
     has_atomic_records: ClassVar[bool] = True
     """Whether a read of records sees all edits of a save, or none."""
+    reads_of_calls: ClassVar[int | None] = None
+    """How many searches and reads of records a shard takes at once without delaying the checks; None if only few."""
     may_have_cut_times: ClassVar[bool] = False
     """Whether `correct_cut_times` can find rows."""
 
@@ -35,6 +37,10 @@ class BuiltinStorage(ABC):
 
     def partial_failure(self) -> str | None:
         """Return which part of the database the scans for due rows leave out at the moment; None if they lack none."""
+        return None
+
+    def cause_of_silence(self) -> str | None:
+        """Return what the driver has found out about servers that do not answer, without waiting; None if nothing."""
         return None
 
     def advice(self) -> str | None:

@@ -1,7 +1,7 @@
 """A primary of PostgreSQL is lost, and its synchronous standby takes over."""
 
 import random
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 
 import pytest
@@ -11,9 +11,11 @@ from swimring import CallError, StorageError
 from swimring.identity import Fence
 from swimring.storage import Existing, Save, Span, Take, open_storage
 from swimring.storage.postgres import primary as postgres_primary
+from swimring.storage.postgres.connection import Connection
 from swimring.testing import CounterModel, check_linearizable, operation, record_operations
+from tests.support.databases import tallies
 from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
-from tests.support.databases.postgres_server import PASSWORD
+from tests.support.databases.postgres_server import PASSWORD, find_pooler
 from tests.support.state.durable_counters import DurableCounters
 
 # ruff: noqa: F811 - the fixture
@@ -45,6 +47,37 @@ async def test_calls_go_on_and_are_linearizable_through_a_switch_over(replicated
                     call.result = await nodes[0].call(counters.read, key)
     check_linearizable(history, CounterModel)
     assert all(call.ended < float("inf") for call in history), "each call is repeated until it has its answer"
+
+
+@pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pooled"])
+@pytest.mark.parametrize("way", ["crash", "read-only"])
+async def test_records_and_searches_in_pipelines_are_linearizable_through_a_switch_over(
+    replicated, monkeypatch, way, is_pooled
+):
+    async def work(node, number):
+        rng = random.Random(number)
+        try:
+            await tallies.call(node, rng.choice(["add", "records", "search"]), rng.choice(keys))
+        except CallError:
+            return False
+
+    async def note_length(connection, reads, read_many=Connection.read_many, **options):
+        answers = await read_many(connection, reads, **options)
+        lengths.add(len(answers))
+        return answers
+
+    if is_pooled and not find_pooler():
+        pytest.skip("PgBouncer is not installed")
+    keys, lengths = "abcdefghijkl", set()
+    monkeypatch.setattr(Connection, "pipeline_length", 32)
+    monkeypatch.setattr(Connection, "read_many", note_length)
+    with replicated.pooled() if is_pooled else nullcontext(replicated.url) as url, record_operations() as history:
+        async with open_nodes(2, tallies.app, storage=url) as nodes:
+            await switch_over_under_load(replicated, way, nodes, work, callers=24, rounds=8)
+            for key in keys:
+                await tallies.call(nodes[0], "records", key)
+    check_linearizable(history, CounterModel)
+    assert max(lengths) > 1
 
 
 async def test_no_read_comes_from_an_old_primary_that_stays_up(replicated):
@@ -169,18 +202,15 @@ async def test_a_user_that_may_not_write_a_message_gets_the_grant_once_and_its_r
         assert (await scan(storage), storage._primary._barrier_refused_at) == (b"one", refused_at)
 
 
-@pytest.mark.parametrize(("due_in", "waits"), [(None, 0), (30, 1)])
-async def test_only_a_take_that_its_own_condition_has_refused_waits_for_the_standby(
-    replicated, monkeypatch, due_in, waits
-):
-    async def note(_primary, reader):
-        noted.append(reader)
+async def test_only_a_take_that_its_own_condition_has_refused_waits_for_the_standby(replicated, monkeypatch):
+    async def note(_primary, _reader):
+        waited_for.append(due_in)
 
-    noted, other = [], ("links", b"other")
+    waited_for, other = [], ("links", b"other")
+    takes = [Take(key=KEY, fence=Fence(2, "n2"), unless_due_later=True), Take(key=other, fence=Fence(3, "n2"))]
     monkeypatch.setattr(postgres_primary.Primary, "_wait_for_standby", note)
-    async with open_storage(replicated.url, cluster="c") as storage:
-        await storage.save([replace(SAVE, due_in=due_in), replace(SAVE, key=other)])
-        await storage.take(
-            [Take(key=KEY, fence=Fence(2, "n2"), unless_due_later=True), Take(key=other, fence=Fence(3, "n2"))]
-        )
-    assert len(noted) == waits
+    for due_in in (None, 30):
+        async with open_storage(replicated.url, cluster=f"c{due_in}") as storage:
+            await storage.save([replace(SAVE, due_in=due_in), replace(SAVE, key=other)])
+            await storage.take(takes)
+    assert waited_for == [30]

@@ -10,14 +10,13 @@ from collections import Counter
 import pytest
 import trio
 
-from swimring.testing import CounterModel, Outcome, open_real_cluster, operation
+from swimring.testing import CounterModel, Outcome, open_real_cluster
 from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb, wait_for
-from tests.support.databases.tallies import add, app, read, read_records, tallies
+from tests.support.databases.tallies import HANDLERS, app, call
 
 pytestmark = ON_MONGODB
 
 KEYS = [str(number) for number in range(12)]
-HANDLERS = {"add": add, "read": read, "records": read_records}
 
 
 @pytest.fixture
@@ -73,17 +72,6 @@ class Faults:
         await trio.to_thread.run_sync(wait_for, lambda: self.servers.command("router", move))
 
     ALL = kill_a_node, pause_a_node, kill_a_primary, pause_a_primary, restart_the_router, move_a_range
-
-
-async def call(node, kind, key):
-    with operation("add", key, 1) if kind == "add" else operation("read", key) as recorded:
-        if kind == "search":
-            states = (await node.find(tallies, order="count")).states
-            counts = [state.count for state in states.values()]
-            assert counts == sorted(counts)
-            recorded.result = states[key].count if key in states else 0
-        else:
-            recorded.result = await node.call(HANDLERS[kind], key)
 
 
 @pytest.mark.costly

@@ -262,6 +262,15 @@ class KeyRecords(Generic[T]):
         self._own.changes()
         return _Following(self._keeper, name, span, self._load_record)
 
+    async def _read_some(self, *, after: int, limit: int) -> list[Record[T]]:
+        """Return as much of a `page` as one statement reads, which bounds its bytes. It is empty only at the end."""
+        span = span_of(self._name, after=after, before=None, limit=limit)
+        while True:
+            items, edge = await self._keeper.read(self._name, span, self._seen)
+            if items or edge is None:
+                return [self._load_record(*item) for item in items]
+            span = span.behind(edge, limit=limit)
+
     async def _read_all(self, span: Span, *, is_page: bool) -> dict[RecordId, T]:
         """Read until ``span`` is full: one statement returns a bounded size, and edits may have deleted some of it."""
         stored: dict[RecordId, bytes] = {}

@@ -37,7 +37,7 @@ REFRESH_INTERVAL: Final = 5.0
 _THREADS: Final = 64
 _THREADS_FOR_ALL_SHARDS: Final = 16
 """The share of statements that need all shards. While one is down, abandoned searches must not take every thread."""
-_THREADS_FOR_RECORDS: Final = 8
+THREADS_FOR_RECORDS: Final = 8
 """Further threads for each shard. A cancelled handler leaves its read of records in one, and the next read begins."""
 _CLOSE_WITHIN: Final = 1.0
 
@@ -67,7 +67,7 @@ class Connection:
         self._file_warning = ""
         self._for_keys = trio.CapacityLimiter(_THREADS - _THREADS_FOR_ALL_SHARDS)
         self._for_all_shards = trio.CapacityLimiter(_THREADS_FOR_ALL_SHARDS)
-        self._for_records = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(_THREADS_FOR_RECORDS))
+        self._for_records = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(THREADS_FOR_RECORDS))
         self._opened = AsyncExitStack()
 
     async def open(self) -> None:

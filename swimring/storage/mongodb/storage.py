@@ -13,7 +13,7 @@ from swimring.state import HEAD
 from swimring.storage.builtin import BuiltinStorage
 from swimring.storage.interface import PAGE_ROWS, Due, Page
 
-from .connection import Connection
+from .connection import THREADS_FOR_RECORDS, Connection
 from .database import delete, update
 from .documents import (
     IS_RECORD,
@@ -54,6 +54,7 @@ class MongoStorage(BuiltinStorage):
     kind = "mongodb"
     can_be_copied = True
     has_atomic_records = False
+    reads_of_calls = THREADS_FOR_RECORDS
 
     def __init__(self, url: str, *, cluster: str, read_again: Callable[[], object] | None = None) -> None:
         self._cluster = cluster

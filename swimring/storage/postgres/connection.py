@@ -1,4 +1,4 @@
-"""One connection to PostgreSQL, which runs each statement as a transaction of its own, in one round trip.
+"""One connection to PostgreSQL, which runs a statement, or several reads, as one transaction in one round trip.
 
 It uses the non-blocking functions of libpq, which psycopg publishes as `psycopg.pq`. That takes half the processor time
 of a thread, and a caller that is cancelled returns at once.
@@ -11,6 +11,7 @@ transaction (https://www.postgresql.org/docs/current/libpq-pipeline-mode.html).
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import closing, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -51,6 +52,19 @@ _PRELUDE: Final = """SELECT current_setting('transaction_read_only') = 'off',
 # plan that it has made for an empty table would still read the whole table when that has a million rows.
 _PRELUDE_OF_PREPARED: Final = f"""{_PRELUDE},
     set_config('plan_cache_mode', 'force_generic_plan', true), set_config('enable_seqscan', 'off', true)"""
+# The checks of fences wait behind a pipeline of reads, and only the server can see that it has become slow. So a *gate*
+# behind each read decides whether the next one runs. It reports that, since an empty result could not: a receipt that
+# seemed to be missing would let a call run twice. Its time-out keeps a slow read from holding back the rows before it.
+_GATE: Final = """SELECT set_config('swimring.in_time', (clock_timestamp() < now() + '50 ms')::text, true)::bool,
+    date_part('epoch', clock_timestamp() - now()),
+    CASE WHEN current_setting('statement_timeout')::interval NOT BETWEEN '1 ms' AND '500 ms'
+        THEN set_config('statement_timeout', '500', true) END"""
+_BEHIND_GATE: Final = b"SELECT * FROM (%b) gated WHERE current_setting('swimring.in_time')::bool"
+
+_MOST_READS: Final = 32
+_ROUND_TRIP_PER_READ: Final = 0.00015
+"""Seconds of the round trip for each of which a pipeline takes a read. A read takes the server a few times as long."""
+_ROUND_TRIPS_KEPT: Final = 8
 
 _BINARY: Final = pq.Format.BINARY
 _SUCCESS: Final = frozenset({pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK})
@@ -65,7 +79,7 @@ class StatementFailed(Exception):
 
 
 class Connection:
-    """Runs one statement at a time. Each method raises `psycopg.Error` if the connection is lost or closed."""
+    """Runs one transaction at a time. Each method raises `psycopg.Error` if the connection is lost or closed."""
 
     def __init__(self, connection: psycopg.Connection[Any]) -> None:
         self._connection = connection
@@ -77,12 +91,20 @@ class Connection:
         """The names that the session has; None behind a pooler that does not keep them."""
         self._is_unreplicated = False
         self._is_closed = False
+        self._round_trips = deque[float](maxlen=_ROUND_TRIPS_KEPT)
+        """The seconds that the last pipelines have taken, without the time of the server as far as that is known."""
         self.sent_at: float | None = None
         """When the statement was sent whose answer has not been read to its end."""
         self.is_writable = True
         """Whether the server could be written during the last statement."""
         self.has_standby = False
         """Whether its commits waited for a synchronous standby then."""
+
+    @property
+    def pipeline_length(self) -> int:
+        """How many reads should share a round trip. At a near server, a long pipeline would only delay the checks."""
+        round_trip = min(self._round_trips, default=0.0)  # the others include waits for the processor
+        return max(1, min(int(round_trip / _ROUND_TRIP_PER_READ), _MOST_READS))
 
     def is_alive(self) -> bool:
         """Return False if the server has closed an idle connection, so that no statement fails for that."""
@@ -125,21 +147,51 @@ class Connection:
             StatementFailed: the server has answered with an error.
         """
         # Nothing is sent until all is encoded, so a value that cannot be encoded leaves no half of a pipeline behind.
-        steps = (
-            *_prelude(set_level=set_level, prepare=prepare, lock_wait=lock_wait),
-            bind(statement, values, prepare=prepare),
-        )
-        try:
-            results = await self._run_pipeline(steps)
-        except StatementFailed as error:
-            if error.code != _NOT_PREPARED:
-                raise
-            self._prepared = None  # a pooler has changed the session, and the statement has not run
-            results = await self._run_pipeline(steps)
+        step = bind(statement, values, prepare=prepare)
+        results = await self._transact(_prelude(set_level=set_level, prepare=prepare, lock_wait=lock_wait), [step])
+        _raise_failure(results)
         if self._is_unreplicated:
             raise StatementFailed("57014", "the wait for the synchronous standby was cancelled")
-        self.is_writable, self.has_standby = (results[-2].get_value(0, column) != b"\0" for column in (0, 1))
-        return decode_rows(results[-1])
+        return decode_rows(results[0])
+
+    async def read_many(self, reads: Sequence[BoundStatement], *, set_level: bool) -> list[Rows]:
+        """Return the rows of the first read, and of the next ones until one fails or is skipped. See `run`.
+
+        Raises:
+            StatementFailed: the first read has failed.
+        """
+        gate = bind(_GATE, {}, prepare=True)
+        steps = [reads[0], gate]
+        for read in reads[1:]:
+            steps += [_behind_gate(read), gate]
+        results = await self._transact(_prelude(set_level=set_level, prepare=False, lock_wait=0.0), steps)
+        _raise_failure(results[:2])
+        answers = []
+        may_run = True
+        server_seconds = 0.0
+        for rows, report in zip(results[::2], results[1::2], strict=False):
+            if report.status not in _SUCCESS:  # a read that fails aborts its gate, too
+                break
+            if may_run:
+                answers.append(decode_rows(rows))
+            ((is_in_time, server_seconds, _),) = decode_rows(report)
+            may_run &= is_in_time  # the clock of the server can step back
+        self._round_trips[-1] -= server_seconds
+        return answers
+
+    async def _transact(self, prelude: Sequence[BoundStatement], steps: Sequence[BoundStatement]) -> list[PGresult]:
+        """Return the results of ``steps``, which may be failures, and one more if the commit has failed."""
+        results = await self._run_pipeline([*prelude, *steps])
+        failure = _first_failure(results)
+        if failure is not None and failure.code == _NOT_PREPARED:
+            self._prepared = None  # a pooler has changed the session, and the transaction has had no effect
+            results = await self._run_pipeline([*prelude, *steps])
+        if failure is not None:
+            _raise_failure(results[: len(prelude)])
+        report = results[len(prelude) - 1]
+        self.is_writable = report.get_value(0, 0) != b"\0"
+        self.has_standby = report.get_value(0, 1) != b"\0"
+        return results[len(prelude) :]
 
     async def _run_pipeline(self, steps: Sequence[BoundStatement]) -> list[PGresult]:
         for statement, prepare, _, _ in steps:
@@ -159,19 +211,16 @@ class Connection:
         self._check_open()
         self._link.send_query_params(_READ_COMMITTED.encode(), None)  # preparing is a transaction, too
         self._link.send_prepare(statement.name, statement.text)
-        try:
-            await self._exchange()
-        except StatementFailed as error:
-            if error.code != _ALREADY_PREPARED:  # by another client of a pooler; the name follows from the text
-                raise
+        failure = _first_failure(await self._exchange())
+        # Another client of a pooler may have prepared it. The name follows from the text.
+        if failure is not None and failure.code != _ALREADY_PREPARED:
+            raise failure
 
     async def _exchange(self) -> list[PGresult]:
-        self.sent_at = trio.current_time()
+        began = self.sent_at = trio.current_time()
         self._link.pipeline_sync()
         results = await self.finish()
-        for result in results:
-            if result.status not in _SUCCESS:
-                raise _failure_of(result)
+        self._round_trips.append(trio.current_time() - began)
         return results
 
     async def finish(self) -> list[PGresult]:
@@ -179,7 +228,8 @@ class Connection:
         link = self._link
         self._check_open()
         while link.flush():
-            await self._wait(trio.lowlevel.wait_writable)
+            await self._wait_writable_or_readable()
+            link.consume_input()  # a server that cannot send its first rows reads no further statement
         results: list[PGresult] = []
         while True:
             try:
@@ -198,6 +248,18 @@ class Connection:
                 return results
             else:
                 results.append(result)
+
+    async def _wait_writable_or_readable(self) -> None:
+        async def wait_for(wait: Callable[[int], Any]) -> None:
+            with suppress(psycopg.OperationalError):  # it is raised below, outside of an exception group
+                self._check_open()
+                await self._wait(wait)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait_for, trio.lowlevel.wait_readable)
+            await wait_for(trio.lowlevel.wait_writable)
+        self._check_open()
 
     async def _wait(self, wait: Callable[[int], Any]) -> None:
         with suppress(trio.ClosedResourceError):
@@ -225,6 +287,23 @@ class _Socket(NamedTuple):
             return self.link.socket
         except psycopg.Error:
             return -1
+
+
+def _behind_gate(read: BoundStatement) -> BoundStatement:
+    statement = read.statement._replace(text=_BEHIND_GATE % read.statement.text)
+    return read._replace(statement=statement)
+
+
+def _first_failure(results: Sequence[PGresult]) -> StatementFailed | None:
+    for result in results:
+        if result.status not in _SUCCESS:
+            return _failure_of(result)
+    return None
+
+
+def _raise_failure(results: Sequence[PGresult]) -> None:
+    if (failure := _first_failure(results)) is not None:
+        raise failure
 
 
 def _failure_of(result: PGresult) -> StatementFailed:

@@ -30,6 +30,8 @@ from swimring.errors import ConfigError, StorageError
 
 from .connection import LOCK_NOT_AVAILABLE, Connection, StatementFailed
 from .options import address_of, is_refusal, split_by_address
+from .read_queue import ReadQueue
+from .values import bind
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
     from swimring.storage.sql import Values
 
     from .options import ConnectionOptions, Options
+    from .read_queue import TakeReads
     from .values import Rows
 
 T = TypeVar("T")
@@ -84,6 +87,11 @@ class _Server:
     connections: list[Connection] = field(default_factory=list)
     loss: str | None = None
     """Why they were given up."""
+    barriers_sent: int = 0
+    last_barrier: int = 0
+    """The number of the last `_BARRIER` that was committed."""
+    barrier_lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    """Taken before the lock of the writer, so that a save waits for one barrier at most."""
 
 
 @dataclass(eq=False, slots=True)
@@ -127,6 +135,7 @@ class Primary:
         self._name = options.name
         self._check = check
         self._locks = trio.StrictFIFOLock(), trio.StrictFIFOLock()
+        self._reads = ReadQueue(self._send_reads)
         self._opened: AsyncExitStack | None = None
         self._server: _Server | None = None
         self._search: _Search | None = None
@@ -184,33 +193,62 @@ class Primary:
         If ``replicated`` returns True for them, also wait until the synchronous standby has all that they show.
         """
 
-        async def read(reader: Connection) -> tuple[Rows, Connection]:
-            return await reader.run(statement, values, set_level=not self._NEEDS_WRITES, prepare=prepare), reader
+        async def read_alone(reader: Connection) -> tuple[Rows, Connection]:
+            return await reader.run(statement, values, set_level=not self._NEEDS_WRITES, prepare=True), reader
 
-        rows, reader = await self._run(_READER, read)
+        if prepare:  # it is a batch of keys already, and waits for one pipeline of other reads at most
+            rows, reader = await self._run(_READER, read_alone)
+        else:
+            rows, reader = await self._reads.read(bind(statement, values, prepare=False))
         if reader.has_standby and replicated is not None and replicated(rows):
             await self._wait_for_standby(reader)
         return rows
 
+    async def _send_reads(self, take: TakeReads) -> list[tuple[Rows, Connection]]:
+        async def send(reader: Connection) -> list[tuple[Rows, Connection]]:
+            answers = await reader.read_many(take(reader.pipeline_length), set_level=not self._NEEDS_WRITES)
+            return [(rows, reader) for rows in answers]
+
+        return await self._run(_READER, send)
+
     async def _wait_for_standby(self, reader: Connection) -> None:
-        """Commit at the server of ``reader``. The writer does it, so that other reads go on without a standby."""
+        """Wait for a commit at the server of ``reader``. One serves all reads that have ended before it is sent.
+
+        The writer commits, so that other reads go on without a standby.
+        """
 
         async def commit(writer: Connection) -> None:
-            if self._server is None or reader not in self._server.connections:  # another server proves nothing
-                raise StorageError(self._name, "the server was lost during a read", maybe_executed=False)
-            try:
-                await writer.run(_BARRIER, {})
-            except StatementFailed as error:
-                if not error.code.startswith(_NO_BARRIER):
-                    raise
-                if self._barrier_refused_at == -math.inf:
-                    grants = "".join([f" Run: {grant}" for (grant,) in await writer.run(_GRANT_BARRIER, {})])
-                    text = "storage %s: a search or a listing may show a write that a fail-over takes back: %s.%s"
-                    _log.warning(text, self._name, error, grants, extra={"event": "storage.unreplicated_reads"})
-                self._barrier_refused_at = trio.current_time()
+            self._server_of(reader)  # the writer may belong to a new pair of connections
+            server.barriers_sent += 1
+            await self._commit_barrier(writer)
 
-        if trio.current_time() >= self._barrier_refused_at + _BARRIER_AGAIN_AFTER:
-            await self._run(_WRITER, commit)
+        if trio.current_time() < self._barrier_refused_at + _BARRIER_AGAIN_AFTER:
+            return
+        server = self._server_of(reader)
+        sent_before = server.barriers_sent
+        async with _Holding(server.barrier_lock):
+            if server.last_barrier <= sent_before:
+                self._server_of(reader)  # otherwise each read in turn would search for a server in vain
+                await self._run(_WRITER, commit)
+                server.last_barrier = server.barriers_sent
+
+    def _server_of(self, reader: Connection) -> _Server:
+        """Return the current server, or fail a read that comes from another: a commit would prove nothing about it."""
+        if self._server is None or reader not in self._server.connections:
+            raise StorageError(self._name, "the server was lost during a read", maybe_executed=False)
+        return self._server
+
+    async def _commit_barrier(self, writer: Connection) -> None:
+        try:
+            await writer.run(_BARRIER, {})
+        except StatementFailed as error:
+            if not error.code.startswith(_NO_BARRIER):
+                raise
+            if self._barrier_refused_at == -math.inf:
+                grants = "".join([f" Run: {grant}" for (grant,) in await writer.run(_GRANT_BARRIER, {})])
+                text = "storage %s: a search or a listing may show a write that a fail-over takes back: %s.%s"
+                _log.warning(text, self._name, error, grants, extra={"event": "storage.unreplicated_reads"})
+            self._barrier_refused_at = trio.current_time()
 
     async def write(
         self, statement: str, values: Values, *, prepare: bool = False, lock_wait: float | None = None
@@ -230,7 +268,7 @@ class Primary:
             connection = server.connections[role]
             try:
                 limit = trio.current_time() + ANSWER_WITHIN
-                # A cancel scope is costly, and the node's own statements have an earlier deadline, which never moves.
+                # A cancel scope is costly, and the node's own statements have an earlier deadline.
                 if trio.current_effective_deadline() <= limit:
                     result = await send(connection)
                 else:
@@ -243,7 +281,7 @@ class Primary:
                 if not (isinstance(error, StatementFailed) and error.code.startswith(_HARMLESS)):
                     self._give_up(server, failure.reason, is_silent=isinstance(error, trio.TooSlowError))
                 raise failure from None
-            except trio.Cancelled:
+            except (trio.Cancelled, BaseExceptionGroup):  # a cancellation during a long request comes as a group
                 # A caller that leaves early, as a browser does, says nothing about the server, and must not cost the
                 # other callers their connections.
                 if connection.sent_at is not None and trio.current_time() >= connection.sent_at + SILENT_AFTER:

@@ -129,6 +129,7 @@ class PostgresStorage(PostgresRecords):
     kind = "postgresql"
     can_be_copied = True
     may_have_cut_times = True
+    reads_of_calls = 64  # one pipeline in flight, and the next one
     AGE = "date_part('epoch', now() - used)"
     DUE_IN = "date_part('epoch', due - now())"
     TIME_IN = "now() + :seconds::float8 * interval '1 s'"

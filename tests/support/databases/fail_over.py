@@ -1,10 +1,11 @@
 """A real primary of PostgreSQL with a synchronous standby, the three ways to switch over, and a load that spans one."""
 
 import itertools
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 
 import pytest
 import trio
+from psycopg.conninfo import conninfo_to_dict
 
 from swimring import CallError, open_node
 from tests.support.databases.postgres_server import NO_SERVER, find_programs, run_postgres
@@ -21,6 +22,13 @@ class Replicated:
     def __init__(self, primary, standby):
         self.primary, self.standby = primary, standby
         self.url = f"postgresql://postgres@/postgres?host={primary.folder},{standby.folder}&port=5432"
+
+    @contextmanager
+    def pooled(self):
+        """Run PgBouncer in front of each server, and yield a URL that names both."""
+        with self.primary.pooled("postgres") as first, self.standby.pooled("postgres") as second:
+            hosts = ",".join(conninfo_to_dict(url)["host"] for url in (first, second))
+            yield f"postgresql://postgres@/postgres?host={hosts}&port=6432"
 
     def lose_primary(self, way):
         match way:

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from swimring import Request, Service
+from swimring.testing import operation
 
 
 @dataclass
@@ -35,3 +36,18 @@ async def read_records(request: Request) -> int:
     """Return the count in both records; -1, which no history explains, if they are not those of one checkpoint."""
     values = [record.value for record in await marks.of(request).page()] or [0, 0]
     return values[0] if values == [values[0]] * 2 else -1
+
+
+HANDLERS = {"add": add, "read": read, "records": read_records}
+
+
+async def call(node, kind, key):
+    """Call one of the `HANDLERS`, or "search", and record that as an operation of a counter."""
+    with operation("add", key, 1) if kind == "add" else operation("read", key) as recorded:
+        if kind == "search":
+            states = (await node.find(tallies, order="count")).states
+            counts = [state.count for state in states.values()]
+            assert counts == sorted(counts)
+            recorded.result = states[key].count if key in states else 0
+        else:
+            recorded.result = await node.call(HANDLERS[kind], key)

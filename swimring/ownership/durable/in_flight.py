@@ -1,0 +1,59 @@
+"""The time limits of the statements that wait for one shard of the storage.
+
+A limit is there to detect silence. A storage that takes many reads at once may still answer them one after another, so
+the last of 64 reads of 80 ms would fail although the database answers all the time. Hence the answer to a *queued*
+statement renews the limits of the queued ones that began later. Earlier ones keep theirs, so each wait has a bound.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+_RENEW_AFTER: Final = 0.2
+"""Seconds of a limit that have to be used up before it is renewed, because moving a deadline is costly."""
+
+
+@dataclass(eq=False, slots=True)
+class Limit:
+    """The time limit of one statement."""
+
+    scope: trio.CancelScope
+    since: float
+    is_queued: bool
+
+
+class InFlight:
+    """The statements without a result, the oldest first."""
+
+    def __init__(self) -> None:
+        self._limits: list[Limit] = []
+
+    def add(self, seconds: float, *, is_queued: bool) -> Limit:
+        """Return the limit for a statement that begins. It counts until `remove`."""
+        now = trio.current_time()
+        limit = Limit(trio.CancelScope(deadline=now + seconds), now, is_queued)
+        self._limits.append(limit)
+        return limit
+
+    def note_answer(self, answered: Limit) -> None:
+        """Give the statements that may have waited behind this one their whole time again."""
+        if not answered.is_queued:
+            return
+        now = trio.current_time()
+        for limit in self._limits[self._limits.index(answered) + 1 :]:
+            waited = now - limit.since
+            if limit.is_queued and waited >= _RENEW_AFTER:
+                limit.scope.deadline += waited
+                limit.since = now
+
+    def remove(self, limit: Limit) -> None:
+        """Forget a statement that has ended."""
+        self._limits.remove(limit)
+
+    def silence(self) -> float:
+        """Return the most seconds that a statement has used of its limit; negative without a statement."""
+        return trio.current_time() - min((limit.since for limit in self._limits), default=math.inf)
