@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 NONCE_SIZE: Final = 32
 KEY_ID_SIZE: Final = 4
-PROOF_SIZE: Final = 32
 TLS_MARK: Final = b"SWIMTLS\x01"
 """The end of the nonce of a side that would use derived TLS on this connection."""
 
