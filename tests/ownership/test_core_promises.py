@@ -1,15 +1,18 @@
 """One short test for each rule on which a guarantee rests. The simulations try the same rules under many schedules."""
 
-from __future__ import annotations
+from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 import trio
 
-from swimring import OwnershipLost, Request, Service
-from swimring.identity import Fence
+from swimring import Channel, HandlerFailed, OwnershipLost, Request, Service
+from swimring.calls import note_version
+from swimring.identity import CallId, Fence
+from swimring.state import StateCopy
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.durable_counters import DurableCounters
-from tests.support.state.ownership_nodes import JOURNEY, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, PausingHost, open_nodes
 
 pytestmark = pytest.mark.quick
 
@@ -19,6 +22,12 @@ def key_of(one):
     return next(key for key in keys if one.rings.owner("kv", key.encode()).name == one.name)
 
 
+def assign_keys(nodes, *, to):
+    """Let all ``nodes`` take one of them for the owner of every key."""
+    for one in nodes:
+        one.believe(level=1, **{other.name: int(other is to) for other in nodes})
+
+
 async def read(own):
     return own.state
 
@@ -26,6 +35,10 @@ async def read(own):
 async def add(own):
     own.state += 1
     return own.state
+
+
+async def refuse(own):
+    raise ValueError(f"refused at {own.state}")
 
 
 @pytest.mark.parametrize("raises", [False, True])
@@ -39,6 +52,97 @@ async def test_neither_a_result_nor_an_error_leaves_under_a_void_lease(autojump_
     async with open_nodes("a") as (a,):
         with pytest.raises(OwnershipLost):
             await a.ownership.run(Service("kv").own_keys(int), "k", read_late)
+
+
+async def test_no_item_leaves_under_a_void_lease(cluster):
+    app = Service("kv")
+    app.own_keys(int)
+
+    @app.on("talk")
+    async def talk(channel: Channel[str, str]) -> None:
+        with trio.CancelScope(shield=True):
+            one.node.ownership._leases.supersede(("kv", b"k"), Fence(channel.request.own.fence.number + 1, "b"))
+            await channel.send("stale")
+            await trio.sleep(1)
+
+    (one,) = await cluster.start(1, app)
+    with pytest.raises(OwnershipLost):
+        async with one.node.open(talk, "k") as call:
+            assert await anext(call) != "stale"
+
+
+async def test_a_running_call_finishes_in_a_move_and_its_change_needs_no_checkpoint(autojump_clock):
+    owned = Service("kv").own_keys(int)
+
+    async def add_during_a_move(own):
+        assign_keys(nodes, to=b)
+        await trio.sleep(0.9 * owned.options.budget)
+        return await add(own)
+
+    async with open_nodes("a", "b") as nodes:
+        a, b = nodes
+        assign_keys(nodes, to=a)
+        assert await a.ownership.run(owned, "k", add_during_a_move) == 1
+        assert await b.ownership.run(owned, "k", read) == 1
+
+
+async def test_an_owner_that_was_replaced_in_a_pause_answers_with_the_later_state(autojump_clock):
+    owned = Service("kv").own_keys(int)
+    host = PausingHost()
+    async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
+        assign_keys([a, b], to=a)
+        assert await a.ownership.run(owned, "k", read) == 0
+        assign_keys([b], to=b)
+        await b.ownership.run(owned, "k", add, access="once")
+        assign_keys([a, b], to=a)
+        host.paused += 15
+        assert await a.ownership.run(owned, "k", read) == 1
+
+
+async def test_a_read_brings_the_only_copy_to_a_replica_first_and_counts_as_no_write(autojump_clock):
+    owned = Service("kv").own_keys(int, replicas=1)
+    async with open_nodes("a", "b") as (a, b):
+        key = key_of(a)
+        state_key = "kv", key.encode()
+        left = StateCopy(state_key=state_key, fence=Fence(7, "crashed"), sequence=1, replicas=1, state=owned.dump(5))
+        a.ownership.store.put(left)
+        assert await a.ownership.run(owned, key, read) == 5
+        assert b.ownership.store.get(state_key).state == left.state
+        assert a.ownership.store.get(state_key).last_write == left.last_write  # which decides after a partition
+
+
+async def test_the_error_of_a_call_with_once_waits_until_its_state_is_on_the_replica(autojump_clock):
+    owned = Service("kv").own_keys(int, replicas=1)
+    async with open_nodes("a", "b") as (a, b):
+        key = key_of(a)
+        await a.ownership.run(owned, key, add)
+        with pytest.raises(ValueError, match="refused at 1"):
+            await a.ownership.run(owned, key, refuse, access="once")
+        assert b.ownership.store.get(("kv", key.encode())).state == owned.dump(1)
+
+
+async def test_a_first_attempt_has_no_effect_after_its_repetition_has_raised(autojump_clock):
+    async with open_nodes("a") as (a,):
+        run = partial(a.ownership.run, Service("kv").own_keys(int), "k")
+        with pytest.raises(ValueError, match="refused at 0"):
+            await run(refuse, access="once", call_id=CallId(caller=b"a caller", number=1, age=1.0))
+        with pytest.raises((ValueError, HandlerFailed), match="refused at 0"):
+            await run(add, access="once", call_id=CallId(caller=b"a caller", number=1))
+        assert await run(read) == 0
+
+
+async def test_a_follower_skips_a_state_that_is_older_than_its_last_one(cluster):
+    app = Service("kv")
+
+    @app.on("watch", idempotent=True)
+    async def watch(request: Request) -> AsyncIterator[int]:
+        for write in 2, 1, 3:  # as after a change to an owner that lacks the last write
+            note_version((7, "a", write))
+            yield write
+
+    (one,) = await cluster.start(1, app)
+    async with one.node.follow(watch, "k") as states:
+        assert [await anext(states), await anext(states)] == [2, 3]
 
 
 async def test_no_call_builds_on_a_state_whose_deletion_is_in_flight(autojump_clock):

@@ -51,3 +51,9 @@ def test_a_pause_is_unresolved_since_the_last_heartbeat_before_the_first_one() -
     assert detector.check(110.0)
     assert detector.check(120.0)
     assert detector.unresolved_since == 101.0
+
+
+@pytest.mark.quick
+def test_a_fence_rises_after_the_clock_was_set_back() -> None:
+    first = next_fence(0, "n2", wall_ms=2_000)
+    assert next_fence(first.number, "n1", wall_ms=1_000).number > first.number

@@ -189,3 +189,9 @@ def test_keys_of_one_moment_are_evicted_in_the_order_of_arrival() -> None:
         held.put(one)
     assert 100 < len(held) < 300
     assert [one for one in copies if held.get(one.state_key)] == copies[-len(held) :]
+
+
+def test_a_copy_counts_as_missing_one_grace_period_after_its_key_has_ended() -> None:
+    held = store(1, KeyLimits("cache", forget_after=80))
+    assert not held.has_ended(copy("a", used_at=100), now=189)
+    assert held.has_ended(copy("a", used_at=100), now=190)

@@ -11,27 +11,15 @@ import trio.testing
 from swimring.errors import OwnershipLost
 from swimring.identity import MAX_KEY_BYTES, Fence
 from swimring.mux import Limits
-from swimring.net import SystemHost
 from swimring.ownership.leases.states import State
 from swimring.ownership.replicated.pause_recovery import MAX_KEYS
 from swimring.service import KeyState, OwnedKeys, Service
-from tests.support.state.ownership_nodes import JOURNEY, One, open_nodes
+from tests.support.state.ownership_nodes import JOURNEY, One, PausingHost, open_nodes
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
 KEYS = [f"k{number}" for number in range(10)]
-
-
-class PausingHost(SystemHost):
-    """A host whose boot clock can jump, as it does while a process is stopped."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.paused = 0.0
-
-    def boot_time(self) -> float:
-        return trio.current_time() + self.paused
 
 
 async def do_nothing(_own: KeyState[Any]) -> None:

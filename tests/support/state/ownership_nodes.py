@@ -36,6 +36,17 @@ def member(name: str, weight: int, *, bringing: bool = False, level: int = 0) ->
     return Member(name=name, address=address, generation=1, incarnation=0, status=Status.ALIVE, metadata=metadata)
 
 
+class PausingHost(SystemHost):
+    """A host whose boot clock can jump, as it does while a process is stopped."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.paused = 0.0
+
+    def boot_time(self) -> float:
+        return trio.current_time() + self.paused
+
+
 class Stubborn:
     """A membership that believes what it is given, and nothing that others say unless it `listens`."""
 
