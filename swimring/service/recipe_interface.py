@@ -9,8 +9,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring.calls import FollowedStream
+from swimring.calls.isolation import run_apart as run_apart
 from swimring.errors import CallError, StorageError
 
 from .callers.typed_caller import TypedCaller

@@ -23,6 +23,7 @@ from swimring._internal.platforms import library_folders
 from swimring.net import SystemHost
 from swimring.node.failure_log import PlaceLimit, is_framework
 from swimring.ownership import Activation
+from swimring.ownership.open_key.opening import AsyncInitial
 from swimring.rpc import IncomingCall
 from swimring.service import REMINDER_COMMAND, ChannelEndpoint, Endpoint, StreamingEndpoint
 from swimring.swim import STALL_REPORT_INTERVAL, Stalled, checksum_of_key
@@ -41,8 +42,13 @@ PATIENCE: Final = 0.5
 _STARVED: Final = "for most of that time the process got no processor. Give it more, or run less on this machine"
 _WAITING_FOR_IO: Final = ("trio._core._io", "selectors", "asyncio")
 _RUNS_HANDLER: Final = {kind.run.__code__ for kind in (Endpoint, StreamingEndpoint, ChannelEndpoint)}
-_RUNS_CALL: Final = {IncomingCall.run.__code__, Activation.open.__code__, Activation.load.__code__}
-"""The last two run the upgrades of a state and ``initial``, in a task that belongs to no single call."""
+_RUNS_CALL: Final = {
+    IncomingCall.run.__code__,
+    Activation.open.__code__,
+    Activation.load.__code__,
+    AsyncInitial.run.__code__,
+}
+"""The last three run the upgrades of a state and ``initial``, in a task that belongs to no single call."""
 _LIBRARIES: Final = ("<frozen", *library_folders("stdlib", "platstdlib", "purelib", "platlib"))
 
 _log = logging.getLogger("swimring.node")
@@ -179,6 +185,8 @@ def _running_call(innermost: FrameType | None) -> Stalled | None:
                     return Stalled(service=call.ns, command=call.cmd, key=checksum_of_key(call.key))
                 case Activation() as opening:
                     return Stalled(service=opening.owned.service, command=None, key=checksum_of_key(opening.key))
+                case AsyncInitial() as initial:
+                    return Stalled(service=initial.service, command=None, key=checksum_of_key(initial.key))
     return None
 
 

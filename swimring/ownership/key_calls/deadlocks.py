@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring._internal.commands import max_items
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.errors import CallError, InvalidRequest
@@ -147,7 +148,7 @@ class DeadlockDetector:
         self._waits.setdefault(key, {})[wait] = None
         if not self._is_running:
             self._is_running = True
-            self._context.nursery.start_soon(self._run, name="swimring deadlocks")
+            start_clean(self._context.nursery, self._run, name="swimring deadlocks")
         try:
             with wait.scope:
                 return await wait_for_key()

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring.ownership.leases.states import State
 from swimring.state import next_reminder
 
@@ -141,7 +142,7 @@ class IdleKeys:
         """Begin to close keys if they take too much memory. Call it regularly too: copies arrive without any call."""
         if not self._is_freeing and self.memory.size > self.memory.capacity and not self._leases.is_stopped:
             self._is_freeing = True
-            self._context.nursery.start_soon(self._free_memory, name="swimring open keys")
+            start_clean(self._context.nursery, self._free_memory, name="swimring open keys")
 
     async def _free_memory(self) -> None:
         size = self.memory.size

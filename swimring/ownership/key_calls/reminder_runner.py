@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring._internal.key_lines import shell_words
 from swimring.errors import CallError, NodeClosed, NoSuchHandler
 from swimring.rpc import OutgoingCall
@@ -123,7 +124,7 @@ class ReminderRunner:
             first = next_reminder(self._admit(state_key)) if self._context.is_owner(state_key) else None
             if first is not None and first.due <= self._context.boot_time():
                 queue.free -= 1
-                self._context.nursery.start_soon(self._run_next, state_key, queue, name="swimring reminder")
+                start_clean(self._context.nursery, self._run_next, state_key, queue, name="swimring reminder")
             else:
                 chance = self._context.parking_gate.next_chance(state_key, self.schedule.reminders_of(state_key))
                 self.schedule.put_back(state_key, not_before=chance)

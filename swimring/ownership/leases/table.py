@@ -36,6 +36,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring._internal.error_codes import is_lasting_refusal
 from swimring._internal.key_lines import shell_words
 from swimring.errors import Draining, NodeClosed, StateUnavailable
@@ -285,7 +286,9 @@ class LeaseTable:
             assert lease.holder is not None  # after `acquire`, the caller sets it or ends the lease before any await
             is_repeated = lease.holder.end_soon()
             if lease.is_held:  # a holder in which nothing ran has finished already
-                self._context.nursery.start_soon(self._enforce_deadline, lease, is_repeated)
+                start_clean(
+                    self._context.nursery, self._enforce_deadline, lease, is_repeated, name="swimring lease deadline"
+                )
 
     async def _enforce_deadline(self, lease: Lease, is_repeated: bool) -> None:  # noqa: FBT001 - a nursery passes it
         with trio.move_on_at(lease.deadline):
@@ -375,7 +378,7 @@ class LeaseTable:
             self._end_unconfirmed()
         elif not self._is_recovering:  # a recovery that runs sees the new count of pauses, and begins again
             self._is_recovering = True
-            self._context.nursery.start_soon(self._recover)
+            start_clean(self._context.nursery, self._recover, name="swimring pause recovery")
 
     def stop(self) -> None:
         """Close unconfirmed leases, at once and after each later pause: the task that would confirm them has ended.

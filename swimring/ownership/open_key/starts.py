@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
+
 from .working_state import detached
 
 if TYPE_CHECKING:
@@ -59,7 +61,7 @@ class KeyStarts:
         log = self._key.log
         self._key.checked((*log.reminders, start))
         if not log.starts:
-            self._context.nursery.start_soon(self._commit_later, name="swimring start")
+            start_clean(self._context.nursery, self._commit_later, name="swimring start")
         log.add_start(start)
         self._added += 1
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring._internal.key_lines import shell_words
 from swimring.policies import OverloadProof
 from swimring.service import REMINDER_COMMAND
@@ -155,7 +156,7 @@ class TurnWatch:
         """Note that a call is about to wait for one of ``turns``."""
         if turns not in self._watched:
             if not self._watched:
-                self._nursery.start_soon(self._run, name="swimring slow turns")
+                start_clean(self._nursery, self._run, name="swimring slow turns")
             self._watched[turns] = service, key, turns.number, trio.current_time()
 
     async def _run(self) -> None:

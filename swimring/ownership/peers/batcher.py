@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections import deque
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
+from swimring._internal.clean_tasks import start_clean
+
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable, Iterator
 
@@ -64,7 +66,7 @@ class PeerBatcher(Generic[T]):
         queue = self._queues.get(peer)
         if queue is None:
             queue = self._queues[peer] = deque()
-            self._nursery.start_soon(self._send_queue, peer, queue)
+            start_clean(self._nursery, self._send_queue, peer, queue, name="swimring batches")
         queue.append(item)
 
     async def _send_queue(self, peer: str, queue: deque[T]) -> None:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring.errors import CallError, NoSuchHandler, StateUnavailable
 from swimring.ownership.peers.client import ask_each
 from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
@@ -155,7 +156,7 @@ class SettledRounds:
             return None
         if service not in self._next:
             self._next[service] = _Round()
-            self._context.nursery.start_soon(self._lead, service, name="swimring settled rounds")
+            start_clean(self._context.nursery, self._lead, service, name="swimring settled rounds")
         round_ = self._next[service]
         round_.is_wanted = True
         await round_.done.wait()

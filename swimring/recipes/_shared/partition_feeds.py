@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, Ty
 import trio
 
 from swimring import HandlerFailed, LocalProtocolError, NodeClosed, SwimringError
-from swimring.service.recipe_interface import is_lasting_refusal
+from swimring.service.recipe_interface import is_lasting_refusal, start_clean
 
 from .backoff import Backoff
 from .topic_filters import FilterTree, partitions_of
@@ -203,7 +203,7 @@ class FeedHub(Generic[L]):
         feed = next((one for one in feeds if one.has_capacity), None)
         if feed is None:
             feeds.append(feed := self._make_feed(partition))
-            self._nursery.start_soon(self._run, feed)
+            start_clean(self._nursery, self._run, feed, name="swimring feed")
         return feed
 
     def _make_feed(self, partition: int) -> Feed[L]:

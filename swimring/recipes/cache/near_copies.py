@@ -9,6 +9,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeVar
 
 from swimring import Missed, NodeClosed
+from swimring.service.recipe_interface import start_clean
 
 if TYPE_CHECKING:
     from swimring import NodeView
@@ -56,7 +57,7 @@ class NearCopies(Generic[T]):
         """Return a copy that is new enough, or None; and what `put` needs if the value is fetched after this."""
         if self._listening is None and not self._is_closed:
             self._listening = self._node.event_loop.event()
-            self._nursery.start_soon(self._listen)
+            start_clean(self._nursery, self._listen, name="swimring near copies")
         if self._listening is not None:
             await self._listening.wait()
         until, value = self._copies.get(_hash(key), (0.0, None))
@@ -89,7 +90,7 @@ class NearCopies(Generic[T]):
             return
         if self._invalid is None:
             self._invalid = set()
-            self._nursery.start_soon(self._broadcast)
+            start_clean(self._nursery, self._broadcast, name="swimring near copies")
         self._invalid.add(_hash(key))
 
     async def _broadcast(self) -> None:
