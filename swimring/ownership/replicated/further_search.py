@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
+
 from .settled_rounds import FEW_MEMBERS, ROUND_WITHIN
 
 if TYPE_CHECKING:
@@ -151,7 +153,7 @@ class FurtherSearch:
         timers = self._timers[service]
         if self._context.now() >= timers.round_at and self._rounds.is_shared(service):
             timers.round_at = math.inf
-            self._context.nursery.start_soon(self._use_round, service, timers, name="swimring history")
+            start_clean(self._context.nursery, self._use_round, service, timers, name="swimring history")
 
     async def _use_round(self, service: str, timers: _Timers) -> None:
         history = self._context.history
