@@ -779,6 +779,8 @@ class Activation:
                 error = self._cut_off() if self.current_turn in turns_of(task) else self._lost()
                 end_by(trio.current_time() + STREAM_ENDS_WITHIN, error)
         self._finish_if_empty()
+        if not self.is_running:
+            self.dissolve()
         return is_repeated
 
     def ended(self) -> None:
@@ -844,8 +846,14 @@ class Activation:
         """Close an idle key in memory before its time; return False instead if its program could lose by that."""
         kept = self.kept
         log = self.log
-        if log.is_pending or log.starts or self._is_own_held():
+        if log.starts or self._is_own_held():
             return False
+        if log.is_pending:
+            # A full node refuses and undoes many writes. If their keys stayed open, it would grow with each of them.
+            if not self._is_as_committed():
+                return False
+            self.finish()
+            return True
         if not log.has_state or kept.is_missing:  # any caller can name such keys, and they have nothing to lose
             self.finish()
             return True
@@ -863,6 +871,14 @@ class Activation:
             return False  # nothing is stored, and the next call might begin with another state
         self._table.leases.rest(self.lease)
         return True
+
+    def _is_as_committed(self) -> bool:
+        """Return whether the last write and the working state are equal to the last commit, and will stay so."""
+        kept = self.kept
+        log = self.log
+        if log.copy is None or not log.committed or kept.may_be_invalid or kept.is_held_elsewhere:
+            return False
+        return log.reminders == log.copy.reminders and log.committed == log.last == kept.try_encoded()
 
     def _is_own_held(self) -> bool:
         """Return whether the program has kept `own` beyond its calls, as `Locks` does for its timers."""
