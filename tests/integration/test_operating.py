@@ -108,6 +108,23 @@ async def test_a_drain_that_loses_states_fails_unless_its_node_is_the_last(clust
             assert (status, out.endswith("handed over: 0\n"), "warning" in err) == (0, True, True)
 
 
+async def test_a_forced_stop_logs_that_it_cuts_the_hand_off_short(cluster: str) -> None:
+    options = COUNTER, "--cluster", cluster
+    with trio.fail_after(HANGS):
+        async with running(*options, "--name", "a", "--join", "127.0.0.1:1") as a:
+            via = ("--join", await a.wait_address())
+            async with running(*options, "--name", "b", *via) as b:
+                await a.wait_said("runs on 2 nodes")
+                assert (await swimring("call", "counter", "add", "--key", "k", *via))[0] == 0
+                b.signal(signal.SIGSTOP)  # so that the hand-off lasts
+                a.signal(signal.SIGTERM)
+                await a.wait_said("a leaves")
+                a.signal(signal.SIGINT)
+                assert await a.wait_ended() == 130
+                assert "handoff.cut" in a.said
+                b.signal(signal.SIGCONT)
+
+
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="no SIGSTOP here")
 async def test_an_evicted_frozen_process_stops_when_it_continues(cluster: str) -> None:
     with trio.fail_after(HANGS):

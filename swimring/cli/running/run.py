@@ -28,7 +28,7 @@ from swimring.cli.entrypoint import FAILED
 from swimring.cli.standard_streams import drop_unwritable_output
 from swimring.errors import ConfigError
 from swimring.net import SocketNetwork, raise_descriptor_limit
-from swimring.node import BindFailures, ServingInfo, open_node, open_parent_channel
+from swimring.node import BindFailures, ServingInfo, open_node, open_parent_channel, wiring_of
 from swimring.observe import HumanFormatter, set_up_logging
 from swimring.observe.log_setup import LogRepair
 
@@ -158,6 +158,7 @@ async def _serve_until_signal(
             trio.open_nursery() as nursery,
         ):
             shutdown.mark_started()
+            shutdown.on_forced = wiring_of(node).drainer.report_cut
             log.repair()  # after the lifespan of the web program
             facts.update(cluster=node.cluster, node=node.name)  # the defaults are known only now
             routes.attach(node)

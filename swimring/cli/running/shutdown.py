@@ -18,7 +18,7 @@ import trio
 from swimring._internal.signals import SignalEchoes, handle_signal
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from types import FrameType
 
 STOP_WITHIN: Final = 0.8
@@ -37,6 +37,8 @@ class ShutdownSignals:
         """Cancelled by the first signal until `mark_started` is called, so that a slow start is not awaited."""
         self.passed_on = signal.SIGTERM
         """The signal for workers: the kind that came first, so that it is an echo for a worker that has got it, too."""
+        self.on_forced: Callable[[], None] = lambda: None
+        """Is called at the second signal, for a last report of work that is shielded from the cancellation."""
         self._everything = everything
         self._echoes = echoes
         self._clock = trio.lowlevel.current_clock()
@@ -71,6 +73,7 @@ class ShutdownSignals:
             last_resort = threading.Timer(STOP_WITHIN, os._exit, [INTERRUPTED])
             last_resort.daemon = True
             last_resort.start()
+            self._token.run_sync_soon(self.on_forced)
         self._token.run_sync_soon(self.request if self._signals == 1 else self._everything.cancel)
 
 

@@ -8,6 +8,7 @@
   partition, `PartitionRecovery` asks the other side before any checkpoint is acknowledged.
 - **Close.** `StateTransfer` moves copies to where the ring wants them. `KeyExpiry` drops those of unused keys, and
   `TombstoneCollector` the marks of deleted ones.
+- **Leave.** `LastCopies` decides for which copies a draining node stays.
 
 `PeerHandlers` answers the other nodes by the rules of `swimring.state.replica_rules`, and `KeyListing` lists the keys.
 """
