@@ -307,6 +307,16 @@ async def full_memory(prometheus, tasks):
     await trio.sleep(7 * MINUTE)
 
 
+@situation("the states of two nodes would not fit on one", "NoNodeToSpare", keys=100)
+@situation("the states of two nodes would just fit on one", keys=85)
+async def half_full_memory(prometheus, tasks, *, keys):
+    carts = Carts()
+    node, _ = await prometheus.start(2, carts.app, state_memory=2**20)
+    await prometheus.cluster.settled()
+    await carts.call(node, "fill", keys=keys, size=10_000)
+    await trio.sleep(7 * MINUTE)
+
+
 @situation("keys are deleted while a member is dead", "DeletedKeysPileUp")
 async def deletions(prometheus, tasks):
     carts = Carts()
@@ -318,7 +328,7 @@ async def deletions(prometheus, tasks):
     await trio.sleep(7 * MINUTE)
 
 
-@situation("a new node has no memory for its copies", "HandOverStuck StateMemoryFillsUp")
+@situation("a new node has no memory for its copies", "HandOverStuck StateMemoryFillsUp NoNodeToSpare")
 async def stuck_hand_off(prometheus, tasks):
     carts = Carts(replicas=1)
     [node] = await prometheus.start(1, carts.app)
