@@ -1,0 +1,1 @@
+"""Drawn deploys that are hasty but orderly, and the ledger that finds what they lose."""

@@ -1,0 +1,162 @@
+"""A cluster, a program and two operations, drawn from a seed and played under writes and deletions.
+
+A small ``hand_over_bandwidth`` or ``state_memory`` stands for many keys.
+"""
+
+import math
+import random
+from dataclasses import dataclass
+from functools import partial
+
+import trio
+
+from swimring.client import connect
+from swimring.testing import Latency, open_sim_cluster, run_simulation
+from tests.support.deploys.ledger import ChangedPage, Ledger, Page, Pages, Recipes
+from tests.support.deploys.operations import OPERATIONS, Operator
+from tests.support.simulation.quick_profile import QUICK
+
+KEYS = [f"page {number}" for number in range(60)]
+BUSY = KEYS[:16]
+"""A call fetches its key from the last owner, which would hide a loss. So most keys get none during the deploy."""
+FOLLOWED = KEYS[1]
+ERASED = KEYS[::10]
+REMINDED = KEYS[-6:]
+PADDING = 20_000
+SQUEEZE = 1.15
+"""One copy of all states always fits into so many times the ``state_memory`` of the serving nodes. With so few keys,
+the fullest owner has up to a third more than that."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    nodes: int
+    replicas: int
+    fullness: float
+    drain_seconds: float
+    round_trip: float
+    restart_hold: int
+    idle: int
+    durable: str
+    """Which versions of the service have durable keys: none, both, or the new one."""
+    extras: tuple[str, ...]
+    operations: tuple[str, ...]
+
+
+def draw(seed):
+    rng = random.Random(seed)
+    return Plan(
+        nodes=rng.randint(2, 5),
+        replicas=rng.choice([0, 0, 1, 2]),
+        fullness=rng.choice([0.05, 0.5, 0.75]),
+        drain_seconds=rng.choice([0.01, 3, 10, 60]),
+        round_trip=rng.choice([0.001, 0.01, 0.1]),
+        restart_hold=rng.choice([0, 0, 0, 20]),
+        idle=rng.choice([5, 300]),
+        durable=rng.choices(["none", "both", "new"], [6, 1, 1])[0],
+        extras=tuple(name for name in ("reminders", "follower", "recipes", "changed class") if rng.random() < 0.35),
+        operations=tuple(rng.choices(OPERATIONS, k=2)),
+    )
+
+
+def play(plan, seed):
+    """Return a sentence for each promise that was broken."""
+    return run_simulation(_Deploy(plan, seed).run, seed=seed)
+
+
+class _Deploy:
+    def __init__(self, plan, seed):
+        self._plan = plan
+        self._seed = seed
+        self._rng = random.Random(f"calls {seed}")
+        self._rung = {key: trio.Event() for key in REMINDED if "reminders" in plan.extras}
+        version = partial(Pages, padding=PADDING, on_reminder=self._ring, replicas=plan.replicas, idle=plan.idle)
+        new_class = ChangedPage if "changed class" in plan.extras else Page
+        self._old = version(Page, durable=plan.durable == "both")
+        self._new = version(new_class, durable=plan.durable != "none")
+        self._recipes = Recipes(replicas=plan.replicas) if "recipes" in plan.extras else None
+        self._ledger = Ledger(self._old)
+        self._is_over = False
+
+    def _ring(self, key):
+        self._rung[key].set()
+
+    async def run(self):
+        latency = Latency(low=self._plan.round_trip / 2, high=self._plan.round_trip / 1.8)
+        recipes = [] if self._recipes is None else self._recipes.services
+        async with open_sim_cluster(rules=(), latency=latency) as cluster, trio.open_nursery() as followers:
+            operator = self._make_operator(cluster)
+            operator.services = [self._old, *recipes]
+            await operator.start(self._plan.nodes)
+            await cluster.settled()
+            await self._fill(operator.serving[0].node)
+            if "follower" in self._plan.extras:
+                followers.start_soon(self._follow)
+            await trio.sleep(self._rng.choice([1, 1, 8, 35]))
+            operator.services = [self._new, *recipes]
+            await self._operate(operator)
+            faults = await self._audit(operator)
+            followers.cancel_scope.cancel()
+        return sorted(faults)
+
+    def _make_operator(self, cluster):
+        plan = self._plan
+        one_copy = len(KEYS) * (PADDING + 500)
+        on_each_node = one_copy * min(plan.replicas + 1, plan.nodes) / plan.nodes
+        memory = int(on_each_node / plan.fullness)
+        return Operator(
+            cluster,
+            random.Random(f"operator {self._seed}"),
+            fewest=math.ceil(one_copy / (SQUEEZE * memory)),
+            state_memory=memory,
+            hand_over_bandwidth=int(on_each_node / plan.drain_seconds),
+            restart_hold=plan.restart_hold,
+            profile=QUICK,
+        )
+
+    async def _fill(self, node):
+        if self._recipes is not None:
+            await self._recipes.fill(node)
+        await self._ledger.append(node, FOLLOWED)
+        for key in self._rung:
+            await node.call(self._old.plan, key, self._rng.uniform(5, 60))
+        await node.at_once(64).for_each(KEYS, partial(self._ledger.append, node))
+        await node.at_once(64).for_each(ERASED, partial(self._ledger.erase, node))
+        assert self._ledger.count_acknowledged() > len(KEYS) / 2
+
+    async def _follow(self):
+        async with connect("n1:7979") as client:
+            await self._ledger.follow(client, FOLLOWED)
+
+    async def _operate(self, operator):
+        async with trio.open_nursery() as callers:
+            callers.start_soon(self._keep_writing, operator, BUSY[::2])
+            callers.start_soon(self._keep_writing, operator, BUSY[1::2])
+            for name in self._plan.operations:
+                await getattr(operator, name)()
+                await trio.sleep(self._rng.choice([0, 1, 10]))
+            self._is_over = True
+
+    async def _keep_writing(self, operator, keys):
+        while not self._is_over:
+            node = self._rng.choice(operator.serving).node
+            key = self._rng.choice(keys)
+            if key != FOLLOWED and self._rng.random() < 0.15:
+                await self._ledger.erase(node, key)
+            else:
+                await self._ledger.append(node, key)
+            await trio.sleep(self._rng.uniform(0, 3))
+
+    async def _audit(self, operator):
+        # A reminder waits for its copy, which may be on its way for as long as a drain lasts. A read would fetch it.
+        with trio.move_on_after(300):
+            for rung in self._rung.values():
+                await rung.wait()
+        faults = {f"the reminder of {key} has not run" for key, rung in self._rung.items() if not rung.is_set()}
+        node = operator.serving[0].node
+        await node.at_once(64).for_each(KEYS, partial(self._ledger.audit, node))
+        if self._recipes is not None:
+            faults |= await self._recipes.audit(node)
+        if operator.unsaved:
+            faults.add(f"nodes have reported {operator.unsaved} lost states")
+        return faults | self._ledger.faults

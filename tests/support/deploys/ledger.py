@@ -1,0 +1,170 @@
+"""A program in two versions, and a ledger of what its callers were promised.
+
+Each write appends a number that no other write has. So one read shows whether a write was lost or doubled, and whether
+a deleted one has returned.
+"""
+
+import itertools
+from collections import defaultdict
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+
+import trio
+
+from swimring import CallError, Reminder, Request, Service, upgrade
+from swimring.errors import NodeClosed
+from swimring.recipes import Cache, KeyValue, Sets
+
+ANSWERS_WITHIN = 60
+
+
+@dataclass
+class Page:
+    entries: list[int] = field(default_factory=list)
+    padding: bytes = b""
+
+
+def to_filler(fields):
+    fields["filler"] = fields.pop("padding")
+    return fields
+
+
+def to_padding(fields):
+    fields["padding"] = fields.pop("filler")
+    return fields
+
+
+@upgrade(2, to_filler, down=to_padding)
+@dataclass
+class ChangedPage:
+    entries: list[int] = field(default_factory=list)
+    filler: bytes = b""
+    author: str = "unknown"
+
+
+class Pages(Service):
+    """One version of the service. ``on_reminder`` gets the key of each reminder that runs."""
+
+    def __init__(self, state_class, *, padding, on_reminder, **options):
+        super().__init__("pages")
+        pages = self.own_keys(state_class, **options)
+
+        @self.on("append", once=True)
+        async def append(request: Request, entry: int) -> list[int]:
+            own = pages.of(request)
+            own.state = state_class([*own.state.entries, entry], bytes(padding))
+            return own.state.entries
+
+        @self.on("read", idempotent=True)
+        async def read(request: Request) -> list[int]:
+            return pages.of(request).state.entries
+
+        @self.on("erase", once=True)
+        async def erase(request: Request) -> None:
+            await pages.of(request).delete()
+
+        @self.on("plan", once=True)
+        async def plan(request: Request, after: float) -> None:
+            await pages.of(request).remind("ring", after=after)
+
+        @pages.on_reminder("ring")
+        async def ring(request: Request, reminder: Reminder) -> None:
+            on_reminder(request.key_text)
+
+        @self.on("watch", idempotent=True, shared=True)
+        async def watch(request: Request) -> AsyncIterator[list[int]]:
+            async for page in pages.of(request).changes():
+                yield [] if page is None else page.entries
+
+        self.append, self.read, self.erase, self.plan, self.watch = append, read, erase, plan, watch
+
+
+class Ledger:
+    """Calls `Pages` and checks each answer. The caller makes one call at a time for each key."""
+
+    def __init__(self, pages):
+        self._pages = pages
+        self._numbers = itertools.count()
+        self._acknowledged = defaultdict(set)
+        self._erased = defaultdict(set)
+        self._followed = {}
+        self.faults = set()
+
+    async def append(self, node, key):
+        entry = next(self._numbers)
+        try:
+            found = await node.within(ANSWERS_WITHIN).call(self._pages.append, key, entry)
+        except (CallError, NodeClosed):
+            return  # a full node may refuse it, or the caller has left. The entry may be there or not
+        self._acknowledged[key].add(entry)
+        self._check(key, found)
+
+    async def erase(self, node, key):
+        try:
+            await node.within(ANSWERS_WITHIN).call(self._pages.erase, key)
+        except (CallError, NodeClosed) as error:
+            if isinstance(error, NodeClosed) or error.maybe_executed:
+                self._acknowledged[key].clear()
+        else:
+            self._erased[key] |= self._acknowledged.pop(key, set())
+
+    async def follow(self, client, key):
+        """Follow a key that is never erased, until cancelled."""
+        self._followed[key] = []
+        async with client.follow(self._pages.watch, key) as states:
+            async for entries in states:
+                if not set(entries).issuperset(self._followed[key]):
+                    self.faults.add(f"the follower of {key} got an older state")
+                self._followed[key] = entries
+
+    async def audit(self, node, key):
+        """Check a key after the last write."""
+        found = await node.within(ANSWERS_WITHIN).call(self._pages.read, key)
+        self._check(key, found)
+        if key in self._followed:
+            await trio.sleep(5)  # a follower calls again with back-off
+            if not self._acknowledged[key].issubset(self._followed[key]):
+                self.faults.add(f"the follower of {key} lacks the last write")
+
+    def count_acknowledged(self):
+        return sum(map(len, self._acknowledged.values()))
+
+    def _check(self, key, found):
+        if not self._acknowledged[key].issubset(found):
+            self.faults.add(f"{key} has lost a write")
+        if not self._erased[key].isdisjoint(found):
+            self.faults.add(f"{key} has an erased write again")
+        if len(set(found)) < len(found):
+            self.faults.add(f"{key} has a write twice")
+
+
+async def shout(key: str) -> str:
+    return key.upper()
+
+
+class Recipes:
+    """Two recipes whose states have to last, and one that rebuilds them."""
+
+    KEYS = ("a", "b", "c", "d")
+
+    def __init__(self, *, replicas):
+        self._values = KeyValue("values", str, replicas=replicas)
+        self._sets = Sets("sets", str, replicas=replicas)
+        self._cache = Cache("cache", str, load=shout, fresh_for=3600)
+        self.services = [self._values, self._sets, self._cache]
+
+    async def fill(self, node):
+        for key in self.KEYS:
+            await self._values.put(node, key, key)
+            await self._sets.add(node, key, key)
+            await self._cache.get(node, key)
+
+    async def audit(self, node):
+        """Return the faults."""
+        faults = set()
+        for key in self.KEYS:
+            value = await self._values.get(node, key)
+            is_member = await self._sets.contains(node, key, key)
+            if (value, is_member, await self._cache.get(node, key)) != (key, True, key.upper()):
+                faults.add(f"a recipe has lost {key}")
+        return faults
