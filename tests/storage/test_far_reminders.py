@@ -6,7 +6,7 @@ import trio
 from swimring import Reminder, Request, Service
 from swimring.identity import Fence
 from swimring.ownership.durable import due_keys
-from swimring.storage import Due, Save, open_storage
+from swimring.storage import Due, Save, database_copy, open_storage
 from tests.support.databases.fail_over import open_nodes
 
 YEAR = 365 * 86_400.0
@@ -71,3 +71,15 @@ async def test_a_correction_reads_each_cut_row_once_and_spares_those_that_are_sa
         corrected = await storage.scan("s", Due(within=61))
     assert sorted(seen) == list(range(40))
     assert {int(one.key[1]) for one in corrected.rows} == set(range(2, 40, 2))
+
+
+async def test_a_far_reminder_can_be_copied_into_postgres(postgres, tmp_path, monkeypatch):
+    monkeypatch.setattr(database_copy, "QUIET_FOR", 0.0)
+    source, target = str(tmp_path / "alarms.sqlite"), postgres.url(postgres.new_database())
+    row = {"fence": Fence(1, "a"), "sequence": 1, "content": b"x", "may_insert": True}
+    async with open_storage(source, cluster="c") as storage:
+        await storage.save([Save(key=("s", b"far"), due_in=1e300, **row), Save(key=("s", b"none"), **row)])
+    await database_copy.copy_database(source, target)
+    async with open_storage(target, cluster="c") as storage:
+        (copied,) = (await storage.scan("s", Due(within=1e300))).rows
+    assert copied.due_in > 10_000 * YEAR

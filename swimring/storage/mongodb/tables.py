@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final
 from swimring.errors import ConfigError
 from swimring.identity import Fence
 from swimring.storage.interface import Save
-from swimring.storage.sql import LATEST
 
 from .database import ABOUT, explaining
 from .documents import IS_RECORD, IS_ROW, Edit, fence_of, names_of, to_bytes, to_document
@@ -109,8 +108,8 @@ def _columns_of_row(row: Document) -> tuple[Any, ...]:
     service, _, cluster = row["space"].partition("\0")
     fence = fence_of(row)
     written_by = fence.number, fence.owner, int(row["sequence"])
-    due = min(row["due"], LATEST) if "due" in row else None  # PostgreSQL refuses much later times
-    return cluster, service, to_bytes(row["key"]), *written_by, int(row["present"]), row["used"], due, row["content"]
+    times = row["used"], row.get("due")
+    return cluster, service, to_bytes(row["key"]), *written_by, int(row["present"]), *times, row["content"]
 
 
 def _columns_of_record(record: Document) -> tuple[Any, ...]:
