@@ -44,7 +44,7 @@ class BuiltinStorage(ABC):
         return None
 
     def advice(self) -> str | None:
-        """Return what an administrator has to run so that keys are spread over the shards; None if nothing."""
+        """Return what an administrator has to change so that one server cannot stop all keys; None if nothing."""
         return None
 
     async def correct_cut_times(

@@ -25,7 +25,7 @@ from swimring.node.watches import storage_proof
 from swimring.recipes import KeyValue
 from swimring.state import HEAD, end_of
 from swimring.storage import PAGE_BYTES, Existing, RecordEdit, Save, Span, Take, open_storage
-from swimring.storage.mongodb import connection, database, documents, intents, scans, schema
+from swimring.storage.mongodb import connection, database, documents, health, intents, scans, schema
 from swimring.storage.mongodb.database import Database
 from swimring.storage.mongodb.storage import MongoStorage
 from swimring.storage.mongodb.tables import MongoTables
@@ -450,15 +450,17 @@ async def test_a_replica_set_that_commits_before_its_journal_is_refused(servers)
         configure(True)
 
 
-async def test_the_hosts_can_come_from_srv_records(lab, servers, monkeypatch):
+async def test_the_hosts_can_come_from_srv_records_that_appear_late(lab, servers, monkeypatch):
     class Answer(list):
         rrset = SimpleNamespace(ttl=600)
 
     def resolve(name, kind, **_):
+        if kind == "SRV" and next(look_ups) == 0:
+            raise dns.resolver.NXDOMAIN
         text = f"0 0 {servers.ports['a0']} a0.shop.test." if kind == "SRV" else "replicaSet=a"
         return Answer([dns.rdata.from_text("IN", kind, text)])
 
-    look_up = socket.getaddrinfo
+    look_up, look_ups = socket.getaddrinfo, itertools.count()
     monkeypatch.setattr(dns.resolver, "resolve", resolve)
     monkeypatch.setattr(socket, "getaddrinfo", lambda _host, *rest, **named: look_up("127.0.0.1", *rest, **named))
     async with open_storage("mongodb+srv://db.shop.test/shop?tls=false", cluster="c") as storage:
@@ -473,3 +475,55 @@ async def test_a_test_cluster_gets_a_database_of_its_own_which_is_dropped_after_
             assert "directConnection=true&authSource=shop" in url
             raise ZeroDivisionError
     assert servers.client("a0").list_database_names() == before
+
+
+@pytest.mark.parametrize("sizes", [[100_000] * 30, [10] * 5 + [100_000] * 20, [2_500, 2_700] * 120])
+async def test_the_server_sends_at_most_three_times_the_bytes_that_are_read(lab, servers, sizes):
+    def bytes_sent():
+        return servers.command("a0", "serverStatus")["network"]["bytesOut"]
+
+    values = {b"%03d" % number: bytes([number]) * size for number, size in enumerate(sizes)}
+    await lab.save(1, *(RecordEdit(LIFE, place, value) for place, value in values.items()))
+    await lab.storage.save([new(key, content=value, entries={"i": key}) for key, value in values.items()])
+    for read in (
+        lambda span: lab.storage.read_records("chats", LIFE, span),
+        lambda span: lab.storage.read_entries("chats", "i", span, Existing()),
+    ):
+        before, found, after = bytes_sent(), [], b""
+        while after is not None:
+            items, after = await read(EVERYTHING.behind(after, limit=1_000))
+            found += [(item.place, item.value) for item in items]
+        assert found == list(values.items())
+        assert bytes_sent() - before <= 3 * sum(sizes)
+
+
+@pytest.mark.parametrize(
+    ("options", "limits"),
+    [
+        ("readPreference=secondary&maxStalenessSeconds=120&readPreferenceTags=zone:a", (2, 5)),
+        ("heartbeatfrequencyms=700&connectTimeoutMS=9000", (0.7, 9)),
+    ],
+)
+async def test_a_url_can_set_the_time_limits_of_the_driver_but_not_where_it_reads(servers, options, limits):
+    async with open_storage(f"{servers.url(at='a0')}?{options}", cluster="c") as storage:
+        used = storage._connection._database.client.options
+    assert (used.heartbeat_frequency, used.pool_options.connect_timeout) == limits
+    assert used.read_preference.document == {"mode": "primary"}
+
+
+async def test_a_refused_password_names_the_sign_that_the_driver_takes_for_a_space(servers):
+    assert "+ in them as %2B" in await refusal_of(servers.url(at="a0", login="ada:open+sesame"))
+
+
+@pytest.mark.parametrize("name", ["local", "config"])
+async def test_a_database_of_the_server_is_refused_unless_it_has_keys_already(servers, monkeypatch, caplog, name):
+    url = servers.url(name, at="a0")
+    assert "name another database" in await refusal_of(url)
+    with monkeypatch.context() as patch:
+        patch.delitem(health.OWN_DATABASES, name)
+        async with open_storage(url, cluster="c") as storage:
+            await storage.save([new()])
+    async with open_storage(url, cluster="c") as storage:
+        assert await storage.fences([KEY]) == [FIRST]
+        assert "swimring state copy" in storage.advice()
+        assert storage.advice() in caplog.text

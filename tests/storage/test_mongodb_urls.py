@@ -33,6 +33,7 @@ def test_the_name_of_a_url_has_no_secret(url, name):
         (f"mongodb://ada:12/sesame?sesame@{PLACE}", "/ as %2F"),
         (f"mongodb://ada:sesame%@{PLACE}", "% as %25"),
         ("mongodb://ada:sesame@127.0.0.1:1/?authMechanismProperties=AWS_SESSION_TOKEN:sesame", "/DATABASE"),
+        *((f"mongodb://ada:sesame@127.0.0.1:1{end}", "database is missing") for end in ("", "/", "?w=1", "/?w=1")),
         ("mongodb://ada:sesame/shop", "USER:PASSWORD@HOST"),
         (f"mongodb:/ada:sesame@{PLACE}", "mongodb://"),
         ("mongodb", "mongodb://"),

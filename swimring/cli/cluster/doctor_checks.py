@@ -74,8 +74,8 @@ def storage_findings(
             )  # fmt: skip
         elif own.get("advice"):
             finding = Finding(
-                check="storage", subject=name, verdict=BAD, found=f"{found}, with all keys counted as one shard",
-                means="no data is at risk, but one shard may get all writes, and its failure stops all durable keys",
+                check="storage", subject=name, verdict=BAD, found=f"{found}, with a single point of failure",
+                means="the loss of one server or shard of the database can affect all durable keys",
                 do=own["advice"],
             )  # fmt: skip
         else:

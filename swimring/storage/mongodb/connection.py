@@ -21,6 +21,7 @@ from swimring.storage.builtin import DUE_WITHIN
 
 from .database import REPLACED, Database, boot_time, explain, explaining
 from .documents import NOTHING
+from .health import cause_of_silence, read_weakness
 from .schema import open_database
 from .shards import ShardMap, read_shard_map
 from .url import MongoUrl
@@ -33,7 +34,7 @@ T = TypeVar("T")
 ANSWER_WITHIN: Final = 20.0
 """Seconds after which a statement fails, if its caller has no earlier deadline."""
 REFRESH_INTERVAL: Final = 5.0
-"""Seconds between two reads of the clock, of the ranges, and of the file with the URL."""
+"""Seconds between two reads of the clock, of the ranges, of the members, and of the files with credentials."""
 _THREADS: Final = 64
 _THREADS_FOR_ALL_SHARDS: Final = 16
 """The share of statements that need all shards. While one is down, abandoned searches must not take every thread."""
@@ -50,6 +51,7 @@ class Connection:
     Attributes:
         shard_map: the ranges as they were last read.
         partial_failure: which shards the last scan for due rows has left out; None if it was complete.
+        weakness: the last result of `read_weakness`.
     """
 
     _nursery: trio.Nursery
@@ -60,6 +62,7 @@ class Connection:
         self.id = ""
         self.shard_map = ShardMap()
         self.partial_failure: str | None = None
+        self.weakness: str | None = None
         self._url = url
         self._read_again = read_again
         self._database: Database | None = None
@@ -72,13 +75,14 @@ class Connection:
 
     async def open(self) -> None:
         """Connect, and create what is missing. The same task has to `close`, as if it left a nursery."""
-        self._database, shard_map = await _connect(self._url, creates=True)
+        self._database, shard_map, weakness = await _connect(self._url, creates=True)
         self.id = self._database.id
         self._use(shard_map)
+        self._note_weakness(weakness)
         self._nursery = await self._opened.enter_async_context(trio.open_nursery())
         self._opened.callback(self._nursery.cancel_scope.cancel)
         # Each has a task, since the shard with the clock may be down while the others go on.
-        for refresh in (self._refresh_clock, self._refresh_shards, self._refresh_credentials):
+        for refresh in (self._refresh_clock, self._refresh_shards, self._refresh_weakness, self._refresh_credentials):
             self._nursery.start_soon(_repeat, refresh, name="swimring storage refresh")
 
     async def close(self) -> None:
@@ -125,6 +129,18 @@ class Connection:
         if not await self.run(Database.read_clock):
             self._is_replaced = True
 
+    def cause_of_silence(self) -> str | None:
+        """See `BuiltinStorage.cause_of_silence`."""
+        return None if self._database is None else cause_of_silence(self._database)
+
+    async def _refresh_weakness(self) -> None:
+        self._note_weakness(await self.run(read_weakness))
+
+    def _note_weakness(self, weakness: str | None) -> None:
+        if weakness not in {None, self.weakness}:
+            _log.warning("storage %s: %s", self.name, weakness, extra={"event": "storage.fragile"})
+        self.weakness = weakness
+
     # ---------------------------------------------------------------------------------------------------------- shards
 
     async def _refresh_shards(self) -> None:
@@ -135,8 +151,7 @@ class Connection:
 
     def _use(self, shard_map: ShardMap) -> None:
         if shard_map.advice is not None and self.shard_map.advice is None:
-            text = "storage %s: all keys count as one shard; %s"
-            _log.warning(text, self.name, shard_map.advice, extra={"event": "storage.unsharded"})
+            _log.warning("storage %s: %s", self.name, shard_map.advice, extra={"event": "storage.unsharded"})
         self.shard_map = shard_map
 
     def note_partial_scan(self) -> None:
@@ -174,21 +189,27 @@ class Connection:
     # ----------------------------------------------------------------------------------------------------- credentials
 
     async def _refresh_credentials(self) -> None:
-        """Change to the URL in the file once the server accepts it: the two never change at the same moment."""
-        if self._read_again is None or (old := self._database) is None:
+        """Change to a new URL or certificate once the server accepts it: the two never change at the same moment."""
+
+        def read_files() -> tuple[MongoUrl, bytes]:
+            url = self._url if self._read_again is None else MongoUrl(str(self._read_again()))
+            return url, url.fingerprint()
+
+        if (old := self._database) is None:
             return
         try:
-            url = MongoUrl(str(await trio.to_thread.run_sync(self._read_again, abandon_on_cancel=True)))
+            url, fingerprint = await trio.to_thread.run_sync(read_files, abandon_on_cancel=True)
             if url.place != old.url.place:
                 raise ConfigError("storage_file", url.name, "other hosts or another database need a restart")
-            if url.text != old.url.text:
-                new, _ = await _connect(url, creates=False)
+            if fingerprint != old.fingerprint:
+                new, _, _ = await _connect(url, creates=False)
                 self._is_replaced |= not new.is_same(old)
                 self._database = new
                 self._nursery.start_soon(partial(_close, old, after=ANSWER_WITHIN))  # when its statements have ended
         except (ConfigError, StorageError, RuntimeError) as error:
             if str(error) != self._file_warning:
-                _log.warning("%s; the node keeps the URL that it has", error, extra={"event": "storage.file_changed"})
+                text = "%s; the node keeps the URL that it has, with its certificates"
+                _log.warning(text, error, extra={"event": "storage.file_changed"})
             self._file_warning = str(error)
         else:
             self._file_warning = ""
@@ -206,15 +227,16 @@ async def _repeat(refresh: Callable[[], Awaitable[None]]) -> None:
             await refresh()
 
 
-async def _connect(url: MongoUrl, *, creates: bool) -> tuple[Database, ShardMap]:
-    def connect() -> tuple[Database, ShardMap]:
+async def _connect(url: MongoUrl, *, creates: bool) -> tuple[Database, ShardMap, str | None]:
+    def connect() -> tuple[Database, ShardMap, str | None]:
         with pymongo.timeout(ANSWER_WITHIN), explaining(url.name), ExitStack() as on_failure:
             database = open_database(url, creates=creates)
             on_failure.callback(database.client.close)
             shard_map = read_shard_map(database) if database.has_router else ShardMap()
+            weakness = read_weakness(database)
             trio.from_thread.check_cancelled()
             on_failure.pop_all()
-        return database, shard_map
+        return database, shard_map, weakness
 
     return await trio.to_thread.run_sync(connect, abandon_on_cancel=True)
 

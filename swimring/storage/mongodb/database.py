@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import bson
 import pymongo
 from bson.raw_bson import RawBSONDocument
+from dns.exception import DNSException
 from pymongo.errors import ConfigurationError, InvalidURI, OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 from pymongo.uri_parser import split_options
@@ -48,6 +49,8 @@ _LOGIN_FAILED: Final = 18
 _OTHER_COLLECTION: Final = 361
 _DUPLICATE_KEY: Final = 11_000
 _DURABLE: Final[Document] = {"w": "majority", "j": True}
+_TIME_LIMITS: Final[Document] = {"heartbeatFrequencyMS": 2_000, "connectTimeoutMS": 5_000}
+"""Defaults for the URL. The driver keeps sending to a silent router for their sum, which by itself is 30 s."""
 _COMMAND_OPERATIONS: Final = 1_000
 _COMMAND_BYTES: Final = 8 * 1024 * 1024
 """A command has at most 16 MiB. One operation that is larger than this gets a command of its own."""
@@ -67,6 +70,8 @@ class Database:
     def __init__(self, url: MongoUrl) -> None:
         """Create the client; raises `ConfigError` if the driver cannot use the URL."""
         self.url: Final = url
+        self.fingerprint: Final = url.fingerprint()
+        """Taken before the client reads the files, which it does only once. So no later change is missed."""
         self.client: Final = create_client(url)
         database = self.client.get_default_database(write_concern=WriteConcern(**_DURABLE))
         self.current = database.get_collection("swimring_states", read_concern=ReadConcern("linearizable"))
@@ -197,31 +202,35 @@ def create_client(url: MongoUrl) -> pymongo.MongoClient[Document]:
             raise ConfigError("storage", url.name, f"cannot read the file in {option}") from None
         except (PyMongoError, ValueError, TypeError):
             raise ConfigError("storage", url.name, f"the option {name} is unknown, or its value is wrong") from None
+    given = {option.partition("=")[0].lower() for option in url.options}
+    time_limits = {name: value for name, value in _TIME_LIMITS.items() if name.lower() not in given}
     try:
         # The node repeats saves as they are. The driver's repetition would cost the server one more write for each.
         return pymongo.MongoClient(
             url.text,
             retryWrites=False,
             retryReads=False,
-            readPreference="primary",
+            read_preference=pymongo.ReadPreference.PRIMARY,  # this form also replaces tags and maxStalenessSeconds
             w="majority",
             datetime_conversion="DATETIME_MS",
+            **time_limits,
         )
     except OSError as error:
         raise ConfigError("storage", url.name, f"a certificate file cannot be used: {error.strerror}") from None
     except (InvalidURI, ValueError):  # the text may quote a part of the password
         raise ConfigError("storage", url.name, f"{FORM}, with options that agree; write % as %25") from None
     except PyMongoError as error:
-        raise ConfigError("storage", url.name, explain(error)) from None
+        raise _translate(url.name, error) from None
 
 
-def explain(error: PyMongoError) -> str:
+def explain(error: Exception) -> str:
     """Return the reason for an error in one line, without the commands and documents that the server quotes."""
     if not isinstance(error, OperationFailure):
         text = re.split(r" \(configured timeouts|, Timeout: |, full error", str(error))[0]
     elif error.code == _LOGIN_FAILED:
         text = (
-            "the user or the password is wrong. If another database defines the user, add ?authSource=admin or its name"
+            "the user or the password is wrong. Write a + in them as %2B. "
+            "If another database defines the user, add ?authSource=admin or its name"
         )
     elif error.code == _OTHER_COLLECTION:
         text = REPLACED
@@ -239,7 +248,13 @@ def explaining(name: str) -> Iterator[None]:
     try:
         yield
     except PyMongoError as error:
-        is_refused = isinstance(error, OperationFailure) and error.code in {_LOGIN_FAILED, *NOT_ALLOWED}
-        if is_refused or isinstance(error, ConfigurationError):
-            raise ConfigError("storage", name, explain(error)) from None
-        raise StorageError(name, explain(error)) from None
+        raise _translate(name, error) from None
+
+
+def _translate(name: str, error: PyMongoError) -> ConfigError | StorageError:
+    is_refused = isinstance(error, OperationFailure) and error.code in {_LOGIN_FAILED, *NOT_ALLOWED}
+    # The driver also calls a failed look-up a wrong configuration, but a database that is starting has no name yet.
+    is_wrong = isinstance(error, ConfigurationError) and not isinstance(error.__context__, DNSException)
+    if is_refused or is_wrong:
+        return ConfigError("storage", name, explain(error))
+    return StorageError(name, explain(error))

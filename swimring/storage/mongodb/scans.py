@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import math
 from contextlib import nullcontext
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 import pymongo
 
@@ -49,9 +50,12 @@ if TYPE_CHECKING:
     from .documents import Document
 
 T = TypeVar("T")
+_Filled: TypeAlias = tuple[list[tuple[Item, int]], bool]
+"""Items, each with the size of its value if that was withheld, and whether they fill a portion."""
+_Consume: TypeAlias = "Callable[[Iterable[Document]], _Filled]"
 
-_FEW_AT_ONCE: Final = {"batch_size": 102}
-"""For documents of unknown size. A reply may have 16 MiB, of which a portion takes only a little."""
+_FEW_AT_ONCE: Final = 102
+"""The batch for documents of unknown size. A reply may have 16 MiB, of which a portion takes only a little."""
 _RECORDS_FOR_LIVES: Final = 200
 """The records that one read of lives examines. The next one jumps over the rest of the last life."""
 
@@ -152,11 +156,15 @@ class Scans:
 
         def to_item(record: Document) -> Item:
             ends_in = seconds_until(record.get("ends"), self._database.now())
-            return Item(to_bytes(record["place"]), to_bytes(record["key"]), record["value"], ends_in)
+            return Item(to_bytes(record["place"]), to_bytes(record["key"]), record.get("value"), ends_in)
 
-        options = first(span.limit, index="lives", by=["place"], reverse=span.reverse) | _FEW_AT_ONCE
-        with self._database.current.find(condition, **options) as cursor:
-            return _to_portion(map(to_item, cursor), span.limit)
+        def find(consume: _Consume, values: Document, limit: int) -> _Filled:
+            fields = dict.fromkeys(("place", "key", "ends"), True) | values
+            options = first(limit, index="lives", by=["place"], reverse=span.reverse) | {"batch_size": _FEW_AT_ONCE}
+            with self._database.current.find(condition, fields, **options) as cursor:
+                return consume(cursor)
+
+        return _read_portion(find, to_item, "value", span.limit)
 
     def count_records(self, life: bytes, after: bytes) -> tuple[int, bytes | None]:
         """See `RecordStorage.count_records`."""
@@ -197,25 +205,28 @@ class Scans:
         name = entry_field(self._space, index)
         path = f"entries.{name}"
         bounds = _bounds_of(span)
-        fields = [*ROW_FIELDS, path, *(["content"] if span.needs_values else [])]
-        options = first(span.limit, index="entries", by=[path], reverse=span.reverse) | _FEW_AT_ONCE
+        in_order = partial(first, index="entries", by=[path], reverse=span.reverse)
 
         def to_item(row: Document) -> Item:
             place = to_bytes(row["entries"][name])
             value = row.get("content", place) if is_existing(row, existing, now) else None
             return Item(place, to_bytes(row["key"]), value, None, int(row["sequence"]))
 
-        def consume(rows: Iterable[Document]) -> Portion:
-            return _to_portion(map(to_item, rows), span.limit)
+        def find(condition: Document, consume: _Consume, values: Document, limit: int) -> _Filled:
+            fields = dict.fromkeys((*ROW_FIELDS, path), True)
+            if span.needs_values:
+                fields |= values
+            options = in_order(limit) | {"batch_size": _FEW_AT_ONCE}
+            return database.find_in_snapshot(consume, {path: bounds, **condition}, fields, **options)
 
-        found = database.find_in_snapshot(consume, {path: bounds}, fields, **options)
+        found = _read_portion(partial(find, {}), to_item, "content", span.limit)
         if found.after is None or all(item.value is not None for item in found.items):
             return found
         # Expired keys keep their entries for days. So the database steps over them, up to the end of a window.
-        edge = next(database.recent.find({path: bounds}, [path], skip=WINDOW, **(options | {"limit": 1})), None)
+        edge = next(database.recent.find({path: bounds}, [path], skip=WINDOW, **in_order(1)), None)
         if edge is not None:
             bounds["$gte" if span.reverse else "$lte"] = edge["entries"][name]
-        found = database.find_in_snapshot(consume, {path: bounds, **condition_of(existing, now)}, fields, **options)
+        found = _read_portion(partial(find, condition_of(existing, now)), to_item, "content", span.limit)
         if found.after is None and edge is not None:
             return Portion(found.items, to_bytes(edge["entries"][name]))
         return found
@@ -236,9 +247,33 @@ def _bounds_of(span: Span) -> Document:
     return {"$gte": to_text(span.first), "$lt": to_text(span.end)}
 
 
-def _to_portion(items: Iterable[Item], limit: int) -> Portion:
-    taken, is_full = _fill(items, PORTION_BYTES, lambda item: len(item.place) + len(item.key) + len(item.value or b""))
-    return Portion(taken, taken[-1].place if is_full or len(taken) == limit else None)
+def _read_portion(
+    find: Callable[[_Consume, Document, int], _Filled], to_item: Callable[[Document], Item], field: str, limit: int
+) -> Portion:
+    """Return the first portion of a query. ``find`` runs it, with the projection for ``field`` and a limit.
+
+    MongoDB cannot limit a reply by its bytes. So the server first withholds the values that could make a batch larger
+    than a portion, and sends their sizes. If the portion has such a value, the query is repeated for as many as fit.
+    """
+
+    def consume(documents: Iterable[Document]) -> _Filled:
+        items = ((to_item(one), one.get("withheld", 0)) for one in documents)
+        return _fill(items, PORTION_BYTES, lambda one: _size_of(*one))
+
+    size = {"$binarySize": f"${field}"}
+    is_large = {"$gt": [size, PORTION_BYTES // min(limit, _FEW_AT_ONCE)]}
+    small_values = {field: {"$cond": [is_large, "$$REMOVE", f"${field}"]}, "withheld": {"$cond": [is_large, size, 0]}}
+    taken, is_full = find(consume, small_values, limit)
+    if any(withheld for _, withheld in taken):
+        if is_full:
+            limit = len(taken)
+        taken, is_full = find(consume, {field: True}, limit)
+    items = [item for item, _ in taken]
+    return Portion(items, items[-1].place if is_full or len(items) == limit else None)
+
+
+def _size_of(item: Item, withheld: int) -> int:
+    return len(item.place) + len(item.key) + (withheld or len(item.value or b""))
 
 
 def _fill(items: Iterable[T], most: int, size: Callable[[T], int]) -> tuple[list[T], bool]:

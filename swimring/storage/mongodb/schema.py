@@ -15,6 +15,7 @@ from swimring.storage.sql import SCHEMA_VERSION, check_schema
 
 from .database import ABOUT, NOT_ALLOWED, REPLACED, Database, explaining
 from .documents import INDEXES
+from .health import OWN_DATABASES
 from .shards import spread
 
 if TYPE_CHECKING:
@@ -62,6 +63,8 @@ def open_database(url: MongoUrl, *, creates: bool) -> Database:
 
 
 def _check_replica_set(database: Database, hello: Document) -> None:
+    if hello.get("isreplicaset"):  # only a member without a configuration reports this
+        raise StorageError(database.url.name, "its replica set does not exist yet; run rs.initiate()")
     if "setName" not in hello:
         reason = "this is a standalone server; start it with --replSet and run rs.initiate(). One member is enough"
     elif "configsvr" in hello or _ask_if_allowed(database, "shardingState").get("enabled"):
@@ -85,6 +88,8 @@ def _ask_if_allowed(database: Database, command: str) -> Document:
 
 def _create(database: Database, *, has_router: bool) -> Document:
     """Create the collections. Each step can be repeated, also by several nodes at once, and the id comes last."""
+    if reason := OWN_DATABASES.get(database.current.database.name):
+        raise ConfigError("storage", database.url.name, f"{reason}; name another database in the URL")
     database.current.create_indexes([*INDEXES])
     if has_router:
         spread(database)

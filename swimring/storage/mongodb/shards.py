@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 _SHARD_KEY: Final = {"_id": 1}
 _ADVICE: Final = (
+    "all keys count as one shard, which may get all writes; "
     'unless that is done, run sh.shardCollection("{collection}", {{_id: 1}}), give each shard an equal range of the '
     'hexadecimal ids with db.adminCommand({{moveRange: "{collection}", min: ..., max: ..., toShard: ...}}), and grant '
     "the nodes' user the action find on config.collections and config.chunks"

@@ -84,9 +84,13 @@ class MongoStorage(BuiltinStorage):
         """See `BuiltinStorage.partial_failure`."""
         return self._connection.partial_failure
 
+    def cause_of_silence(self) -> str | None:
+        """See `BuiltinStorage.cause_of_silence`."""
+        return self._connection.cause_of_silence()
+
     def advice(self) -> str | None:
         """See `BuiltinStorage.advice`."""
-        return self._connection.shard_map.advice
+        return self._connection.weakness or self._connection.shard_map.advice
 
     def shard_of(self, key: StateKey, /) -> str:
         """See `ShardedStorage.shard_of`."""

@@ -1,0 +1,43 @@
+"""Why the servers of a database do not answer, and which set-ups do not survive the loss of one server."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from .database import explain
+
+if TYPE_CHECKING:
+    from .database import Database
+
+OWN_DATABASES: Final = {
+    "local": "MongoDB never replicates the database local, so an election loses all keys",
+    "config": "MongoDB keeps the database config for itself",
+}
+"""The databases that must not hold keys, each with the reason."""
+_SERVERS_NAMED: Final = 3
+
+
+def cause_of_silence(database: Database) -> str | None:
+    """Return what the driver's heartbeats have found. A statement does not fail with that: it waits for a server."""
+    servers = database.client.topology_description.server_descriptions().values()
+    causes = [explain(server.error) for server in servers if server.error is not None][:_SERVERS_NAMED]
+    members = {host for server in servers for host in server.all_hosts}
+    with_data = sum(server.is_readable for server in servers)
+    if members and not any(server.is_writable for server in servers):
+        causes.insert(0, "there is no primary, whose election needs a majority of the members")
+    elif members and causes and with_data <= len(members) // 2:
+        causes.insert(0, f"a commit needs a majority, and only {with_data} of {len(members)} members can store it")
+    return "; ".join(causes) or None
+
+
+def read_weakness(database: Database) -> str | None:
+    """Return why the loss of one server would stop or lose the keys, with the remedy; or None. This blocks."""
+    if reason := OWN_DATABASES.get(database.current.database.name):
+        return f"{reason}; move the keys to another database with `swimring state copy`"
+    hello = database.client.admin.command("hello")
+    arbiters = len(hello.get("arbiters", ()))
+    with_data = len(hello.get("hosts", ())) + len(hello.get("passives", ()))
+    majority = (with_data + arbiters) // 2 + 1
+    if arbiters and with_data <= majority:
+        return "an arbiter stores nothing, so each commit needs all other members; replace it by a member with data"
+    return None
