@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -48,24 +49,22 @@ def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, progra
 
 
 def test_the_tests_of_the_first_examples_pass() -> None:
-    status, output = run_pytest(ROOT, *AS_MODEL, "examples/test_likes.py", "examples/test_counter.py")
+    tests = [f"examples/test_{name}.py" for name in ("likes", "counter", "log_tail")]
+    status, output = run_pytest(ROOT, *AS_MODEL, *tests)
     assert status == 0, output
 
 
-def test_the_caller_in_readme_reaches_the_service_through_its_contract(tmp_path: Path) -> None:
-    write = [sys.executable, "-m", "swimring", "contract", "write", "examples/likes.py:app"]
-    (tmp_path / "likes_api.py").write_bytes(subprocess.check_output(write, cwd=ROOT))
-    (tmp_path / "feed.py").write_text(re.search(r"# feed.py\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)[1])
-    (tmp_path / "test_feed.py").write_text("""
-import feed, examples.likes
-async def test_a_tap_is_a_like(cluster):
-    await cluster.start(1, examples.likes.app)
-    (other,) = await cluster.start(1, feed.app)
-    await cluster.settled()
-    assert [await other.node.call(feed.tap, None, "post-1") for _ in range(2)] == [1, 2]
-""")
-    status, output = run_pytest(tmp_path, "-W", "error")
-    assert status == 0, output
+def test_the_task_tree_in_readme_is_a_part_of_that_of_its_program(tmp_path: Path) -> None:
+    program, shown = re.search(
+        r"# ticks.py\n(.*?)```.*?```text\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
+    ).groups()
+    program = program.replace('name="far")', 'name="far") as far').replace('"clock"', f'"clock{os.getpid()}"')
+    program = program.replace("print(text)", r"return print(*far.report(['task_tree'], {})['task_tree'], sep='\n')")
+    (tmp_path / "ticks.py").write_text(program)
+    printed = subprocess.check_output([sys.executable, "ticks.py"], cwd=tmp_path, text=True)
+    remaining = iter(printed.replace(f"clock{os.getpid()}", "clock").splitlines())
+    for line in shown.splitlines():
+        assert line.partition("#")[0].rstrip() in remaining, printed
 
 
 def test_a_service_is_declared_without_loading_trio() -> None:

@@ -36,7 +36,7 @@ async def test_tables_and_keys_stay_in_step_through_failures_and_repetitions(pos
     settings = {"listen": "127.0.0.1:0", "join": ["127.0.0.1:1"], "storage": tmp_path / "keys.sqlite"}
     with trio.fail_after(HANGS):
         async with open_node(program.app, **settings) as node:
-            await wait_until(lambda: caplog.messages.count("credits are delayed") >= 2 and '"refuses"' in caplog.text)
+            await wait_until(lambda: caplog.text.count("the task deliver_credits") >= 2 and '"refuses"' in caplog.text)
             execute("DROP TABLE holds; ALTER TABLE balances DROP CONSTRAINT refuses")
             for _ in range(2):
                 await node.call(program.credit, "bob", "evt_1", 100)
