@@ -6,9 +6,13 @@ import types
 from pathlib import Path
 
 import pytest
+import sqlalchemy
 import trio
+from alembic.autogenerate import produce_migrations, render_python_code
+from alembic.migration import MigrationContext
 
 from swimring import open_node
+from swimring.storage import open_storage
 from tests.support.suite.hanging import HANGS
 
 PAGE = (Path(__file__).parents[2] / "docs" / "howto" / "work-beside-your-tables.md").read_text()
@@ -44,3 +48,21 @@ async def test_tables_and_keys_stay_in_step_through_failures_and_repetitions(pos
             await node.call(program.plan_changed, "ada", "team", at=1)
             await wait_until(lambda: execute("SELECT sum(version) FROM balances") == [(5,)])
     assert execute("SELECT * FROM balances ORDER BY 1") == [("ada", 10, "team", 3), ("bob", 107, "free", 2)]
+
+
+@pytest.mark.slow
+async def test_with_the_filter_alembic_migrates_only_the_tables_of_the_program(postgres):
+    def migration(**options):
+        with engine.connect() as connection:
+            context = MigrationContext.configure(connection, opts=options)
+            return render_python_code(produce_migrations(context, sqlalchemy.MetaData()).upgrade_ops)
+
+    database, names = postgres.new_database(), {}
+    exec(re.search(r"# own_tables.py\n(.*?)```", PAGE, re.DOTALL)[1], names)
+    postgres.execute("CREATE TABLE unused (id bigint)", database=database)
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+    url = postgres.url(database).replace("postgresql:", "postgresql+psycopg:")
+    engine = sqlalchemy.create_engine(url, poolclass=sqlalchemy.NullPool)
+    assert "drop_table('swimring_states')" in migration()
+    assert re.findall(r"op\..*", migration(include_name=names["include_name"])) == ["op.drop_table('unused')"]
