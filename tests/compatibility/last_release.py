@@ -1,0 +1,108 @@
+"""Run the tests of the last release against today's code: `nox -s last_release`. Further arguments go to pytest.
+
+A change of behaviour usually comes with a change of its test, so today's tests cannot show it. A released test may fail
+for two reasons, which `last_release.toml` records: it uses a private name, or it expects a result whose correction the
+changes list. Any other failure is a bug, and fails this run.
+"""
+
+# ruff: noqa: T201 - a program that prints
+import argparse
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from pathlib import Path
+
+from tests.compatibility.conftest import RELEASES, ROOT
+
+RELEASE = RELEASES[-1]
+REASONS = Path(__file__).with_suffix(".toml")
+
+
+def git(*arguments, cwd=ROOT):
+    return subprocess.check_output(["git", *arguments], cwd=cwd, text=True)
+
+
+def check_out(folder):
+    """Make ``folder`` a checkout of the release, with today's package in place of its own."""
+    git("clone", "--quiet", "--shared", "--no-checkout", ".", folder)
+    git("checkout", "--quiet", RELEASE, cwd=folder)
+    shutil.rmtree(folder / "swimring")
+    shutil.copytree(ROOT / "swimring", folder / "swimring")
+
+
+def follow_moves(folder):
+    """Let the tests import each private module from its present place, so that a mere move hides none of them."""
+    moves = {}
+    for line in git("diff", "--name-status", "--diff-filter=R", "-M30%", RELEASE, "--", "swimring/*.py").splitlines():
+        before, after = (path.removesuffix(".py").replace("/", ".") for path in line.split("\t")[1:])
+        moves[before] = after
+    for file in folder.glob("tests/**/*.py"):
+        text = file.read_text()
+        for before, after in moves.items():
+            if before in text:
+                text = re.sub(rf"{re.escape(before)}\b", after, text)
+            package, _, name = before.rpartition(".")
+            text = text.replace(f"from {package} import {name}\n", f"import {after} as {name}\n")
+        file.write_text(text)
+
+
+def changed_tests():
+    """Return the files of released tests of which today's suite lacks a line."""
+    listing = git("diff", "--numstat", "--no-renames", RELEASE, "--", "tests/*test_*.py")
+    rows = (line.split("\t") for line in listing.splitlines())
+    return [path for _added, removed, path in rows if int(removed) and Path(path).name.startswith("test_")]
+
+
+def run_tests(folder, arguments):
+    """Return the ids of the tests that fail, and of the files that do not import."""
+    command = [sys.executable, "-m", "pytest", "-q", "--tb=short", "--continue-on-collection-errors", *arguments]
+    done = subprocess.run(command, cwd=folder, env={**os.environ, "PYTHONPATH": str(folder)}, check=False)
+    if done.returncode == 0:
+        return []
+    if done.returncode != 1:
+        sys.exit(f"pytest has not run all tests: its status is {done.returncode}")
+    return sorted(json.loads((folder / ".pytest_cache/v/cache/lastfailed").read_text()))
+
+
+def sort_by_reason(failed):
+    """Return the tests that use a private name, those whose change is listed, and the others."""
+    reasons = tomllib.loads(REASONS.read_text())
+    newest_changes = (ROOT / "docs" / "changes.md").read_text().split("\n## ")[1]
+    private_tests = tuple(reasons["private"])
+    listed_tests = tuple(test for test, quotation in reasons["listed"].items() if quotation in newest_changes)
+    private = []
+    listed = []
+    others = []
+    for test in failed:
+        if test.startswith(listed_tests):
+            listed.append(test)
+        elif test.startswith(private_tests):
+            private.append(test)
+        else:
+            others.append(test)
+    return private, listed, others
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--changed", action="store_true", help="only the files of which today's suite lacks a line")
+    options, arguments = parser.parse_known_args()
+    if options.changed:
+        arguments += changed_tests()
+    with tempfile.TemporaryDirectory() as place:
+        check_out(Path(place))
+        follow_moves(Path(place))
+        private, listed, others = sort_by_reason(run_tests(Path(place), arguments))
+    for test in others:
+        print("unexplained:", test)
+    print(f"{len(private)} use a private name, {len(listed)} expect what the changes list, {len(others)} are bugs")
+    sys.exit(bool(others))
+
+
+if __name__ == "__main__":
+    main()
