@@ -1,4 +1,4 @@
-"""Count the bytecodes of a plain call, on both sides, beside release 0.7: ``python -m benchmarks.call_bytecodes``.
+"""Count the bytecodes of calls and items, on both sides, beside release 0.7: ``python -m benchmarks.call_bytecodes``.
 
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. Both versions use the codec in Python, or the one in C would hide a part of the work. The counts
@@ -14,11 +14,13 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are read
+from functools import partial
 from pathlib import Path
 
 import trio
 
-from swimring import Request, Service, open_node
+from swimring import Channel, Request, Service, open_node
 from swimring.testing import open_sim_cluster, run_simulation
 
 RELEASE = "d8daa3a5"
@@ -106,9 +108,45 @@ async def count_with_turn() -> dict[str, int]:
         }
 
 
+async def count_with_items() -> dict[str, int]:
+    """Count in a simulation, where no batch of items ends because its millisecond is over."""
+    numbers = Service("numbers")
+
+    @numbers.on("produce")
+    async def produce(request: Request, stop: int) -> AsyncIterator[int]:
+        for number in range(stop):
+            yield number
+
+    @numbers.on("consume")
+    async def consume(channel: Channel[int, int]) -> None:
+        async for _ in channel:
+            pass
+
+    async def down(stop: int) -> None:
+        async with caller.node.open(produce, "k", stop) as call:
+            async for _ in call:
+                pass
+
+    async def up() -> None:
+        async with caller.node.open(consume, "k") as call:
+            for number in range(200):
+                await call.send(number)
+            await call.result()
+
+    async with open_sim_cluster(rules=()) as cluster:
+        await cluster.start(1, numbers, profile="wan")
+        [caller] = await cluster.start(1, profile="wan")
+        await cluster.settled()
+        return {
+            "a stream of one item": await fewest_bytecodes(partial(down, 1)),
+            "200 items down": await fewest_bytecodes(partial(down, 200)),
+            "200 items up": await fewest_bytecodes(up),
+        }
+
+
 def count_all() -> dict[str, int]:
     by_size = {f"without a key, {nodes} nodes": run_simulation(count_without_key, nodes, seed=1) for nodes in (3, 30)}
-    return trio.run(count) | trio.run(count_with_turn) | by_size
+    return trio.run(count) | trio.run(count_with_turn) | by_size | run_simulation(count_with_items, seed=1)
 
 
 def counts_of(source: Path) -> dict[str, int]:

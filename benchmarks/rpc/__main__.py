@@ -114,10 +114,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="nox -s bench -- rpc", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round: whether it works, not how fast it is")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--beside-release", action="store_true", help="release 0.7 instead of the peers")
+    parser.add_argument("--beside-release", action="store_true", help="only release 0.7, without the peers")
     parser.add_argument("--folder", type=Path, default=default_folder(), help="for packages of npm (%(default)s)")
     asked = parser.parse_args()
-    peers = ["swimring, within", RELEASED] if asked.beside_release else [peer for peer in TITLES if peer != RELEASED]
+    peers = ["swimring, within", RELEASED] if asked.beside_release else list(TITLES)
     short = measurements(0.2, bulk=16 * MIB)
     rounds, plan = (1, short) if asked.quick else (asked.rounds, measurements(1.0, bulk=512 * MIB))
     with ExitStack() as stack:

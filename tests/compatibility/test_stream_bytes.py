@@ -11,7 +11,7 @@ from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
 
-@pytest.mark.parametrize("variant", ["usual+tls", "tiny+tls", "narrow"])
+@pytest.mark.parametrize("variant", ["narrow+tls", "tiny"])
 @pytest.mark.parametrize("old", ["server", "callers"])
 def test_nodes_and_clients_of_both_releases_exchange_streams(tmp_path, old, variant):
     sources = {"server": ROOT, "callers": ROOT, old: extract("d8daa3a5", tmp_path, "swimring")}

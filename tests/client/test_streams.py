@@ -1,0 +1,78 @@
+"""Streams of a client over TLS, on both event loops, also without the private names of anyio."""
+
+import random
+
+import anyio
+import pytest
+import trio
+
+from swimring import StreamLost, open_node
+from swimring.client import connect, on_asyncio, on_trio
+from swimring.testing.clusters.resource_report import connections_of
+from tests.support.calls import checked_streams
+from tests.support.calls.stream_pairs import expect, logged
+
+pytestmark = pytest.mark.parametrize("backend", ["asyncio", "trio"])
+
+
+async def run_client(program, backend):
+    """Run ``program`` with a client in a thread, and with the node that it calls."""
+
+    async def main():
+        async with connect(node.me.address, **settings) as mesh:
+            await program(mesh, node)
+
+    settings = checked_streams.settings("usual+tls")
+    async with open_node(checked_streams.app, listen="127.0.0.1:0", join=["127.0.0.1:1"], **settings) as node:
+        await trio.to_thread.run_sync(lambda: anyio.run(main, backend=backend))
+
+
+async def test_tasks_share_a_channel_and_get_the_end_of_their_library(backend):
+    async def program(mesh, _node):
+        async def read():
+            while True:
+                arrived.append(await call.receive())
+
+        async with mesh.open(checked_streams.talk) as call, anyio.create_task_group() as readers:
+            async with anyio.create_task_group() as senders:
+                for item in items:
+                    readers.start_soon(expect, end, read)
+                    senders.start_soon(call.send, item)
+            await call.send_eof()
+
+    end = trio.EndOfChannel if backend == "trio" else anyio.EndOfStream
+    items = [bytes([number]) * 300_000 for number in range(5)]
+    arrived = []
+    await run_client(program, backend)
+    assert sorted(arrived) == items
+
+
+async def test_streams_work_with_only_the_public_names_of_anyio(backend, monkeypatch):
+    hidden = set()
+
+    def find_nothing(_owner, name, default):
+        hidden.add(name)
+        return default
+
+    monkeypatch.setattr(on_trio if backend == "trio" else on_asyncio, "getattr", find_nothing, raising=False)
+    await run_client(lambda mesh, _node: checked_streams.check_items(mesh, random.Random(1)), backend)
+    assert hidden == ({"_trio_socket"} if backend == "trio" else {"_transport", "_protocol", "backend_class"})
+
+
+async def test_a_connection_that_closes_during_a_write_is_lost_and_has_not_crashed(backend, caplog):
+    async def program(mesh, node):
+        def hang_up():
+            for connection in connections_of(node)[0].connections:
+                connection.close("the test hangs up")
+
+        for _ in range(5):
+            async with mesh.open(checked_streams.digest.with_streams(file=None)) as call:
+                await call.streams["file"].send(bytes(600_000))  # more than a window, so the handler has begun
+                token.run_sync_soon(hang_up)
+                with pytest.raises(StreamLost):
+                    while True:
+                        await call.streams["file"].send(bytes(5_000))
+
+    token = trio.lowlevel.current_trio_token()
+    await run_client(program, backend)
+    assert logged(caplog, "connection.crashed") == []
