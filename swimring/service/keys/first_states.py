@@ -10,6 +10,7 @@ to be constant count. Hooks such as ``__post_init__`` are tried instead, because
 
 from __future__ import annotations
 
+import builtins
 import inspect
 from dataclasses import MISSING
 from typing import TYPE_CHECKING, Any, Final, get_origin
@@ -49,7 +50,7 @@ def _parts_of(factory: Any) -> list[object] | None:
         has_other_inputs = factory.__closure__ or factory.__defaults__ or factory.__kwdefaults__
         if has_other_inputs or any(map(inspect.iscode, code.co_consts)):
             return None
-        known = factory.__builtins__ | factory.__globals__
+        known = vars(builtins) | factory.__globals__
         if not all(name in known for name in code.co_names):  # an attribute, as in `datetime.now()`
             return None
         return [known[name] for name in code.co_names]
