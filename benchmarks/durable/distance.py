@@ -23,9 +23,8 @@ OPERATIONS = (
 
 async def count_round_trips(postgres):
     print("| round trips | alone | 64 at once |\n|---|---:|---:|")
-    async with open_link(postgres) as link, open_nodes(1, app, errands, storage=link.url) as (node,):
+    async with open_link(postgres, delay=0.005) as link, open_nodes(1, app, errands, storage=link.url) as (node,):
         operations = Operations(node)
-        link.delay = 0.005
         await operations.prepare()
         for name in OPERATIONS:
             alone = await link.round_trips(getattr(operations, name), KEYS[:1], attempts=3)
@@ -42,8 +41,7 @@ async def measure_busy_readers(postgres, milliseconds, seconds):
 
     reads = 0
     waits = []
-    async with open_link(postgres) as link:
-        link.delay = milliseconds / 1_000
+    async with open_link(postgres, delay=milliseconds / 1_000) as link:
         url = link.url if milliseconds else postgres.url(postgres.new_database())
         async with open_nodes(1, app, storage=url) as (node,), trio.open_nursery() as nursery:
             operations = Operations(node)

@@ -107,8 +107,7 @@ def url_of(postgres, database, *, is_pooled):
 
 @pytest.mark.usefixtures("open_gate")
 async def test_64_reads_take_a_few_round_trips_on_two_connections(postgres):
-    async with open_link(postgres) as link, open_nodes(1, app, storage=link.url) as (node,):
-        link.delay = 0.005
+    async with open_link(postgres, delay=0.01) as link, open_nodes(1, app, storage=link.url) as (node,):
         operations = Operations(node)
         await operations.prepare()
         for operation, alone in [(operations.read_records, 2), (operations.find, 1), (operations.list_keys, 2)]:
@@ -117,9 +116,9 @@ async def test_64_reads_take_a_few_round_trips_on_two_connections(postgres):
         assert link.connections == 2
 
 
-@pytest.mark.parametrize(("round_trips", "length"), [([0.0001, 0.02], 1), ([0.001], 6), ([0.1], 32)])
+@pytest.mark.parametrize(("round_trips", "length"), [([0.0001, 0.02], 1), ([0.0011], 5), ([0.1], 32)])
 async def test_a_pipeline_grows_with_the_shortest_recent_round_trip(reader, round_trips, length):
-    reader._round_trips.extend(round_trips * 8)
+    reader._round_trips.extend(round_trips * 32)
     assert reader.pipeline_length == length
 
 

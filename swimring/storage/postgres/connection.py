@@ -62,9 +62,10 @@ _GATE: Final = """SELECT set_config('swimring.in_time', (clock_timestamp() < now
 _BEHIND_GATE: Final = b"SELECT * FROM (%b) gated WHERE current_setting('swimring.in_time')::bool"
 
 _MOST_READS: Final = 32
-_ROUND_TRIP_PER_READ: Final = 0.00015
+_ROUND_TRIP_PER_READ: Final = 0.0002
 """Seconds of the round trip for each of which a pipeline takes a read. A read takes the server a few times as long."""
-_ROUND_TRIPS_KEPT: Final = 8
+_ROUND_TRIPS_KEPT: Final = 32
+"""So many that even on a busy machine one of them has hardly waited for the processor."""
 
 _BINARY: Final = pq.Format.BINARY
 _SUCCESS: Final = frozenset({pq.ExecStatus.TUPLES_OK, pq.ExecStatus.COMMAND_OK})
@@ -103,7 +104,7 @@ class Connection:
     @property
     def pipeline_length(self) -> int:
         """How many reads should share a round trip. At a near server, a long pipeline would only delay the checks."""
-        round_trip = min(self._round_trips, default=0.0)  # the others include waits for the processor
+        round_trip = min(self._round_trips, default=0.0)
         return max(1, min(int(round_trip / _ROUND_TRIP_PER_READ), _MOST_READS))
 
     def is_alive(self) -> bool:
@@ -200,12 +201,15 @@ class Connection:
                 self._prepared.add(statement.name)
         self._check_open()
         self._is_unreplicated = False
+        began = trio.current_time()  # libpq sends the start of a long pipeline before it has the end
         for statement, prepare, parameters, formats in steps:
             if prepare and self._prepared is not None:
                 self._link.send_query_prepared(statement.name, parameters, formats, _BINARY)
             else:
                 self._link.send_query_params(statement.text, parameters, None, formats, _BINARY)
-        return await self._exchange()
+        results = await self._exchange()
+        self._round_trips.append(trio.current_time() - began)
+        return results
 
     async def _prepare(self, statement: Statement) -> None:
         self._check_open()
@@ -217,11 +221,9 @@ class Connection:
             raise failure
 
     async def _exchange(self) -> list[PGresult]:
-        began = self.sent_at = trio.current_time()
+        self.sent_at = trio.current_time()
         self._link.pipeline_sync()
-        results = await self.finish()
-        self._round_trips.append(trio.current_time() - began)
-        return results
+        return await self.finish()
 
     async def finish(self) -> list[PGresult]:
         """Read the answer to its end: the rows come before the commit, which can still fail."""

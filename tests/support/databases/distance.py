@@ -21,23 +21,22 @@ class DistantLink:
     `depth` is a logical clock: a request is one deeper than the deepest that was delivered before it was sent.
     """
 
-    def __init__(self, postgres, url):
+    def __init__(self, postgres, url, delay):
         self._socket = postgres.folder / ".s.PGSQL.5432"
         self.url = url
-        self.delay = 0.0
+        self._delay = delay
         self.depth = 0
         self.connections = 0
 
     async def relay(self, node):
         async def take_requests():
             async for data in node:
-                sent.send_nowait((data, self.depth + 1, trio.current_time() + self.delay))
+                sent.send_nowait((data, self.depth + 1, trio.current_time() + self._delay))
 
         async def deliver_requests():
             async for data, depth, arrival in travelling:
-                if self.delay:
-                    await trio.sleep_until(arrival)
-                    await trio.testing.wait_all_tasks_blocked()  # so a slow processor adds no round trips
+                await trio.sleep_until(arrival)
+                await trio.testing.wait_all_tasks_blocked()  # so a slow processor adds no round trips
                 self.depth = max(self.depth, depth)
                 await server.send_all(data)
 
@@ -69,11 +68,11 @@ class DistantLink:
 
 
 @asynccontextmanager
-async def open_link(postgres):
+async def open_link(postgres, *, delay):
     """Yield a `DistantLink` to a new database."""
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]
-    link = DistantLink(postgres, f"postgresql://postgres@127.0.0.1:{port}/{postgres.new_database()}")
+    link = DistantLink(postgres, f"postgresql://postgres@127.0.0.1:{port}/{postgres.new_database()}", delay)
     async with trio.open_nursery() as nursery:
         await nursery.start(trio.serve_listeners, link.relay, [listener])
         yield link
