@@ -1,11 +1,11 @@
 """Remote streams and tasks keep the laws of Trio's own. A seed has 64 programs, and `nox -s twins` draws 2,048."""
 
 import pytest
-from swimring.rpc.dropped_generators import guard_dropped_generators
 
 from swimring.calls.call_stream import CallStream
 from swimring.calls.item_stream import ItemStream
 from swimring.mux.flow_control import SendWindow
+from swimring.rpc.dropped_generators import guard_dropped_generators
 from swimring.rpc.reply_streams import ReplyStreams
 from tests.support.suite.planted_source import plant
 from tests.support.twin_programs.history import Law
