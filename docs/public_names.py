@@ -9,7 +9,15 @@ from pathlib import Path
 TABLE = Path(__file__).parent / "reference" / "api" / "index.md"
 SHOWN_FIRST = ("swimring.errors", "swimring.node", "swimring.certificates", "swimring")
 """A name that several modules export is shown under the first of these."""
-INHERITED = {"Node": "", "Mesh": "", "BlockingMesh": "", "SimCluster": "", "Sets": "Service", "SortedSets": "Service"}
+INHERITED = {
+    "Node": "",
+    "Mesh": "",
+    "BlockingMesh": "",
+    "SimCluster": "",
+    "Sets": "Service",
+    "SortedSets": "Service",
+    **dict.fromkeys(("ChannelCall", "FollowedStream", "ItemsCall", "ItemStream"), "Generic"),
+}
 """Classes whose inherited members are shown, up to that base."""
 
 

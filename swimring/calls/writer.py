@@ -67,7 +67,7 @@ class Writer:
         ``checkpoint`` lets other tasks run between two writes that did not have to wait.
         """
         self.watched = False
-        """Whether `run` reports each time that all is written, also by `flush`."""
+        """Whether `run` also reports when `flush` has written the last bytes of a session that is idle."""
         self._session = session
         self._send = send
         self._work = wakeup
@@ -91,7 +91,7 @@ class Writer:
                 self._work.wake()
             return
         self._write_now()
-        if self._unsent or self.watched or self._session.has_bytes_to_send:
+        if self._unsent or self._session.has_bytes_to_send or (self.watched and self._session.idle):
             self._work.wake()
 
     def flush_bulk(self) -> None:

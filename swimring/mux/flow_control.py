@@ -77,6 +77,12 @@ class ReceiveWindow:
             return self._grant()
         return 0
 
+    def release_early(self) -> int:
+        """Return a connection's credit from half of its step on, because a write for other credit is due anyway."""
+        if self._unannounced >= max(self._shared_step // 2, _LEAST_SHARED_STEP):
+            return self._grant()
+        return 0
+
     def release_read(self, count: int) -> int:
         """Do as `release`, for one stream: return credit also when the reader has caught up."""
         self._unannounced += count

@@ -484,6 +484,19 @@ def test_a_stream_sends_no_more_than_its_credit() -> None:
     assert link.here.send(stream, bytes(40_000)) == 8192
 
 
+def test_the_credit_of_the_connection_shares_the_writes_of_the_credit_of_a_stream() -> None:
+    link, stream = opened(Limits())
+    writes = []
+    for pieces in (1, 8, 8, 8):  # the first puts both windows out of step
+        link.here.send(stream, bytes(pieces * 65536))
+        link.pump()
+        for _ in range(pieces):
+            link.there.consume(stream, 65536)
+            writes.append({event.stream_id for event in link.pump()[0]})
+    assert {0, stream} in writes
+    assert {0} not in writes
+
+
 def test_the_connection_has_a_window_of_its_own() -> None:
     link = Link(TIGHT)
     streams = []
