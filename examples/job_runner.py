@@ -134,9 +134,9 @@ async def main(file: dict[str, Any]) -> None:
         jobs.run(name, job.pop("at", ""), **job)(work)  # what is left: every, missed, late
 
     async with open_node(jobs, locks, **{"cluster": "jobs"} | settings) as node:
-        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+        with trio.open_signal_receiver(signal.SIGINT) as signals:
             log.info("%s at %s, jobs: %s", node.name, node.me.address, ", ".join(tables))
-            await wait_any(signals.__anext__, node.wait_drain_asked)
+            await wait_any(signals.__anext__, node.wait_stop_asked)
 
 
 if __name__ == "__main__":

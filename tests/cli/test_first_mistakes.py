@@ -29,6 +29,7 @@ def test_a_wrong_command_line(run, line, advice):
     assert advice in err
 
 
+@pytest.mark.slow
 async def test_a_key_by_name_or_a_forgotten_key(cluster):
     app = Service("hello")
 
@@ -38,6 +39,9 @@ async def test_a_key_by_name_or_a_forgotten_key(cluster):
     (one,) = await cluster.start(1, app)
     with pytest.raises(InvalidRequest, match="the key is given by position"):
         await one.node.call(greet, key="k", name="Ada")
+    with pytest.raises(InvalidRequest, match="The key comes before") as raised:
+        await one.node.call(greet, "Ada")
+    assert str(raised.value).count("maybe_executed") == 1
 
 
 def test_each_advice_for_an_array_of_numpy_works(monkeypatch):

@@ -127,6 +127,14 @@ async def test_the_page_adds_up_what_services_report(tmp_path: Path) -> None:
         await browser.until("return document.querySelector('#gauges tbody tr')?.textContent === 'shop4 open baskets'")
 
 
+async def test_the_page_names_the_classes_of_errors_and_no_replica_or_loss(tmp_path: Path) -> None:
+    async with opened(tmp_path, "ab") as (_, _, browser):
+        await browser.until("return document.getElementById('traffic').textContent.includes(' ValueError')")
+        await browser.run(TYPE, "k1")
+        await browser.until("return document.body.textContent.includes('next owner')")
+        await browser.until("return document.querySelector('.kind.lost')?.textContent === 'gave'")
+
+
 async def test_the_page_shows_why_calls_are_refused(tmp_path: Path) -> None:
     # More customers would overload a busy machine, and the page would rightly show that too.
     async with opened(tmp_path, "ab", pause=2) as (_, node, browser):
