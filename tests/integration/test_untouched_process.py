@@ -28,7 +28,8 @@ def settings_of_process():
         "logging": (root.manager.disable, logging.getLoggerClass(), logging.getLogRecordFactory()),
         "warnings": ([*warnings.filters], warnings.showwarning),
         "hooks": (sys.excepthook, sys.unraisablehook, sys.breakpointhook, threading.excepthook),
-        "tracing": (sys.gettrace(), sys.getprofile(), sys.get_asyncgen_hooks()),
+        "tracing": (sys.gettrace(), sys.getprofile()),
+        "generators": sys.get_asyncgen_hooks(),
         "collector": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), [*gc.callbacks]),
         "limits": (resource.getrlimit(resource.RLIMIT_NOFILE), sys.getrecursionlimit(), sys.getswitchinterval()),
         "environment": (dict(os.environ), Path.cwd()),
@@ -42,8 +43,6 @@ def report(moment, before):
 
 
 async def compare():
-    resource.setrlimit(resource.RLIMIT_NOFILE, (512, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    importlib.import_module("fastapi")  # what other packages do at their import is not swimring's doing
     before = settings_of_process()
     for name in MODULES:
         importlib.import_module(f"swimring.{name}")
@@ -60,11 +59,21 @@ async def compare():
     report("closed", before)
 
 
-def test_an_import_and_a_node_change_no_setting_of_the_process():
+def test_an_import_and_a_node_change_only_what_the_manual_lists():
     done = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
-    expected = ["imported []", "open []", "with a level for all ['root logger']", "closed []"]
+    expected = [
+        "imported []",
+        "open ['generators']",
+        "with a level for all ['root logger', 'generators']",
+        "closed ['generators']",  # a generator that a handler has dropped may be collected after its node
+        "after the run []",
+    ]
     assert done.stdout.splitlines() == expected, done.stderr
 
 
 if __name__ == "__main__":
+    resource.setrlimit(resource.RLIMIT_NOFILE, (512, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+    importlib.import_module("fastapi")  # what other packages do at their import is not swimring's doing
+    at_first = settings_of_process()
     trio.run(compare)
+    report("after the run", at_first)
