@@ -15,7 +15,7 @@ import itertools
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final, TypeAlias
 
-from .answers import leaves, plain, unordered
+from .answers import COMMON_VALUES, leaves, plain, unordered
 from .reports import failing_line
 from .scripted_calls import COPY
 
@@ -72,6 +72,16 @@ class SerialOrders:
             if all(role in order or call in novel for role, call in roles.items())
         ]
         return any(self._differences(order, found) <= novel for order in (*self._orders, *without))
+
+    def are_mixed_in(self, found: Outcome) -> bool:
+        """Return whether one call has got a value that, in either order, only the other gets. That is no refusal."""
+        first, partner, *_ = self._calls
+        calls = first.id, COPY if partner is first else partner.id
+        usual = {call: leaves(*(self._outcome(order).get(call) for order in self._orders)) for call in calls}
+        return any(
+            leaves(found.get(call)) & (usual[other] - usual[call] - COMMON_VALUES)
+            for call, other in itertools.permutations(calls)
+        )
 
     def _differences(self, order: Serial, found: Outcome) -> set[Hashable]:
         """Return the calls whose answers differ in ``order``, apart from values such as ids and times."""

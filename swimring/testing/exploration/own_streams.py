@@ -1,0 +1,53 @@
+"""The streams and channels that an explored test opens itself.
+
+A fault of the serving node breaks such a stream. The error is right, but it ends a plain test, and a stream cannot be
+repeated behind the test's back. So an extra trial does what a client would do next: it opens the call again.
+
+    test      open ... item ... ConnectionLost
+    trial                                      ... the program recovers ... open ... an item, or the end
+
+A handler that has kept its permit, or the mark "connected", then stays silent or raises.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from swimring.errors import StreamReset
+from swimring.mux import ITEMS
+
+if TYPE_CHECKING:
+    from swimring.calls import OutgoingCall
+    from swimring.rpc.call_router import NodeRouter
+
+
+@dataclass(slots=True, kw_only=True)
+class OwnStream:
+    """One call that the test holds open."""
+
+    router: NodeRouter
+    call: OutgoingCall
+    """A copy that has not been sent."""
+    opened: float
+    closed: float = -math.inf
+    has_raised: bool = False
+    """Whether its block has ended with an error."""
+
+    @property
+    def can_reopen(self) -> bool:
+        """Whether none of its streams has a source, which the first call has used up."""
+        return all(source is None for source in self.call.streams.values())
+
+    async def reopen(self) -> None:
+        """Make the call again, send nothing, and wait for the first data or the result."""
+        async with self.router.open(self.call) as handle:
+            with suppress(StreamReset):  # the result has the reason
+                for name in self.call.streams:
+                    await handle.streams[name].send_eof()
+                for name in sorted(self.call.streams, key=lambda name: name != ITEMS):
+                    if await handle.streams[name].receive():
+                        return
+            await handle.result()
