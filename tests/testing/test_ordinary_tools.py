@@ -1,5 +1,6 @@
 """Tests with `cluster` beside the tools of ordinary tests: temporary folders, fakes, frozen clocks and Hypothesis."""
 
+import io
 import sqlite3
 from contextlib import closing
 
@@ -7,6 +8,7 @@ import pytest
 import trio
 
 from swimring import Request, Service
+from swimring.testing import open_sim_cluster, run_simulation
 
 app = Service("files")
 
@@ -22,3 +24,20 @@ async def test_tmp_path_takes_files_and_a_database_and_can_be_uploaded_from(clus
     await trio.Path(tmp_path, "menu").write_bytes(b"tea")
     [one] = await cluster.start(1, app)
     assert await one.node.request({"ns": "files", "cmd": "upload"}, streams={"file": tmp_path / "menu"}) == b"tea"
+
+
+def test_a_thread_of_a_killed_process_never_starts_unless_it_closes_a_file():
+    charges = []
+    file = io.BytesIO()
+
+    async def main():
+        async with open_sim_cluster() as cluster:
+            shop = await cluster.run("shop", trio.to_thread.run_sync, charges.append, 30)
+            archive = await cluster.run("archive", trio.wrap_file(file).aclose)
+            await trio.sleep(1e-5)
+            assert (charges, file.closed) == ([], False)
+            shop.crash()
+            archive.crash()
+
+    run_simulation(main, seed=0)
+    assert (charges, file.closed) == ([], True)

@@ -98,11 +98,12 @@ def interrupt(task: trio.lowlevel.Task) -> bool:
     waiting: Any = task
     if waiting._abort_func is None:
         return False
-    waiting._attempt_abort(_raise_cancelled)
+    waiting._attempt_abort(raise_cancelled)
     return waiting._next_send_fn is not None
 
 
-def _raise_cancelled() -> NoReturn:
+def raise_cancelled() -> NoReturn:
+    """Raise the error with which a killed task unwinds."""
     raise trio.Cancelled._create(source="explicit", reason="the simulation has ended this task")
 
 
@@ -210,7 +211,7 @@ class _HeldContext:
             if self.is_root and not isinstance(end, KeyboardInterrupt):
                 raise StopIteration from None  # errors of a killed process have no effect outside of it
             if isinstance(end, BaseExceptionGroup) and end.split(trio.Cancelled)[1] is None:
-                _raise_cancelled()  # each nursery above would format the whole group again, as its reason to cancel
+                raise_cancelled()  # each nursery above would format the whole group again, as its reason to cancel
             raise
         finally:
             if self._task.context is not self:  # `trio.from_thread.run` exchanges the context of a task
