@@ -2,13 +2,14 @@
 
 import io
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 import trio
 
 from swimring import Request, Service
-from swimring.testing import open_sim_cluster, run_simulation
+from swimring.testing import allow, open_sim_cluster, run_simulation
+from swimring.testing.runtime.determinism_guard import is_allowed
 
 app = Service("files")
 
@@ -41,3 +42,21 @@ def test_a_thread_of_a_killed_process_never_starts_unless_it_closes_a_file():
 
     run_simulation(main, seed=0)
     assert (charges, file.closed) == ([], True)
+
+
+@pytest.mark.parametrize("is_permitted", [True, False])
+async def test_a_restarted_node_or_program_is_allowed_what_its_first_life_was(cluster, is_permitted):
+    lives = []
+
+    async def live(*_node):
+        lives.append(is_allowed())
+        await trio.sleep_forever()
+
+    with allow("it reads real files") if is_permitted else nullcontext():
+        processes = [*await cluster.start(1, beside=live), await cluster.run("shop", live)]
+    for process in processes:
+        await trio.sleep(0.1)
+        process.crash()
+        await process.restart()
+    await trio.sleep(0.1)
+    assert lives == [is_permitted] * 4
