@@ -60,3 +60,13 @@ async def test_a_restarted_node_or_program_is_allowed_what_its_first_life_was(cl
         await process.restart()
     await trio.sleep(0.1)
     assert lives == [is_permitted] * 4
+
+
+async def test_two_tasks_can_drain_one_node(cluster):
+    [one] = await cluster.start(1, app)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.drain)
+        nursery.start_soon(one.drain)
+    assert not one.running
+    await one.restart()
+    assert one.running
