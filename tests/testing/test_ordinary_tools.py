@@ -7,7 +7,7 @@ from contextlib import closing, nullcontext
 import pytest
 import trio
 
-from swimring import Request, Service
+from swimring import ConfigError, Request, Service
 from swimring.testing import allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime.determinism_guard import is_allowed
 
@@ -70,3 +70,8 @@ async def test_two_tasks_can_drain_one_node(cluster):
     assert not one.running
     await one.restart()
     assert one.running
+
+
+async def test_a_start_without_a_number_says_what_to_write(cluster):
+    with pytest.raises(ConfigError, match=r"write cluster\.start\(3, app\)"):
+        await cluster.start(app)

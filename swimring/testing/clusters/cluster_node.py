@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, Protocol, SupportsInt, TypeAlias, TypeVar
+
+from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -17,6 +19,12 @@ NAME_IN_BOTH_WORLDS: Final = "simulated"
 
 Beside: TypeAlias = "Callable[[Node], Awaitable[None]]"
 """An async function that runs beside a node from its join until it leaves. It ends with the process of the node."""
+
+
+def check_count(count: object) -> None:
+    """Raise `ConfigError` unless the first argument of ``start`` is a number."""
+    if not isinstance(count, SupportsInt):
+        raise ConfigError("count", count, "the number of nodes comes first: write cluster.start(3, app)")
 
 
 class Asker(Protocol):
