@@ -10,6 +10,7 @@ import trio
 from swimring import ConfigError, Request, Service
 from swimring.testing import allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime.determinism_guard import is_allowed
+from tests.support.suite.pytest_process import run_pytest
 
 app = Service("files")
 
@@ -75,3 +76,37 @@ async def test_two_tasks_can_drain_one_node(cluster):
 async def test_a_start_without_a_number_says_what_to_write(cluster):
     with pytest.raises(ConfigError, match=r"write cluster\.start\(3, app\)"):
         await cluster.start(app)
+
+
+EXAMPLES = """
+import pytest
+from hypothesis import assume, given, settings, strategies
+
+few = settings(max_examples=4, deadline=None, database=None, derandomize=True)
+
+@pytest.fixture
+async def nodes(cluster):
+    return await cluster.start(1)
+
+class TestInClass:
+    @pytest.mark.parametrize("more", [0, 1])
+    @few
+    @given(number=strategies.integers(0, 3))
+    async def test_sound(self, cluster, nodes, more, number):
+        assume(number != 1)
+        await cluster.start(more)
+        assert len(cluster.nodes) == 1 + more
+
+@few
+@given(strategies.integers(0, 3))
+async def test_wrong(cluster, number):
+    assert number < 2
+"""
+
+
+def test_each_example_of_hypothesis_gets_a_new_cluster(tmp_path):
+    (tmp_path / "test_it.py").write_text(EXAMPLES)
+    _, output = run_pytest(tmp_path, "-otrio_mode=true")
+    assert "1 failed, 2 passed" in output, output
+    assert "number=2" in output
+    assert output.count("seed 0; to see it again") == 1
