@@ -110,3 +110,42 @@ def test_each_example_of_hypothesis_gets_a_new_cluster(tmp_path):
     assert "1 failed, 2 passed" in output, output
     assert "number=2" in output
     assert output.count("seed 0; to see it again") == 1
+
+
+OUTSIDE = """
+import socket, time, pytest, trio
+
+@pytest.fixture
+def token():
+    return time.time()
+
+@pytest.fixture
+def inner_token(cluster):
+    return time.time()
+
+@pytest.fixture
+def server():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        yield listener.getsockname()
+
+async def test_token(cluster, token, inner_token):
+    assert token == pytest.approx(time.time(), abs=1)
+
+async def test_advice(cluster, inner_token):
+    assert inner_token == pytest.approx(time.time(), abs=1)
+
+async def test_server(cluster, server):
+    await trio.open_tcp_stream(*server)
+
+async def test_other_mistake(cluster, inner_token, tmp_path):
+    assert False
+"""
+
+
+def test_a_report_names_what_has_stayed_outside_of_the_simulation(tmp_path):
+    (tmp_path / "test_it.py").write_text(OUTSIDE)
+    _, output = run_pytest(tmp_path)
+    assert "3 failed, 1 passed" in output, output
+    assert "the simulated date begins at 2025-06-15, but plain fixtures (token) see today's" in output
+    assert output.count("note: a connection to 127.0.0.1:") == 1
+    assert "note:" not in output.partition("_ test_other_mistake _")[2]
