@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import pytest
-from _pytest.runner import runtestprotocol
 
 from swimring.errors import ConfigError
 from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
@@ -209,8 +208,16 @@ def sweep_share(
     return reports
 
 
+def lacking_for_reruns(item: pytest.Item) -> list[str]:
+    """Return the private names that `run_again` needs, and that this version of pytest lacks."""
+    owners = {"runtestprotocol": sys.modules.get("_pytest.runner"), "_initrequest": item, "_report_sections": item}
+    return [name for name, owner in owners.items() if not hasattr(owner, name)]
+
+
 def run_again(item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
     """Run ``item`` without the fixtures and the captured output of its last run, and log nothing."""
+    from _pytest.runner import runtestprotocol  # noqa: PLC0415 - a private name, which other tests must not need
+
     forget_run(item)
     return runtestprotocol(item, log=False, nextitem=nextitem)
 
