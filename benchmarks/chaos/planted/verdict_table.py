@@ -1,4 +1,4 @@
-"""Explore the tests of `call_bugs` and `sound_programs`: ``python -m benchmarks.chaos.planted.verdict_table``.
+"""Explore the plain tests of bugs and of sound programs: ``python -m benchmarks.chaos.planted.verdict_table``.
 
 It prints for each whether it fails, warns or passes. Further arguments go to pytest, as ``-k planted`` does. The status
 is 1 if a bug goes unnoticed, or if a sound program fails by an overlap, a stall or a restart.
@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+FILES = "call_bugs.py", "quiet_bugs.py", "sound_programs.py"
 ALARMS = {"overlap", "stall", "drain", "roll"}
 
 
@@ -43,7 +44,7 @@ class VerdictTable:
 
 def main():
     table = VerdictTable()
-    files = [str(Path(__file__).with_name("power") / name) for name in ("call_bugs.py", "sound_programs.py")]
+    files = [str(Path(__file__).with_name("power") / name) for name in FILES]
     status = pytest.main([*files, "--swimring-explore", "-q", "--tb=no", "-rN", *sys.argv[1:]], plugins=[table])
     if table.wrong:
         return f"WRONG: {', '.join(table.wrong)}"
