@@ -25,7 +25,7 @@ async def test_tmp_path_takes_files_and_a_database_and_can_be_uploaded_from(clus
         database.execute("CREATE TABLE orders (id)")
     await trio.Path(tmp_path, "menu").write_bytes(b"tea")
     [one] = await cluster.start(1, app)
-    assert await one.node.request({"ns": "files", "cmd": "upload"}, streams={"file": tmp_path / "menu"}) == b"tea"
+    assert await one.node.call(upload.with_streams(file=tmp_path / "menu"), "a") == b"tea"
 
 
 def test_a_thread_of_a_killed_process_never_starts_unless_it_closes_a_file():
@@ -149,3 +149,45 @@ def test_a_report_names_what_has_stayed_outside_of_the_simulation(tmp_path):
     assert "the simulated date begins at 2025-06-15, but plain fixtures (token) see today's" in output
     assert output.count("note: a connection to 127.0.0.1:") == 1
     assert "note:" not in output.partition("_ test_other_mistake _")[2]
+
+
+DATES = """
+import datetime, time, freezegun, pytest, time_machine as machine, trio
+from swimring import Request, Service
+
+LATER = datetime.datetime(2090, 1, 9, tzinfo=datetime.UTC)
+app = Service("calendar")
+
+@app.on("years")
+async def years(request: Request) -> set[int]:
+    return {datetime.datetime.now().year, datetime.date.today().year, time.gmtime(time.time()).tm_year}
+
+async def test_fixture(cluster, time_machine):
+    [one] = await cluster.start(1, app)
+    time_machine.move_to(LATER)
+    assert await one.node.call(years, "a") == {2090}
+
+async def test_block(cluster):
+    [one] = await cluster.start(1, app)
+    with machine.travel(LATER, tick=False):
+        assert await one.node.call(years, "a") == {2090}
+    assert await one.node.call(years, "a") == {2025}
+
+@freezegun.freeze_time(LATER)
+async def test_frozen(cluster):
+    [one] = await cluster.start(1, app)
+    await cluster.settled()
+    await trio.sleep(0.01)
+    assert await one.node.call(years, "a")
+    assert datetime.datetime.now().year == 2090
+
+def test_afterwards():
+    assert time.time() < LATER.timestamp()
+"""
+
+
+@pytest.mark.parametrize(("options", "result"), [([], "4 passed"), (["--swimring-real", "-kfrozen"], "1 passed")])
+def test_time_machine_and_freezegun_set_the_date_and_stop_no_timer(tmp_path, options, result):
+    (tmp_path / "test_it.py").write_text(DATES)
+    _, output = run_pytest(tmp_path, "--timeout=100", *options)
+    assert result in output, output
