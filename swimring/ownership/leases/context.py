@@ -60,6 +60,16 @@ class Context:
             return self._first(copy.state_key, copy.replicas + 1)
         return self.rings.keepers(copy.state_key[0], copy.position, copy.replicas + 1)
 
+    def stand_in(self, copy: StateCopy) -> str | None:
+        """Return the node that takes the only copy of a key from a draining node, if the owner is full.
+
+        That is the node behind the owner, which each claim asks. It passes the copy on when the owner has capacity.
+        """
+        behind = self._first(copy.state_key, 2)[1:]
+        if copy.replicas or not behind or self.store.may_evict(copy):
+            return None
+        return behind[0]
+
     def replica_candidates(self, state_key: StateKey, replicas: int) -> tuple[str, ...]:
         """Return the nodes that may hold a checkpoint of this one: the replicas, then those behind them."""
         names = self._first(state_key, replicas + _SPARE + 1)

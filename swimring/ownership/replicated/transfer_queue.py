@@ -200,9 +200,13 @@ class Declines:
 
     def note(self, state_key: StateKey, cause: str, *, now: float) -> None:
         """Record that the owner of a key has refused its copy."""
-        since = self._since.setdefault(state_key, now)
-        if now >= since + DECLINED_AFTER:
+        self._since.setdefault(state_key, now)
+        if self.is_final(state_key, now=now):
             self._causes[state_key] = cause
+
+    def is_final(self, state_key: StateKey, *, now: float) -> bool:
+        """Return whether a refusal at this time would be the last word of the owner."""
+        return now >= self._since.get(state_key, now) + DECLINED_AFTER
 
     def cause(self, state_key: StateKey) -> str | None:
         """Return why the owner declines the copy of that key; None if it may still take it."""

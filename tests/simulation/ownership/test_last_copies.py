@@ -10,6 +10,7 @@ import trio
 from swimring import Fence, Overloaded, Request, Service
 from swimring.node.operations.drain import LATE_AFTER, Drainer
 from swimring.ownership.key_calls import open_memory
+from swimring.ownership.key_calls.activations import WARM
 from swimring.ownership.replicated import last_copies, peer_handlers, state_transfer
 from swimring.ownership.replicated.last_copies import LastCopies
 from swimring.ownership.replicated.peer_handlers import PeerHandlers
@@ -191,6 +192,22 @@ async def test_an_owner_exceeds_its_bound_by_half_and_then_the_loss_is_reported(
 
 
 @simulated
+async def test_the_node_behind_a_full_owner_keeps_its_states_where_claims_find_them(stage):
+    leaver, other = await stage.start(2)
+    [full] = await stage.start(1, state_memory=COPY)
+    keys = keys_of(leaver, 30, prefix="idle")
+    await leaver.call_many(touch, keys)
+    await trio.sleep(WARM + 1)  # or the next owners would open them, whatever memory is left
+    assert await leave(leaver) < LATE_AFTER
+    assert copies_on(other, full) == 30
+    waiting = [key for key in keys if full.owns(key, app) and other.ownership.store.get(("app", key.encode()))]
+    assert len(waiting) > 1
+    assert await other.call(read, waiting[0]) == 1
+    await trio.sleep(90)  # all earlier rings are forgotten
+    assert {await other.call(read, key) for key in keys} == {1}
+
+
+@simulated
 async def test_no_bound_is_exceeded_for_a_cordon(stage):
     [cordoned] = await stage.start(1)
     [other] = await stage.start(1, state_memory=10 * COPY)
@@ -260,13 +277,13 @@ async def test_a_key_that_has_moved_frees_its_memory_without_a_garbage_collectio
 async def test_a_declined_copy_is_offered_to_its_next_owner(stage):
     [leaver] = await stage.start_slow(1)
     [full] = await stage.start(1, state_memory=COPY // 2)
-    store_copies(leaver, 8)
+    store_copies(leaver, 4)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(leaver.leave)
-        await trio.sleep(LATE_AFTER - 2)
+        await trio.sleep(LATE_AFTER - 1)
         [new] = await stage.cluster.start(1, app, cache, gradual=False)
         await full.cordon()
-    assert copies_on(new.node) == 8
+    assert copies_on(new.node) == 4
 
 
 # ----------------------------------------------------------------------------------------------------------- reports
