@@ -18,6 +18,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
+
 if TYPE_CHECKING:
     import random
     from collections.abc import Callable
@@ -61,7 +63,7 @@ class DialQueue:
         self._waiting[peer] = _Waiter(rank, admitted)
         if self._sleep is None:
             self._sleep = trio.CancelScope()
-            self._nursery.start_soon(self._admit_waiters, name="swimring dial queue")
+            start_clean(self._nursery, self._admit_waiters, name="swimring dial queue")
         return admitted
 
     def begin_handshake(self, peer: str) -> None:

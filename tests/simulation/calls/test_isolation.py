@@ -1,6 +1,7 @@
 """One table: each place where a node runs code of the application, with each mistake. No other call notices."""
 
 import math
+import sys
 from collections.abc import AsyncIterator
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
@@ -9,8 +10,10 @@ import pytest
 import trio
 
 from swimring import Channel, Instrument, Reminder, Reply, Request, Service
+from swimring.node.watches.loop_watch import _running_call
 from swimring.recipes import Cache, Registry, Step, WorkflowRun, Workflows
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.calls.caller_and_servers import with_a_caller
 
 tenant = ContextVar("tenant", default=None)
 
@@ -292,3 +295,21 @@ def test_no_other_call_notices_a_mistake_of_the_application(place, seed):
             await server.drain()
 
     run_simulation(scenario, seed=seed)
+
+
+def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
+    app = Service("shop")
+
+    async def initial(key: str) -> str:
+        await trio.sleep(1)
+        return _running_call(sys._getframe()).service
+
+    states = app.own_keys(str, initial=initial)
+
+    @app.on("read")
+    async def read(request: Request) -> str:
+        return states.of(request).state
+
+    @with_a_caller(app)
+    async def _(caller, cluster):
+        assert await caller.call(read, "k") == "shop"
