@@ -207,7 +207,8 @@ def _describe(innermost: FrameType) -> tuple[str, str, int, str]:
         default = frames[max(at - 1, 0)]
     own = (one for one in frames[:at] if not (is_framework(one) or one.f_code.co_filename.startswith(_LIBRARIES)))
     shown = next(own, default)
-    return culprit, shown.f_code.co_filename, shown.f_lineno, shown.f_code.co_name
+    line = shown.f_lineno or shown.f_code.co_firstlineno  # some instructions, such as jumps, have no line
+    return culprit, shown.f_code.co_filename, line, shown.f_code.co_name
 
 
 def _walk(frame: FrameType | None) -> Iterator[FrameType]:
