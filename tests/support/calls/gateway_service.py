@@ -4,6 +4,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 
 import trio
+import trio.testing
 
 from swimring import Reply, Request, Service
 
@@ -51,6 +52,7 @@ async def first(request: Request) -> bytes:
 async def tasks(request: Request) -> list[str]:
     """Return the names of all tasks of this process, without the idle workers and their supervisors."""
     await request.node.wait_ring(app, nodes=2)
+    await trio.testing.wait_all_tasks_blocked()  # another worker takes over the reading from this one
     found = [trio.lowlevel.current_root_task()]
     for task in found:
         found.extend(child for nursery in task.child_nurseries for child in nursery.child_tasks)
