@@ -10,6 +10,8 @@ from swimring.errors import LocalProtocolError
 from swimring.identity import Fence
 from swimring.ownership import PauseDetector, next_fence
 
+pytestmark = pytest.mark.quick
+
 
 @given(seen=st.integers(0, 2**62), wall_ms=st.integers(0, 2**42))
 def test_a_fence_is_greater_than_all_seen_ones_and_follows_the_wall_clock(seen: int, wall_ms: int) -> None:
@@ -53,7 +55,6 @@ def test_a_pause_is_unresolved_since_the_last_heartbeat_before_the_first_one() -
     assert detector.unresolved_since == 101.0
 
 
-@pytest.mark.quick
 def test_a_fence_rises_after_the_clock_was_set_back() -> None:
     first = next_fence(0, "n2", wall_ms=2_000)
     assert next_fence(first.number, "n1", wall_ms=1_000).number > first.number
