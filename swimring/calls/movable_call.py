@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import logging
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
+from weakref import WeakMethod
 
 from swimring.errors import CallError, HandlerFailed, StreamReset, Unreachable
 from swimring.mux import ITEMS, is_redirection
@@ -69,7 +70,7 @@ class MovableCall:
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
             kept = None if mover is None else SentBytes(self._is_answered)
-            self.streams[name] = CallStream(stream, self._recover, kept)
+            self.streams[name] = CallStream(stream, WeakMethod(self._recover), kept)
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:

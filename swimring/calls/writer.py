@@ -27,7 +27,8 @@ _BATCH: Final = 32
 _LARGE: Final = 64 * 1024
 """Bytes of bulk in one write while the stream is full."""
 _LARGEST: Final = 256 * 1024
-_GROWTH: Final = 16 * 1024
+_STREAK: Final = 8
+"""Whole writes in a row after which writes grow by `_LARGE`. The buffer of a slow link takes a few of them, too."""
 
 FIRST_READ: Final = 64 * 1024
 """Bytes that a connection reads at once, until a read is full. Before `tune_malloc`, more would need fresh pages."""
@@ -51,7 +52,18 @@ def tune_malloc() -> None:
 class Writer:
     """Takes bytes from the session to the stream."""
 
-    __slots__ = ("_checkpoint", "_limit", "_queued", "_send", "_send_now", "_session", "_unsent", "_work", "watched")
+    __slots__ = (
+        "_checkpoint",
+        "_limit",
+        "_queued",
+        "_send",
+        "_send_now",
+        "_session",
+        "_unsent",
+        "_whole_writes",
+        "_work",
+        "watched",
+    )
 
     def __init__(
         self,
@@ -73,6 +85,7 @@ class Writer:
         self._work = wakeup
         self._checkpoint = checkpoint
         self._limit = _LARGE
+        self._whole_writes = 0
         self._queued = 0
         self._unsent = b""
         self._send_now = send_now
@@ -128,6 +141,8 @@ class Writer:
             self._unsent = data[self._send_now(data) :]
         if len(data) >= _LARGE:
             tune_malloc()
-            self._limit = min(self._limit + _GROWTH, _LARGEST)
+            self._whole_writes += 1
+            self._limit = min(_LARGE * (1 + self._whole_writes // _STREAK), _LARGEST)
         if self._unsent:
+            self._whole_writes = 0
             self._limit = _LARGE

@@ -1,5 +1,8 @@
 """The errors of streams and their causes, failed sources, and what a drain waits for."""
 
+import gc
+import weakref
+
 import pytest
 import trio
 
@@ -105,3 +108,21 @@ async def test_returning_a_received_reply_is_logged_once(pairs, caplog):
         await pairs.caller.call(pairs.relay)
     [warning] = logged(caplog, "reply.dropped")
     assert "relay" in warning
+
+
+@with_pairs
+async def test_a_call_that_has_ended_is_freed_without_the_garbage_collector(pairs):
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        async with pairs.caller.open(pairs.pipe.with_streams(pipe=b"x"), "key") as call:
+            await read_all(await pairs.lent.receive())
+            pairs.end_handler()
+            await call.result()
+        stream = weakref.ref(call.streams["pipe"])
+        del call
+        await trio.sleep(1)
+        assert stream() is None
+    finally:
+        if was_enabled:
+            gc.enable()
