@@ -1,7 +1,7 @@
 """Follow a log file on every node through a gateway, without losing or doubling a line when a node crashes.
 
     swimring dev examples/log_tail.py:services
-    swimring call gateway tail_all
+    swimring call gateway tail_all --within 3600
     echo hello >> n2.log
 
 A slow reader makes the agents wait. When the reader leaves, all tasks that have worked for it end, on every node.
