@@ -1,12 +1,13 @@
 """Streams of a client over TLS, on both event loops, also without the private names of anyio."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import anyio
 import pytest
 import trio
 
-from swimring import StreamLost, open_node
+from swimring import ConnectionLost, open_node
 from swimring.client import connect, on_asyncio, on_trio
 from swimring.testing.clusters.resource_report import connections_of
 from tests.support.calls import checked_streams
@@ -47,6 +48,7 @@ async def test_tasks_share_a_channel_and_get_the_end_of_their_library(backend):
     assert sorted(arrived) == items
 
 
+@pytest.mark.slow
 async def test_streams_work_with_only_the_public_names_of_anyio(backend, monkeypatch):
     hidden = set()
 
@@ -59,19 +61,25 @@ async def test_streams_work_with_only_the_public_names_of_anyio(backend, monkeyp
     assert hidden == ({"_trio_socket"} if backend == "trio" else {"_transport", "_protocol", "backend_class"})
 
 
+@pytest.mark.slow
 async def test_a_connection_that_closes_during_a_write_is_lost_and_has_not_crashed(backend, caplog):
     async def program(mesh, node):
-        def hang_up():
+        async def hang_up():
             for connection in connections_of(node)[0].connections:
                 connection.close("the test hangs up")
+                await connection.ended.wait()
 
-        for _ in range(5):
-            async with mesh.open(checked_streams.digest.with_streams(file=None)) as call:
-                await call.streams["file"].send(bytes(600_000))  # more than a window, so the handler has begun
-                token.run_sync_soon(hang_up)
-                with pytest.raises(StreamLost):
-                    while True:
-                        await call.streams["file"].send(bytes(5_000))
+        for iterations in range(8):  # after one of these counts, the write comes right behind the read of the end
+            async with mesh.open(checked_streams.talk) as call:
+                await call.send(b"open")
+                await anext(call)
+                with ThreadPoolExecutor() as thread:  # the event loop of the client stands still meanwhile
+                    thread.submit(trio.from_thread.run, hang_up, trio_token=token).result()
+                for _ in range(iterations):
+                    await anyio.lowlevel.checkpoint()
+                with pytest.raises(ConnectionLost):
+                    await call.send(b"late")
+                    await anext(call)
 
     token = trio.lowlevel.current_trio_token()
     await run_client(program, backend)
