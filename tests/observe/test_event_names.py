@@ -127,7 +127,8 @@ async def test_states_without_a_new_owner_are_a_warning_that_names_the_cure(
             await a.drain()
     assert (a.hand_off.now.total, a.hand_off.now.left) == (1, 1)
     found = [(record.event, record.levelname) for record in caplog.records if hasattr(record, "event")]
-    assert [each for each in found if each[0].startswith("handoff")] == [("handoff.untaken", "WARNING")]
+    lost = [("handoff.lost", "ERROR")] if refuse_keys is Node.cordon else []
+    assert [each for each in found if each[0].startswith("handoff")] == [*lost, ("handoff.untaken", "WARNING")]
     assert "durable=True" in caplog.text
 
 
