@@ -5,7 +5,7 @@ up: the node is busy, and answers nothing in time. Refusing the calls that have 
 
 The *time* of a call is the number of seconds that it had left when it arrived. No rule here has a target for latency,
 because such a target refuses calls that are slow and healthy. A line refuses only with a *proof* of overload, which is
-a call that was late in it. For calls with a time of 1 s:
+a call that was late in it. Four calls with a time of 1 s reach the front in this order:
 
     a call has waited 0.7 s    it begins: there is no proof
     a call has waited 0.9 s    it is refused, and proves overload for 10 s
@@ -31,7 +31,7 @@ PROOF_LASTS: Final = 10.0
 SIMILAR: Final = 2.0
 """A proof holds for calls with at most this multiple of the time of the late call."""
 HOT: Final = 8
-"""Further waiting calls of one key from which on a refusal names the key."""
+"""A refusal blames the call's key, and not the node's load, if at least this many more calls of that key wait."""
 
 _SHORTEST_DEPARTURE: Final = 0.1
 """Seconds. A call that is cancelled sooner was not given up for its wait."""
@@ -54,7 +54,7 @@ _T = TypeVar("_T")
 
 
 class CallerPatience:
-    """Learns how long callers wait that cancel their calls in place of a deadline, as browsers and asyncio do.
+    """Learns how long callers really wait. Some cancel a call long before its deadline, as browsers and asyncio do.
 
     A *departure* is a call that was cancelled after at least 0.1 s. Departures that are at most 10 s apart form a
     *series*. The wait of a departure counts as the *patience* of all similar callers, for 10 s, if both of these hold:
@@ -77,7 +77,7 @@ class CallerPatience:
         self._outlasted = 0
         """A bit for each of the last calls that stayed, set if it has outlasted the departures."""
         self._many_departed_at = -math.inf
-        """When three of the last calls had last been departures."""
+        """The time of the latest departure at which condition 1 held."""
         self._series_began = -math.inf
         self._last_departure = -math.inf
         self._longest_wait = math.inf

@@ -15,8 +15,10 @@ For an ordinary write, read `KeptState.checkpoint` and then `wait_committed`. Th
 makes the commit. Writers that come meanwhile wait, and one of them then leads one commit for all of them.
 
 Beside the state, a write stores *edits* of the key's records, and *starts*, which are requests for workflow runs. A key
-is *missing* while it has no state, which needs ``auto_create=False``. The section on calls that overlap uses the terms
-holder, epoch, ending, rider and memento. `state_holders.py` opens with their account, and their legal combinations.
+is *missing* while it has no state, which needs ``auto_create=False``. A *turn* is a handler's exclusive use of the key.
+
+Skip the section on calls that overlap at first, and each branch on `is_disturbed`: they serve deletions and undos.
+The opening of `state_holders.py` defines their terms: holder, epoch, ending, follower, rider and memento.
 """
 
 from __future__ import annotations
@@ -487,7 +489,7 @@ class KeptState(WorkingState):
     async def wait_committed(self, *, yields: bool = True) -> None:
         """Return when the last write is committed, which has to be pending. A write that has failed is repeated.
 
-        Without ``yields`` other tasks need not run meanwhile: that is for a write after which no handler goes on.
+        With ``yields=False`` it may return without letting other tasks run. That suits a write whose handler has ended.
 
         Raises:
             OwnershipLost: the fence is void.
@@ -540,7 +542,8 @@ class KeptState(WorkingState):
         """Return all that the backend stores together: ``state``, the answers of calls, and the reminders."""
         if self._watch is not None:
             self._watch(state)
-        # The backend adds one for its copy, which so gets the number of the last write in it. Programs use that number.
+        # One commit can contain several writes, and `KeyState.checkpoints` counts each. The backend numbers its copy
+        # `sequence + 1`, which has to be the number of the last of these writes.
         if self.log.begun > self.lease.sequence:
             self.lease.sequence = self.log.begun - 1
         if self._answers is None:

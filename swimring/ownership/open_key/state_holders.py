@@ -1,7 +1,10 @@
 """Calls that overlap in one key, and may hold its state in a variable while they wait.
 
-Invariant: **a change reaches the live state, or its call fails.** An undo keeps to that by replacing no object: see
-`memento.py`. A deletion has to replace it, because the deleting call may go on with the object. That ends an `Epoch`:
+Calls overlap if their key does not run them one at a time, or if one of them follows ``own.changes()``.
+
+Invariant: **a change reaches the live state, or its call fails.** The danger is a variable whose object is no longer
+the key's state. The undo of a failed handler avoids that by restoring objects in place: see `memento.py`. After a
+deletion the key needs a new object, because the deleting call may go on with the old one. That ends an `Epoch`:
 
     deposit                        close
     account = own.state
@@ -24,6 +27,8 @@ The terms, for this file and for `kept_state.py`:
     memento       shallow copies of the state's objects, by which an undo restores them without ending the epoch
     follower      a handler that has given its turn back by ``own.changes()``, and so runs beside later calls
     rider         a follower that has changed the state during a transaction. An undo erases that too, and fails it
+    edit          a change of the key's records, which are stored beside its state
+    revival       a deleter's checkpoint, which makes the deleted object the live state again
 
 A key is in one of three situations, by `KeptState.epoch`:
 
@@ -43,6 +48,8 @@ And a call is in one of four, by `Holder.epoch`:
 
 An epoch that a call holds is never given up without an ending. A memento and riders exist only during a transaction,
 and only beside another holder. Without an ending or a failed rider nothing is compared: see `KeptState.is_disturbed`.
+
+Read `Holder.run_in_steps`, `hold`, `check` and `_compare` first. They are the core of the example above.
 """
 
 from __future__ import annotations
@@ -90,10 +97,10 @@ class _OwnDeletion:
     is_superseded: bool = False
     """Whether another call has made the next state."""
     expects_revival: bool = False
-    """Whether the deleter has made a checkpoint after that."""
+    """Whether the deleter has made a checkpoint although the next state existed, which is too late for a revival."""
 
     def find_lost_change(self) -> bool:
-        """Return whether the deleter takes a change for stored that has not reached the live state."""
+        """Return whether the deleter has made a change that its late checkpoint only seems to store."""
         if not self.expects_revival:
             return False
         return self.was_assigned or self.baseline.find_change(puts_back=False)
