@@ -7,6 +7,7 @@ from swimring import Reminder, Request, Service
 from swimring.identity import Fence
 from swimring.ownership.durable import due_keys
 from swimring.storage import Due, Save, database_copy, open_storage
+from swimring.storage.sql import DUE_INDEX, SqlStorage
 from tests.support.databases.fail_over import open_nodes
 
 YEAR = 365 * 86_400.0
@@ -71,6 +72,20 @@ async def test_a_correction_reads_each_cut_row_once_and_spares_those_that_are_sa
         corrected = await storage.scan("s", Due(within=61))
     assert sorted(seen) == list(range(40))
     assert {int(one.key[1]) for one in corrected.rows} == set(range(2, 40, 2))
+
+
+async def test_a_correction_waits_for_the_index_without_which_it_would_read_all_reminders(postgres, monkeypatch):
+    monkeypatch.setattr(SqlStorage, "_is_build_due", lambda _self, _index: False)
+    seen, database = [], postgres.new_database()
+    row = Save(key=("s", b"k"), fence=Fence(1, "a"), sequence=1, content=b"x", due_in=CUT, may_insert=True)
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.save([row])
+        postgres.execute(f"DROP INDEX {DUE_INDEX.name}", database=database)
+        assert await storage.correct_cut_times("s", None, seen.append) is None
+        assert seen == []
+        postgres.execute(f"CREATE INDEX {DUE_INDEX}", database=database)
+        await storage.correct_cut_times("s", None, seen.append)
+        assert seen == [b"x"]
 
 
 async def test_a_far_reminder_can_be_copied_into_postgres(postgres, tmp_path, monkeypatch):

@@ -251,6 +251,9 @@ class PostgresStorage(PostgresRecords):
         self, service: str, after: bytes | None, due_of: Callable[[bytes], float | None]
     ) -> bytes | None:
         """See `BuiltinStorage.correct_cut_times`."""
+        # Without the index, one statement would examine all rows with a reminder, while the reads of calls wait.
+        if not await self._has_index(DUE_INDEX):
+            return None
         return await correct_page(self._primary, self._cluster, service, after, due_of)
 
     def read_only(self) -> Self:
