@@ -63,10 +63,11 @@ class Context:
     def stand_in(self, copy: StateCopy) -> str | None:
         """Return the node that takes the only copy of a key from a draining node, if the owner is full.
 
-        That is the node behind the owner, which each claim asks. It passes the copy on when the owner has capacity.
+        That is the node behind the owner, which each claim asks. A replica keeps the copy. Any other node passes it on
+        when the owner has capacity.
         """
         behind = self._first(copy.state_key, 2)[1:]
-        if copy.replicas or not behind or self.store.may_evict(copy):
+        if not behind or self.store.may_evict(copy):
             return None
         return behind[0]
 

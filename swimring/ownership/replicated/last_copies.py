@@ -85,7 +85,7 @@ class LastCopies:
 
         That includes a tombstone, without which an older copy on another node would bring the key back.
         """
-        if self._transfer.declines.cause(state_key) is None:
+        if self._transfer.declines.get(state_key) is None:
             has_taker = self._has_takers(state_key[0])
         else:
             has_taker = self._has_joiner(state_key[0])  # its next step may take the key, or relieve the owner
@@ -155,9 +155,9 @@ class LastCopies:
         return Loss(service=service, count=min(causes.total(), without_tombstones), cause=cause)
 
     def _may_have_replica(self, state_key: StateKey, replicas: int) -> bool:
-        holders = len(self._context.rings.ring(state_key[0]))
-        if self._transfer.declines.cause(state_key) is not None:
-            holders -= 1
+        holders = min(len(self._context.rings.ring(state_key[0])), replicas + 1)
+        if (decline := self._transfer.declines.get(state_key)) is not None:
+            holders -= decline.nodes
         return replicas > 0 and holders > 0
 
     def _is_state(self, state_key: StateKey) -> bool:
@@ -169,7 +169,9 @@ class LastCopies:
     def _cause(self, state_key: StateKey) -> str:
         if not self._has_takers(state_key[0]):
             return "the nodes that stay take no keys; uncordon or add one before a drain"
-        return self._transfer.declines.cause(state_key) or "the time is over; raise hand_over_within"
+        if (decline := self._transfer.declines.get(state_key)) is not None:
+            return decline.cause
+        return "the time is over; raise hand_over_within"
 
 
 def _is_joining(member: Metadata) -> bool:

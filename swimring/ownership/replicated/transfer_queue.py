@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -188,6 +188,14 @@ class TransferQueue:
         return taken
 
 
+class Decline(NamedTuple):
+    """The refusal of a copy."""
+
+    cause: str
+    nodes: int
+    """How many of the nodes for the key have refused: 1 for the owner, 2 with the node behind it."""
+
+
 class Declines:
     """The copies of a draining node that their owners cannot take; at most one entry for each copy.
 
@@ -196,23 +204,23 @@ class Declines:
 
     def __init__(self) -> None:
         self._since: dict[StateKey, float] = {}
-        self._causes: dict[StateKey, str] = {}
+        self._final: dict[StateKey, Decline] = {}
 
-    def note(self, state_key: StateKey, cause: str, *, now: float) -> None:
+    def note(self, state_key: StateKey, decline: Decline, *, now: float) -> None:
         """Record that the owner of a key has refused its copy."""
         self._since.setdefault(state_key, now)
         if self.is_final(state_key, now=now):
-            self._causes[state_key] = cause
+            self._final[state_key] = decline
 
     def is_final(self, state_key: StateKey, *, now: float) -> bool:
         """Return whether a refusal at this time would be the last word of the owner."""
         return now >= self._since.get(state_key, now) + DECLINED_AFTER
 
-    def cause(self, state_key: StateKey) -> str | None:
-        """Return why the owner declines the copy of that key; None if it may still take it."""
-        return self._causes.get(state_key)
+    def get(self, state_key: StateKey) -> Decline | None:
+        """Return the final refusal of the copy of that key; None if the owner may still take it."""
+        return self._final.get(state_key)
 
     def clear(self) -> None:
         """Forget all refusals, because the keys may have other owners."""
         self._since.clear()
-        self._causes.clear()
+        self._final.clear()

@@ -207,6 +207,25 @@ async def test_the_node_behind_a_full_owner_keeps_its_states_where_claims_find_t
     assert {await other.call(read, key) for key in keys} == {1}
 
 
+@pytest.mark.slow
+@simulated
+async def test_a_late_drain_gives_the_replica_what_a_full_owner_declines(stage):
+    leaver, other = await stage.start_slow(2)
+    await stage.start(1, state_memory=COPY // 2)
+    store_copies(leaver, 40, replicas=1)
+    await leave(leaver)
+    assert (copies_on(other), stage.logged("handoff.lost")) == (40, [])
+
+
+@simulated
+async def test_a_state_that_its_owner_and_its_replica_decline_is_reported_as_lost(stage):
+    [leaver] = await stage.start(1)
+    others = await stage.start(2, state_memory=COPY // 2)
+    store_copies(leaver, 5, replicas=1)
+    await leave(leaver)
+    assert (copies_on(*others), leaver.hand_off.now.unsaved) == (0, 5)
+
+
 @simulated
 async def test_no_bound_is_exceeded_for_a_cordon(stage):
     [cordoned] = await stage.start(1)
