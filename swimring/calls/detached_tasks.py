@@ -22,6 +22,7 @@ class DetachedTasks:
         self._nursery: Nursery | None = None
         self._has_ended = False
         self._functions: dict[Event, Callable[[Nursery], None]] = {}  # each begins a task, by its end
+        self._awaited: dict[Event, None] = {}
 
     async def run_beside(self, main: Callable[[], Awaitable[object]]) -> None:
         """Run the tasks, and ``main``, until cancelled."""
@@ -37,8 +38,11 @@ class DetachedTasks:
         finally:
             self._has_ended = True
 
-    def start(self, function: Callable[[], Awaitable[object]], *, name: str = "swimring detached") -> None:
-        """Run ``function`` in a task; raises `NodeClosed` when the node or client ends."""
+    def start(self, function: Callable[[], Awaitable[object]], *, name: str, is_awaited: bool = False) -> None:
+        """Run ``function`` in a task; raises `NodeClosed` when the node or client ends.
+
+        `wait` covers it only if it ``is_awaited``. The source of a call may wait for ever.
+        """
         if self._has_ended:
             raise NodeClosed("this node or client has ended")
         ended = self._event_loop.event()
@@ -49,16 +53,19 @@ class DetachedTasks:
                 await function()
             finally:
                 del self._functions[ended]
+                self._awaited.pop(ended, None)
                 ended.set()
 
         def begin(nursery: Nursery) -> None:
             context.run(nursery.start_soon, run, name=name)
 
         self._functions[ended] = begin
+        if is_awaited:
+            self._awaited[ended] = None
         if self._nursery is not None:
             begin(self._nursery)
 
     async def wait(self) -> None:
-        """Wait until the tasks have ended."""
-        while self._functions and not self._has_ended:
-            await next(iter(self._functions)).wait()
+        """Wait until the awaited tasks have ended."""
+        while self._awaited and not self._has_ended:
+            await next(iter(self._awaited)).wait()

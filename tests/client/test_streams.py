@@ -7,11 +7,13 @@ import anyio
 import pytest
 import trio
 
-from swimring import ConnectionLost, open_node
+from swimring import ConnectionLost, NodeClosed, open_node
 from swimring.client import connect, on_asyncio, on_trio
+from swimring.mux import Limits
 from swimring.testing.clusters.resource_report import connections_of
 from tests.support.calls import checked_streams
 from tests.support.calls.stream_pairs import expect, logged
+from tests.support.suite.hanging import HANGS
 
 pytestmark = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
@@ -84,3 +86,20 @@ async def test_a_connection_that_closes_during_a_write_is_lost_and_has_not_crash
     token = trio.lowlevel.current_trio_token()
     await run_client(program, backend)
     assert logged(caplog, "connection.crashed") == []
+
+
+async def test_the_end_of_a_client_does_not_wait_for_the_source_of_another_tasks_upload(backend):
+    async def program(_mesh, node):
+        async def source():
+            is_read.set()
+            yield await anyio.sleep_forever()
+
+        is_read = anyio.Event()
+        upload = checked_streams.digest.with_streams(file=source())
+        settings = checked_streams.settings("usual+tls") | {"limits": Limits(idle_patience=2 * HANGS)}
+        with anyio.fail_after(HANGS):
+            async with anyio.create_task_group() as tasks, connect(node.me.address, **settings) as mesh:
+                tasks.start_soon(expect, (ConnectionLost, NodeClosed), mesh.call, upload)
+                await is_read.wait()
+
+    await run_client(program, backend)

@@ -81,6 +81,22 @@ async def test_tasks_that_are_cancelled_at_any_moment_of_a_move_send_each_item_o
     pairs.end_handler()
 
 
+@pytest.mark.parametrize(("way", "error"), [("open", Draining), ("follow", Overloaded)])
+@with_pairs
+async def test_reads_with_a_short_time_limit_outlast_a_longer_back_off(pairs, refusals, way, error):
+    refusal = error("not now", retry_after=1)
+    if error is Overloaded:
+        refusal.limit = "rate"
+    refusals.append(lambda _reason: refusal)
+    arrived = []
+    began = trio.current_time()
+    async with getattr(pairs.caller, way)(pairs.count, "key", 1) as items:
+        while not arrived:
+            with trio.move_on_after(0.3):
+                arrived.append(await items.receive())
+    assert 1 < trio.current_time() - began < 2
+
+
 @with_pairs
 async def test_a_stream_that_was_closed_before_the_refusal_arrives_whole(pairs, refusals):
     refusals += 2 * [Draining]
