@@ -2,13 +2,14 @@
 
 import math
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
 
 from swimring import DeadlineExceeded, Request, Service
 from swimring.calls.call_scopes import scopes_around
+from swimring.instrument import Instrument
 from tests.support.calls.caller_and_servers import with_a_caller
 from tests.support.suite.planted_source import plant
 
@@ -28,6 +29,11 @@ async def proxy(request: Request) -> AsyncIterator[int]:
     async with request.node.peer("n2").open(ticks) as items:
         async for item in items:
             yield item
+
+
+@app.on("hang")
+async def hang(request: Request) -> None:
+    await trio.sleep_forever()
 
 
 OPENINGS = {
@@ -137,3 +143,41 @@ def test_a_call_that_outlives_its_handler_takes_no_deadline_from_the_next_call_o
                     for _ in range(10):  # one for each idle worker
                         calls.start_soon(caller.call, wait)
         assert found == [0, 1, "late"]
+
+
+class Outcomes(Instrument):
+    traced = True
+
+    def __init__(self):
+        self.seen = []
+
+    def span_started(self, span):
+        return span.ns == app.name
+
+    def span_ended(self, span, outcome):
+        self.seen.append(outcome)
+
+    def call_finished(self, ns, cmd, key, outcome, seconds):
+        if ns == app.name:
+            self.seen.append(outcome)
+
+
+@pytest.mark.parametrize(("cancel_after", "expected"), [(5, "cancelled"), (9, "DeadlineExceeded")])
+def test_observers_judge_a_cancellation_by_the_moved_deadline(cancel_after, expected):
+    outcomes = Outcomes()
+
+    @with_a_caller(app)
+    async def _(caller, cluster):
+        async def move_and_cancel():
+            await trio.sleep(1)
+            scope.deadline += 5
+            await trio.sleep(cancel_after)
+            scope.cancel()
+
+        caller._instruments.add(outcomes)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(move_and_cancel)
+            with trio.move_on_after(3) as scope, suppress(DeadlineExceeded):
+                await caller.call(hang, "k")
+
+    assert outcomes.seen == 3 * [expected]  # the attempt, the call and its span
