@@ -9,18 +9,18 @@ from __future__ import annotations
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-import trio
-
 from swimring.errors import Unreachable
 from swimring.instrument import Instruments
 from swimring.mux import GoAwayCode, Limits, Session
 
 from .connection import Connection
-from .worker_pool import Workers
+from .worker_pool import Workers, own_or_given_nursery
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
     from contextlib import AbstractAsyncContextManager
+
+    import trio
 
     from swimring.calls import OpenCallHandle, OutgoingCall
     from swimring.identity import NodeId
@@ -83,7 +83,7 @@ async def open_connection(
         Unreachable: no hello came of it; the text says why.
     """
     limits = limits or Limits()
-    async with trio.open_nursery() as nursery:
+    async with own_or_given_nursery(None) as nursery:
         connection = Connection(
             session=Session(me=me, cluster=cluster, limits=limits, dialled=dialled, secret=secret),
             stream=stream,
@@ -100,6 +100,5 @@ async def open_connection(
         failure = None if connection.open else Unreachable(connection.reason)
         if failure is None:
             yield DirectPeer(connection)
-        nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure

@@ -65,7 +65,7 @@ def test_an_import_and_a_node_change_only_what_the_manual_lists():
         "imported []",
         "open ['generators']",
         "with a level for all ['root logger', 'generators']",
-        "closed ['generators']",  # a generator that a handler has dropped may be collected after its node
+        "closed []",
         "after the run []",
     ]
     assert done.stdout.splitlines() == expected, done.stderr

@@ -2,7 +2,7 @@
 
 import gc
 import sys
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, aclosing, asynccontextmanager
 
 import anyio
 import pytest
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning"
 
 def run_guarded(main):
     async def guarded():
-        guard_dropped_generators()
-        await main()
+        with guard_dropped_generators():
+            await main()
 
     hooks = sys.get_asyncgen_hooks()
     trio.run(guarded, clock=trio.testing.MockClock(autojump_threshold=0))
@@ -127,3 +127,24 @@ def test_a_generator_that_only_knows_a_nursery_frees_its_lock_at_once(name, capl
 
     run_guarded(lambda: run_apart(TRIO, handler, name=name))
     assert not caplog.records
+
+
+async def test_the_finalizer_stays_wrapped_until_the_last_block_ends():
+    hooks = sys.get_asyncgen_hooks()
+    first = ExitStack()
+    first.enter_context(guard_dropped_generators())
+    with guard_dropped_generators():
+        first.close()
+        assert sys.get_asyncgen_hooks() != hooks
+    assert sys.get_asyncgen_hooks() == hooks
+
+
+async def test_a_finalizer_that_the_program_has_set_meanwhile_stays():
+    hooks = sys.get_asyncgen_hooks()
+
+    def finalize(generator):
+        hooks.finalizer(generator)
+
+    with guard_dropped_generators():
+        sys.set_asyncgen_hooks(finalizer=finalize)
+    assert sys.get_asyncgen_hooks().finalizer is finalize

@@ -5,7 +5,7 @@ import pytest
 from swimring.calls.call_stream import CallStream
 from swimring.calls.item_stream import ItemStream
 from swimring.mux.flow_control import SendWindow
-from swimring.rpc.dropped_generators import guard_dropped_generators
+from swimring.rpc.dropped_generators import _belongs_to_swimring
 from swimring.rpc.reply_streams import ReplyStreams
 from tests.support.suite.planted_source import plant
 from tests.support.twin_programs.history import Law
@@ -23,9 +23,7 @@ BUGS = {
     "a small item leaves in parts": (Law.CANCELLED, SendWindow.may_begin, "size <= self.available", "True"),
     "a moved call replays nothing": (Law.DELIVERY, CallStream._move_to, "= len(kept.data)", "= 0; kept.data.clear()"),
     "half an item at the end is an error": (Law.OUTCOME, ItemStream._at_end, "not self._drops_half_item", "True"),
-    "Trio finalizes each generator": (
-        Law.ISOLATION, guard_dropped_generators, "finalizer=finalize", "finalizer=leave_to_trio"
-    ),
+    "Trio finalizes each generator": (Law.ISOLATION, _belongs_to_swimring, "return True", "return False"),
 }  # fmt: skip
 
 
