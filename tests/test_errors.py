@@ -4,6 +4,7 @@ import copy
 import importlib
 import inspect
 import pickle  # noqa: TID251 - as a process pool does
+from dataclasses import dataclass
 
 import pytest
 
@@ -55,3 +56,13 @@ class NoLedger(SwimringError, OSError):
 def test_a_subclass_keeps_the_fields_of_its_built_in_base(copier):
     copied = copier(NoLedger(2, "missing", "ledger.csv"))
     assert (copied.errno, copied.filename) == (2, "ledger.csv")
+
+
+@dataclass(slots=True)
+class TooDear(SwimringError):
+    cents: int
+
+
+@pytest.mark.parametrize("copier", COPIERS)
+def test_a_subclass_keeps_its_slots(copier):
+    assert copier(TooDear(30)).cents == 30
