@@ -5,6 +5,7 @@ A handler of an unknown kind counts as writing elsewhere. So a mistake here doub
 
 from __future__ import annotations
 
+import copy
 import inspect
 import logging
 import re
@@ -47,7 +48,18 @@ def _shows(handler: logging.Handler, record: logging.LogRecord) -> bool:
         or any(_shows(target, record) for target in _targets_of(handler, record))
         or _loguru_shows(handler, record)
     )
-    return leads_to_console and bool(handler.filter(record))
+    return leads_to_console and _passes_filters(handler, record)
+
+
+def _passes_filters(handler: logging.Handler, record: logging.LogRecord) -> bool:
+    """Return whether the filters of ``handler`` accept ``record`` when the handler itself asks them.
+
+    They get a copy, because a filter may edit its record. They are asked twice, because a filter against repetitions
+    accepts only the first question, and then refuses the line itself.
+    """
+    if not handler.filters:
+        return True
+    return all(handler.filter(copy.copy(record)) for _ in range(2))
 
 
 def _targets_of(handler: logging.Handler, record: logging.LogRecord) -> list[logging.Handler]:

@@ -256,3 +256,19 @@ def test_a_huge_error_loses_its_middle(capsys, form, text):
 async def test_the_line_of_a_failed_call_has_its_key(caplog, key, shown):
     FailureLog([]).handler_failed("shop", "pay", key, RuntimeError(), is_cast=False)
     assert json.loads(JsonFormatter().format(caplog.records[0])).get("key") == shown
+
+
+def with_tenant(record):
+    record.msg = f"acme: {record.msg}"
+    return True
+
+
+@pytest.mark.parametrize(("make_filter", "prefixes"), [(RepeatFilter, 0), (lambda: with_tenant, 1)])
+def test_a_filter_of_the_program_neither_loses_a_line_nor_edits_it_twice(capsys, make_filter, prefixes):
+    set_up_logging("info")
+    console = logging.StreamHandler()
+    console.addFilter(make_filter())
+    logging.getLogger().addHandler(console)
+    logging.getLogger("shop").info("paid")
+    written = capsys.readouterr().err
+    assert (written.count("paid"), written.count("acme")) == (1, prefixes)
