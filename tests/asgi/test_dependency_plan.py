@@ -15,7 +15,7 @@ from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 
 import swimring
 from swimring import asgi
-from swimring.asgi import call_route, dependency_plan, program_state
+from swimring.asgi import call_route, dependency_plan, handler_fields, program_state
 from swimring.testing import open_simulated_network
 from tests.support.simulation.simulated_nodes import node_at
 
@@ -248,3 +248,12 @@ async def test_the_answer_is_the_same_without_a_private_name(plans, monkeypatch,
     async with serving() as web:
         assert await ask(web, "/open/shop/buy") == expected
     assert len(plans) == planned
+
+
+async def test_unknown_fields_pass_with_one_warning_if_the_dependencies_cannot_be_read(monkeypatch, caplog):
+    async with serving() as web:
+        statuses = [(await ask(web, "/open/shop/buy", query="page=2"))[0]]
+        monkeypatch.setattr(handler_fields, "iter_route_contexts", lambda _routes: [object()])
+        statuses += [(await ask(web, "/open/shop/buy", query="page=2"))[0] for _ in range(2)]
+    assert statuses == [422, 200, 200]
+    assert caplog.text.count("ignores unknown fields") == 1
