@@ -112,6 +112,13 @@ def test_each_example_of_hypothesis_gets_a_new_cluster(tmp_path):
     assert output.count("seed 0; to see it again") == 1
 
 
+def test_an_exploration_names_the_tests_of_hypothesis_that_it_leaves_out(tmp_path):
+    (tmp_path / "test_it.py").write_text(EXAMPLES)
+    _, output = run_pytest(tmp_path, "--swimring-explore", "-ksound")
+    assert output.count("not explored test_it.py::TestInClass::test_sound") == 2, output
+    assert "no test with `cluster` has a verdict" in output
+
+
 OUTSIDE = """
 import socket, time, pytest, trio
 
