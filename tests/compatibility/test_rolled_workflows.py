@@ -1,4 +1,4 @@
-"""Runs go on while a cluster on PostgreSQL is rolled from release 0.4 to today's source, back, and forth again."""
+"""Runs go on while a cluster on PostgreSQL is rolled from an earlier release to today's source, back, and forth."""
 
 import signal
 from contextlib import AsyncExitStack
@@ -30,8 +30,9 @@ async def wait_pending(mesh, run_id, *pending):
 
 
 @pytest.mark.slow
-async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path):
-    release, where = extract("90218719", tmp_path / "release", "swimring"), postgres.url(postgres.new_database())
+@pytest.mark.parametrize(("commit", "of_child"), [("90218719", "+0200"), ("d8daa3a5", "+0100")], ids=["0.4", "0.7"])
+async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path, commit, of_child):
+    release, where = extract(commit, tmp_path / "release", "swimring"), postgres.url(postgres.new_database())
     (tmp_path / "rolled_runs.py").write_text(PROGRAM)
     (tries := tmp_path / "tries").touch()
 
@@ -72,7 +73,7 @@ async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgr
                 for run_id in *WORKERS, "meter", "waits", "has read":
                     await go.send(mesh, run_id, None)
                 # The parent of 0.4 has dropped the zone of its child's argument, and no replay may bring it back.
-                for workflow, run_id, offset in (child, "a", "+0100"), (parent, "waits", "+0200"):
+                for workflow, run_id, offset in (child, "a", "+0100"), (parent, "waits", of_child):
                     assert await workflow.result(mesh, run_id) == [(False, offset), (True, offset), (False, offset)]
                 for run_id in "b", "c":
                     await child.result(mesh, run_id)

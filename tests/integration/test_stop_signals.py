@@ -131,3 +131,22 @@ async def test_a_forked_child_of_a_node_ends_at_a_signal(cluster):
 async def test_a_program_with_its_own_node_survives_an_echo_and_its_children_get_signals():
     done = await trio.run_process([sys.executable, "kept.py"], capture_stdout=True)
     assert done.stdout.decode().splitlines() == [CHILDREN, "has left SIG_DFL"]
+
+
+LIFESPAN = """
+import trio
+from fastapi import FastAPI
+from kept import app, fork
+from swimring.asgi import lifespan
+
+async def main():
+    async with lifespan(app, listen="127.0.0.1:0", join=["127.0.0.1:1"])(FastAPI()):
+        print(await fork.function(None))
+
+trio.run(main)
+"""
+
+
+async def test_a_forked_child_of_a_web_program_ends_at_a_signal():
+    done = await trio.run_process([sys.executable, "-c", LIFESPAN], capture_stdout=True)
+    assert done.stdout.decode().splitlines() == [CHILDREN]

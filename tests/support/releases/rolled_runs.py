@@ -1,14 +1,15 @@
-"""Workflows that release 0.4 and today's source both run. Each try of a step appends a line to the file ``tries``."""
+"""Workflows that earlier releases and today's source run. Each try of a step appends a line to the file ``tries``."""
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from importlib.util import find_spec
 from pathlib import Path
 
 import trio
 
 from swimring.recipes import Step, WorkflowRun, Workflows
 
-IS_NEW = hasattr(WorkflowRun, "continue_as")
+IS_NEW = find_spec("swimring.recipes.workflows.namesakes") is not None
 ROUNDS = 3
 
 flows = Workflows("flows")
