@@ -6,7 +6,8 @@ from trio.testing import assert_checkpoints, check_half_closeable_stream
 
 from swimring import ConnectionLost, StreamReset, as_trio, open_node
 from swimring.client import connect
-from tests.support.calls.stream_pairs import WINDOW, Pairs, expect, read_all, with_pairs
+from swimring.testing.clusters.resource_report import connections_of
+from tests.support.calls.stream_pairs import WINDOW, Pairs, expect, logged, read_all, with_pairs
 
 
 @pytest.mark.parametrize("is_client", [False, True])
@@ -101,3 +102,15 @@ async def test_a_call_in_the_place_of_its_stream_is_refused_with_advice(pairs):
     await pairs.stream()
     with pytest.raises(TypeError, match=r"call\.streams\[name\], not TypedCall"):
         as_trio(pairs.call)
+
+
+@pytest.mark.parametrize("others", [[], [trio.BrokenResourceError("of another socket")]])
+@with_pairs
+async def test_a_handler_that_fails_only_by_the_loss_of_its_caller_is_not_logged(pairs, caplog, others):
+    _, stream = await pairs.stream()
+    for connection in connections_of(pairs.server.node)[0].connections:
+        connection.close("the test hangs up")
+    broken = await expect(trio.BrokenResourceError, as_trio(stream).receive_some)
+    pairs.end_handler(ExceptionGroup("of a nursery", [broken, *others]))
+    await trio.sleep(1)
+    assert len(logged(caplog, "handler.failed")) == len(others)
