@@ -18,6 +18,9 @@ Python does not report who changes an object. So each call has a `Holder`, which
 call has read with their last bytes, before a write or an answer. While the deleting call could see a change, it also
 compares around each *step*, which is the handler's code between two waits, and puts the change back.
 
+In the example, both holders hold one epoch. The deletion gives it an `Ending`, with the bytes of the account at 10.
+When ``deposit`` next waits, writes or answers, its holder finds 110, and fails the call.
+
 The terms, for this file and for `kept_state.py`:
 
     holder        the record of one running call. It *holds* an epoch from its first use of ``own.state`` on
@@ -122,17 +125,20 @@ class Holder(StateUser):
     _earlier: tuple[Ending, ...] = ()
     """The endings of the epochs that the call has held before. It may still have their objects in variables."""
     _watched: tuple[Ending, ...] = ()
-    """The deleted objects that are compared around each step."""
+    """The deleted objects that are compared around each step. `_watch` adds one; `_begin_step` chooses anew."""
     _save_point: object = ()
-    """The `KeptState.save_point` when it has last run."""
+    """The `KeptState.save_point` when the call has last run. `hold` and `_begin_step` renew it."""
     _in_step = True
     """False while the handler waits. Only a task or thread that it has started can use the state then."""
     _after_step: Callable[[], object] | None = None
-    """Looks at what the current step has done to the live state."""
+    """Looks at what the current step has done to the live state. Set by `hold` or `_begin_step`, for one step."""
     _outdated: Ending | None = None
-    """The ended object to which its edits belong, because the handler has not read a later state."""
+    """The ended object to which its edits belong, because the handler has not read a later state.
+
+    `note_edit` sets it, and `hold` resets it at the next read.
+    """
     _after_edits: Callable[[], None] | None = None
-    """Decides whether the edits of the current step stay."""
+    """Decides whether the edits of the current step stay. `note_edit` sets it; `_end_step` runs and resets it."""
     _deleted: _OwnDeletion | None = None
     """Set after the call has deleted the key, if other calls can run beside it."""
 
