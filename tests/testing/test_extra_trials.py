@@ -411,6 +411,12 @@ async def test_spoil(cluster):
 
 async def test_after_spoil(cluster):
     assert not is_closed
+
+def test_plain_after_spoil():
+    assert not is_closed
+
+async def test_own_bug_after_spoil(cluster):
+    assert cluster.nodes
 """
 CANCEL = "cancel at leak+6 #1"
 
@@ -438,9 +444,16 @@ def test_a_hang_fails_only_a_strict_exploration_and_its_replay(run, option, stat
     assert (found, CANCEL in output, "it hangs at test_it.py:33" in output) == (status, True, True), output
 
 
-def test_a_global_that_an_extra_trial_breaks_fails_no_test(run):
+def test_a_global_that_an_extra_trial_breaks_skips_its_test(run):
+    status, output = run("-ktest_spoil", "--swimring-explore")
+    assert (status, "1 skipped" in output, "warns with a caller that gives up" in output) == (0, True, True), output
+
+
+@pytest.mark.slow
+def test_failures_after_a_broken_global_count_and_name_the_test_that_broke_it(run):
     status, output = run("-kspoil", "--swimring-explore")
-    assert (status, "2 skipped" in output, "warns with a caller that gives up" in output) == (0, True, True), output
+    assert (status, "3 failed, 1 skipped" in output) == (1, True), output
+    assert output.count("an extra trial of test_it.py::test_spoil has broken a global") == 3, output
 
 
 def test_an_extra_trial_that_exceeds_the_limit_of_pytest_timeout_only_warns(run, monkeypatch):
