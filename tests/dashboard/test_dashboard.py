@@ -103,7 +103,7 @@ async def test_draining_a_node_from_the_page_changes_ring_and_time_line(tmp_path
         kinds = await browser.run(
             "return [...document.querySelectorAll('#timeline .kind')].map((each) => each.textContent)"
         )
-        assert {"drain", "left", "ring", "gained"} <= set(kinds)
+        assert {"drain", "left", "ring", "took"} <= set(kinds)
         assert await cluster.nodes["node-b"].wait_ended() == 0
         await browser.until("return !document.querySelector('#ring .moving')")
 

@@ -112,7 +112,7 @@ async def test_an_arrow_turns_red_for_a_canary_with_unreadable_results():
 
 async def test_an_arrow_is_not_red_for_declared_errors():
     async with watching("sold_out", "inventory") as (_, browser):
-        await browser.until("return document.querySelector('#traffic [data-label=Errors]')?.innerText > 3")
+        await browser.until("return parseInt(document.querySelector('#traffic [data-label=Errors]')?.innerText) > 3")
         assert await browser.run(ARROWS, 1, 0) == {"inventory search": False}
 
 
