@@ -1,6 +1,7 @@
 """The same programs under release 0.6 and today: the places of keys, replayed faults, the times of reminders."""
 
 import json
+import shutil
 import subprocess
 import sys
 
@@ -41,8 +42,12 @@ def with_testing_of(release, folder):
     """Return a version that has today's nodes, and the package `swimring.testing` of ``release``."""
     (folder / "swimring").mkdir(parents=True)
     for entry in (ROOT / "swimring").iterdir():
-        version = release if entry.name == "testing" else ROOT
-        (folder / "swimring" / entry.name).symlink_to(version / "swimring" / entry.name)
+        if entry.name != "testing":
+            (folder / "swimring" / entry.name).symlink_to(entry)
+    without_bytecode = shutil.ignore_patterns("__pycache__")
+    shutil.copytree(release / "swimring/testing", folder / "swimring/testing", ignore=without_bytecode)
+    report = "swimring/testing/clusters/resource_report.py"  # it reads private fields, so it belongs to the nodes
+    shutil.copy(ROOT / report, folder / report)
     return folder
 
 
