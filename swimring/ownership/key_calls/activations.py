@@ -210,7 +210,7 @@ class Activations(KeyTable):
         self, activation: Activation, reply: Reply[Any], stream: SessionStream, fill: Callable[[], Awaitable[object]]
     ) -> None:
         """Keep the key open while the stream runs, but let other calls take their turns: see `RunStream`."""
-        activation.streams += 1
+        activation.begin_stream()
         self.begin_use(activation, idempotent=True)
         try:
             if isinstance(reply, HoldingReply):  # that of a shared handler is not: it cannot change the state

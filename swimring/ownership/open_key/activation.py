@@ -137,7 +137,7 @@ class Activation:
     """
 
     __slots__ = (
-        "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "backend", "callers",
+        "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "backend", "callers",
         "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log", "opening",
         "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
@@ -170,6 +170,8 @@ class Activation:
         """The turns of the calls that run or wait, if calls take turns."""
         self._running: dict[EndBy, tuple[trio.lowlevel.Task, bool]] | None = None
         """By call, its task, and whether it may finish within the budget when the key moves."""
+        self._offered: tuple[float, ...] = ()
+        """For each stream of a reply that has not begun yet, the time until which it is expected."""
         self._pinned = 0
         """The last write in the state that followers cannot skip: see `OwnedKeys.is_window_full`."""
         self._pipelined = 0
@@ -569,7 +571,6 @@ class Activation:
         lease = self.lease
         leases = self._table.leases
         is_valid = False
-        value = None
         if streams:
             self._guard(streams, end_by)
         running = self._running = self._running or {}
@@ -577,6 +578,8 @@ class Activation:
         try:
             try:
                 value = await handling
+                if isinstance(value, Reply):
+                    self._expect_streams(len(value.sources))
             finally:
                 # An error can show the state as well as a result, so both are checked. After a pause, the answer waits
                 # until the lease is confirmed: most pauses are too short for another node to have opened the key.
@@ -584,7 +587,7 @@ class Activation:
                     is_valid = leases.holds(lease) or await leases.wait_confirmed(lease)
                 finally:
                     del running[end_by]  # only after the check: the end of the last call closes a key that moves
-                    self._finish_if_empty(value)
+                    self._finish_if_empty()
         except BaseException as error:
             if is_valid:
                 raise
@@ -592,6 +595,24 @@ class Activation:
         if not is_valid:
             raise self._cut_off()
         return value
+
+    def _expect_streams(self, count: int) -> None:
+        """Let a key with a budget wait for the streams of a reply, which begin only when that reply has left.
+
+        They never begin if the caller leaves or middleware replaces the reply, so the expectation has an end.
+        """
+        options = self.owned.options
+        if options.streams_finish:
+            until = trio.current_time() + options.budget
+            self._offered = self._still_offered() + (until,) * count
+
+    def _still_offered(self) -> tuple[float, ...]:
+        return tuple(until for until in self._offered if until > trio.current_time())
+
+    def begin_stream(self) -> None:
+        """Count a stream of a reply as running. It takes the newest expectation, so that those of lost replies end."""
+        self.streams += 1
+        self._offered = self._offered[:-1]
 
     def _instead_of(self, error: BaseException) -> BaseException:
         """Return what a call raises whose handler has raised ``error`` after the end of the lease."""
@@ -813,15 +834,14 @@ class Activation:
         if self.lease.records is not None:
             self.lease.records.end_following(self._lost)
 
-    def _finish_if_empty(self, result: object = None) -> None:
-        """Close a key that moves as soon as its last call has ended, with ``result``: the next owner is waiting."""
+    def _finish_if_empty(self) -> None:
+        """Close a key that moves as soon as its last call has ended: the next owner is waiting."""
         if not self._running:
             self._running = None
-            if self.lease.state is _MOVING and self._load is None:  # a cancelled load calls this again as it ends
-                # The streams of a reply are about to begin. If they do not, the end of the budget closes the key.
-                goes_on = isinstance(result, Reply) and result.sources and self.owned.options.streams_finish
-                if not goes_on:
-                    self.finish()
+            # A cancelled load calls this again as it ends, and so does an offered stream. If that stream never
+            # begins, the end of the budget closes the key.
+            if self.lease.state is _MOVING and self._load is None and not self._still_offered():
+                self.finish()
 
     def finish(self) -> None:
         """Close the key, in which no call runs, and hand off its state.

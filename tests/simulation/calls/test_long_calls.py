@@ -128,3 +128,33 @@ def test_a_follower_does_not_use_the_budget_even_if_it_is_busy(shared: bool) -> 
                 return trio.current_time() - began
 
     assert run_simulation(scenario, seed=1) < 5
+
+
+def test_the_stream_of_a_reply_has_its_budget_if_the_key_moves_before_it_begins(seed: int) -> None:
+    app = Service("files")
+    app.own_keys(int, budget=10)
+
+    @app.middleware
+    async def audit(request: Request, call_next):
+        answer = await call_next(request)
+        await trio.sleep(2)
+        return answer
+
+    @app.on("download")
+    async def download(request: Request) -> Reply[None]:
+        return Reply(None, {"head": b"head", "body": b"body"})
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            await cluster.start(2, app)
+            [caller] = await cluster.start(1)
+            await cluster.settled()
+            began = trio.current_time()
+            async with caller.node.open(download, "k") as call, trio.open_nursery() as nursery:
+                await trio.sleep(0.5)
+                nursery.start_soon(cluster.owner_of("k").drain)
+                for name, stream in (await call.result()).streams.items():
+                    assert b"".join([chunk async for chunk in stream]) == name.encode()
+            assert trio.current_time() - began < 10, "the key moves when its streams have ended"
+
+    run_simulation(scenario, seed=seed)
