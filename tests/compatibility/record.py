@@ -38,6 +38,8 @@ FIRST_PARTS = {
     "swimring.tracing": ("current_trace",),
 }  # fmt: skip
 """The names that the manual of the first release imported from other modules."""
+LATER_PARTS = {"swimring.placement": ("RingSnapshot",)}
+"""Modules that no released manual names. Only what public functions returned from them counts."""
 
 
 def describe_modules(modules: dict[str, Any]) -> dict[str, Any]:
@@ -133,7 +135,7 @@ def main() -> None:
     entries: dict[str, list[Any]] = {}
     for commit in RELEASES:
         first = dict.fromkeys(FIRST_WHOLE) | FIRST_PARTS
-        modules = json.dumps(first if commit == RELEASES[0] else dict.fromkeys(public_names()))
+        modules = json.dumps(first if commit == RELEASES[0] else dict.fromkeys(public_names()) | LATER_PARTS)
         with tempfile.TemporaryDirectory() as folder:
             environment = {**os.environ, "PYTHONPATH": str(extract(commit, Path(folder), "swimring"))}
             printed = subprocess.check_output([sys.executable, __file__, modules], env=environment)

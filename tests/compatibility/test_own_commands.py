@@ -102,6 +102,9 @@ async def test_a_node_of_a_release_has_what_the_table_says_and_serves_todays_com
     each_release, number, run, tmp_path
 ):
     declared = {one.cmd: one for one in builtin_api.api.endpoints if not one.has_items}
+    if is_before(number, "0.3"):  # these report the version of the installed package, which is today's here
+        (each_release / "swimring-0.1.0.dist-info").mkdir()
+        (each_release / "swimring-0.1.0.dist-info" / "METADATA").write_text("Name: swimring\nVersion: 0.1.0\n")
     async with AsyncExitStack() as stack:
         address = await node_of(stack, each_release, tmp_path)
         mesh = await stack.enter_async_context(connect(address))
@@ -123,8 +126,11 @@ async def test_a_node_of_a_release_has_what_the_table_says_and_serves_todays_com
             status, _, err = await trio.to_thread.run_sync(run, "calls", "--tasks", "--join", address)
             assert (status, err) == (1, "swimring: no list from n1: --tasks needs release 0.8 there\n")
         status, out, err = await trio.to_thread.run_sync(run, "top", "--keys", "--join", address)
-        assert (status, out, err.count("\n")) == (1, "", 1)
-        assert "top --keys needs swimring 0.7: update these nodes (n1)" in err
+        if is_before(number, "0.7"):
+            assert (status, out, err.count("\n")) == (1, "", 1)
+            assert "top --keys needs swimring 0.7: update these nodes (n1)" in err
+        else:
+            assert (status, out.split()[0], err) == (0, "service", "")
 
 
 @pytest.mark.slow

@@ -13,6 +13,7 @@ import pytest
 
 from tests.compatibility.conftest import RELEASES, extract
 from tests.house.test_recipe_pages import PRINTED, run_first_program
+from tests.support.suite.page_files import blocks_of, edit, way_in
 
 ROOT = Path(__file__).parents[2]
 
@@ -95,14 +96,37 @@ def test_the_examples_of_a_later_release_run(published: Path, tmp_path: Path) ->
         subprocess.run([sys.executable, *command], cwd=tmp_path, env=environment, check=True)
 
 
+def way_of(published: Path) -> list[Path]:
+    """Return the tutorial of a manual and the pages that continue its project, which began with release 0.7."""
+    if published.name in RELEASES[:6]:
+        return []
+    return way_in(published / "docs")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", RELEASES[6:])
+def test_the_project_of_a_released_tutorial_and_guide_passes_its_tests(commit: str, tmp_path: Path) -> None:
+    published = extract(commit, tmp_path / commit, "docs", "swimring")
+    project = tmp_path / "poll"
+    subprocess.run([sys.executable, "-m", "swimring", "new", project, "--template", "web"], cwd=published, check=True)
+    for page in way_of(published):
+        for kind, block in blocks_of(page.read_text()):
+            edit(project, kind, block)
+    assert (project / "test_chaos.py").exists()
+    run_tests(project, "--swimring-seeds", "1")
+
+
 def projects_in(published: Path) -> dict[str, tuple[dict[str, str], list[tuple[str, str]]]]:
     """Return the files of each project in a manual, and the contracts that it writes.
 
-    Each page is a project, except that the guide is one. A how-to or tutorial that is unchanged has its own test.
+    Each page is a project, except that the guide is one. A how-to or tutorial that is unchanged has its own test, and
+    so have the pages that continue the tutorial.
     """
     projects: dict[str, dict[str, str]] = {}
     contracts = {}
     for page in sorted((published / "docs").rglob("*.md")):
+        if page in way_of(published):
+            continue
         today, files = ROOT / page.relative_to(published), files_on(page)
         if files and not (page.parent.name in {"howto", "tutorial"} and today.exists() and files == files_on(today)):
             written = re.findall(r"(?m)^\$ swimring contract write (\S+) > (\S+)$", page.read_text())

@@ -6,8 +6,14 @@ from pathlib import Path
 from tests.support.system.processes import swimring
 
 DOCS = Path(__file__).parents[3] / "docs"
-WAY = [DOCS / link for link in re.findall(r"(?m)^\d\. \[.*?\]\((.*?)\)", (DOCS / "index.md").read_text())]
-"""The pages that take one project to production, in their order."""
+
+
+def way_in(docs: Path) -> list[Path]:
+    """Return the pages that take one project to production, in their order."""
+    return [docs / link for link in re.findall(r"(?m)^\d\. \[.*?\]\((.*?)\)", (docs / "index.md").read_text())]
+
+
+WAY = way_in(DOCS)
 
 
 def blocks_of(text: str) -> list[tuple[str, str]]:
