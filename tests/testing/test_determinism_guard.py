@@ -32,6 +32,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import trio
 
+from swimring import Objects
 from swimring.errors import ConfigError, HandlerFailed
 from swimring.node import open_node
 from swimring.service import Request, Service
@@ -261,7 +262,8 @@ def test_the_line_of_the_handler_is_named_if_the_caller_fails_first() -> None:
     )
 
 
-def test_opening_a_streamed_file_names_the_line_that_makes_the_call() -> None:
+def test_a_source_without_a_line_of_its_own_names_the_line_that_makes_the_call(tmp_path: Path) -> None:
+    writing = Objects(map((tmp_path / "copy").write_text, ["a line"]), int)
     files = Service("files")
 
     @files.on("count", idempotent=True)
@@ -272,15 +274,13 @@ def test_opening_a_streamed_file_names_the_line_that_makes_the_call() -> None:
     async def main() -> None:
         async with open_sim_cluster() as cluster:
             (node,) = await cluster.start(1, files)
-            await node.node.call(count.with_streams(text=Path(__file__)), "k")  # the line that is named
+            await node.node.call(count.with_streams(text=writing), "k")  # the line that is named
 
     line = main.__code__.co_firstlineno + 3
     with pytest.raises(BaseException) as failure:
         run_simulation(main, seed=1)
     told = "".join(traceback.format_exception(failure.value))
-    assert re.search(
-        rf"{HERE}:{line}, in test_opening_a_streamed_file\S*main, calls swimring\.\S*call \(a thread of Trio\)", told
-    )
+    assert re.search(rf"{HERE}:{line}, in test_a_source_without\S*main, calls swimring\.\S*call \(open\)", told), told
 
 
 def test_a_refusal_that_the_code_catches_fails_the_simulation_at_its_end() -> None:
