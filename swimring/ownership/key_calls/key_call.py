@@ -219,7 +219,7 @@ class KeyCall(Generic[T]):
             if may_commit:
                 kept = activation.kept
                 # A state that cannot be stored fails the call, unless the handler has an error of its own to report.
-                state = kept.good_state() if has_raised else kept.checked(activation.log.reminders)
+                state = kept.good_state() if has_raised else kept.encode_for_write(activation.log.reminders)
                 if activation.log.confirm_state(state):
                     await kept.wait_committed()
         activation.end_turn(turn)  # the next call need not wait for the storage, and can share this call's statement

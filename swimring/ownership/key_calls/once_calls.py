@@ -26,9 +26,9 @@ from swimring.calls import LEFT_UNCHANGED
 from swimring.errors import LocalProtocolError, Overloaded
 from swimring.identity import AttemptCallId
 from swimring.mux import decode, encode
-from swimring.ownership.open_key.kept_state import OpenChange
 from swimring.ownership.open_key.memento import Memento
 from swimring.ownership.open_key.state_holders import TransactionHolder
+from swimring.ownership.open_key.transaction import Transaction
 from swimring.rpc import derive_ids
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
 
@@ -98,7 +98,7 @@ async def run_once(
     return value
 
 
-class Change(OpenChange):
+class Change(Transaction):
     """What one handler changes, until it ends. As its `StateKeeper`, it lets the handler commit nothing before then."""
 
     __slots__ = (
@@ -138,14 +138,14 @@ class Change(OpenChange):
         own = key.make_own(self)
         try:
             if key.owned.one_at_a_time:
-                kept.begin_change(self)
+                kept.begin_transaction(self)
                 value = await self._holder.run_in_steps(handle(own))
             else:
                 value = await self._run_beside_others(handle(own))
             if self.refusal is not None:
                 raise self.refusal
             reminders = self._reminders() if self._edits else key.log.reminders
-            answer, state = encode(value), kept.checked(reminders)
+            answer, state = encode(value), kept.encode_for_write(reminders)
             if len(answer) > MAX_ANSWERS_BYTES:
                 has = f"the answer of a call that takes effect once has {len(answer)} bytes"
                 raise LocalProtocolError(f"{has}, and may have at most {MAX_ANSWERS_BYTES} bytes")
@@ -157,7 +157,7 @@ class Change(OpenChange):
         finally:
             self._is_over = True
             self._memento = None  # thousands of calls may wait for their commit
-            kept.end_change(self)
+            kept.end_transaction(self)
         self._write(answer, state, reminders)
         # The value may contain a part of the state, which later calls change before this one is answered.
         return value if type(value) in _SCALARS else decode(answer)

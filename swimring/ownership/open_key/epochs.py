@@ -84,7 +84,7 @@ class Ending:
 
 
 class Epoch:
-    """The life of a state until a deletion, or until a decoded object replaces it. `KeptState` keeps this record."""
+    """The life of a state until a deletion, or until a decoded object replaces it. `SharedState` keeps the record."""
 
     holders: int = 0
     """The running calls that have read the state. They are counted only in the current epoch."""
@@ -112,7 +112,7 @@ class StateUser:
         return False
 
     @property
-    def is_plain(self) -> bool:
+    def survives_deletion(self) -> bool:
         """Whether it may go on from a deleted state to the next."""
         return False
 

@@ -1,4 +1,4 @@
-"""The state of one open key, and its way to the backend.
+"""The state of one open key, and its way to the backend, which is the replicas or a database.
 
 A state passes three stages, and a crash leaves only the last:
 
@@ -11,14 +11,22 @@ encodes the working state for the log, gives the backend one commit at a time, a
 
 Invariant: a write returns only after a commit that contains it has succeeded, and at most one commit is in flight.
 
-For an ordinary write, read `KeptState.checkpoint` and then `wait_committed`. The first writer is the *leader*, and
-makes the commit. Writers that come meanwhile wait, and one of them then leads one commit for all of them.
+An ordinary write is `checkpoint` and then `wait_committed`. The first writer is the *leader*, and makes the commit.
+Writers that come meanwhile wait, and one of them then leads one commit for all of them. This is group commit.
 
-Beside the state, a write stores *edits* of the key's records, and *starts*, which are requests for workflow runs. A key
-is *missing* while it has no state, which needs ``auto_create=False``. A *turn* is a handler's exclusive use of the key.
+The terms:
 
-Skip the section on calls that overlap at first, and each branch on `is_disturbed`: they serve deletions and undos.
-The opening of `state_holders.py` defines their terms: holder, epoch, ending, follower, rider and memento.
+    turn          a handler's exclusive use of the key
+    transaction   a running handler with ``once=True``. Its change is written when it returns, and undone if it raises
+    follower      a handler that has given its turn back to read ``own.changes()``, and so runs beside later calls
+    edit          a change of the key's records, which the next write stores beside the state
+    start         a request for a workflow run, which the next write stores too
+    missing key   a key with ``auto_create=False`` that has no state
+    holder        the record of what one running call has read: see `state_holders.py`
+    epoch         the life of one state. ``epoch.ending`` is set while the key is deleted, and names the *deleter*
+
+The base class `SharedState` keeps track of holders and epochs. They matter only after a deletion or an undo, which sets
+`is_disturbed`. Its own base, `WorkingState`, encodes and decodes the object.
 """
 
 from __future__ import annotations
@@ -36,9 +44,9 @@ from swimring.state import MAX_STATE_BYTES, NO_STATE, MissingKeyLog, WriteLog, s
 
 from .answers import KeyAnswers
 from .change_feed import ChangeFeed
-from .epochs import UNDONE, UNREAD, Ending, Epoch, StateUser, current_holder
+from .epochs import UNREAD, StateUser
+from .shared_state import SharedState
 from .waiting_writes import WaitingWrites
-from .working_state import WorkingState
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -49,70 +57,45 @@ if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from swimring.state import Reminders
 
-    from .memento import Memento
+    from .epochs import Ending
+    from .transaction import Transaction
 
 _log = logging.getLogger("swimring.ownership")
 
 
-class OpenChange:
-    """The change of a handler with ``once=True``, while that handler runs."""
-
-    __slots__ = ("before", "refusal", "riders", "waiting")
-
-    before: bytes
-    """The state that an error of the handler restores."""
-    refusal: Overloaded | None
-    """Set if the change builds on earlier writes that the backend has refused. The handler's call then raises it."""
-    riders: tuple[StateUser, ...]
-    """The followers that have changed the state meanwhile, outside of a turn. An undo erases their changes too."""
-    waiting: trio.lowlevel.ParkingLot | None
-    """The writes of other calls, which wait for its end."""
-
-    def add_rider(self, follower: StateUser) -> None:
-        """Let an undo fail ``follower``. Its answer does not wait for that: this handler may be waiting for it."""
-        if follower not in self.riders:
-            self.riders += (follower,)
-
-    def refuse(self, before: bytes, refusal: Overloaded) -> None:
-        """Let the handler fail when it ends, and restore the state ``before`` the writes that were undone."""
-        self.before = before
-        self.refusal = refusal
-
-
-class KeptState(WorkingState):
+class KeptState(SharedState):
     """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
 
     __slots__ = (
-        "_answers", "_is_committing", "_now", "_waiting_writes", "_watch", "change", "deletions", "epoch", "feed",
-        "is_disturbed", "lease", "log",
+        "_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "feed", "lease", "log",
+        "transaction",
     )  # fmt: skip
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
-        """Begin with the copy that the claim of ``lease`` has found."""
+        """Begin with the stored state that this node has found when it took ``lease``."""
         super().__init__(owned, key)
+        self.epoch = UNREAD
+        self.times_deleted = 0
+        self.is_disturbed = False
         self.lease = lease
         self._now = now
         make_log = MissingKeyLog if owned.form.missing else WriteLog
-        self.log = make_log(lease, lease.restored, self._restore_found(), owned._is_start)  # noqa: SLF001
+        self.log = make_log(lease, lease.restored, self._decode_stored_state(), owned._is_start)  # noqa: SLF001
         if lease.records is not None:
             self.log.use_records(lease.records.log)
         self._answers: KeyAnswers | None = None
         self._is_committing = False
         """Whether a leader has a commit in flight."""
         self._waiting_writes: WaitingWrites | None = None
-        self.change: OpenChange | None = None
-        """The change of the handler with ``once=True`` that has the turn."""
-        self._watch: Callable[[bytes], None] | None = None
+        """The writers that wait for the leader, if any do."""
+        self.transaction: Transaction | None = None
+        """The transaction that has the turn. All other writes wait for its end."""
+        self._before_storing: Callable[[bytes], None] | None = None
+        """Gets each state that is about to go to the backend. `watching` sets it."""
         self.feed: ChangeFeed[Any] | None = None
-        """The committed states for the handlers that follow the key, if any does."""
-        self.epoch = UNREAD
-        """The epoch of the working state. It has an ending from a deletion until the next state exists."""
-        self.deletions = 0
-        """How often handlers have deleted the key since it was opened."""
-        self.is_disturbed = False
-        """Whether a deletion or an undo may have harmed a call, so that holders need checks. It then stays true."""
+        """The committed states for the followers, if the key has any."""
 
-    def _restore_found(self) -> bytes:
+    def _decode_stored_state(self) -> bytes:
         """Decode the stored state, if there is one; return it as this program encodes it."""
         copy = self.lease.restored
         if copy is None or copy.is_deleted:
@@ -123,310 +106,24 @@ class KeptState(WorkingState):
             return self.encoded()
         return copy.state
 
-    def begin_with(self, state: Any) -> None:
-        """Give a new or deleted key its first state. Handlers that go on after a deletion see it, too.
-
-        Raises:
-            LocalProtocolError: it does not fit its type.
-        """
-        raw = self.owned.dump(state)
-        if (ending := self.epoch.ending) is not None:
-            if state is not None and state is ending.state:  # ``initial`` returns the same object each time
-                self._revoke_deletion()
-            else:
-                self.epoch = UNREAD
-        self.log.begin_with(raw)
-        self._state = state
-        self._unknown = ()
-        self.undo_edits()  # of a handler that went on after its deletion
-
-    def checked(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
-        """Return ``raw`` or the encoded working state, for a write with ``reminders`` and the starts that wait for it.
-
-        Raises:
-            LocalProtocolError: it does not fit its type, or is too large.
-            NoSuchKey: the key has new reminders or records, but no state.
-        """
-        raw = raw or self.encoded()
-        if self._state is None and raw == self.owned.form.missing:
-            self._check_missing(reminders)
-        beside = 0
-        if reminders or self.log.starts:
-            beside = size_of_reminders(reminders + self.log.starts)
-        if len(raw) + beside > MAX_STATE_BYTES:
-            self.may_be_invalid = True
-            found = f"a state of {len(raw)} bytes"
-            if beside:
-                found += f", and reminders of {beside}"
-            error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
-            raise with_code(ErrorCode.TOO_LARGE, error)
-        return raw
-
-    def _check_missing(self, reminders: Reminders) -> None:
-        """Refuse new records and reminders of a missing key. Starts are allowed, as they also outlast a deletion."""
-        records = self.lease.records
-        has_edits = records is not None and records.log.has_changes and bool(records.log.last.life)
-        if has_edits and self.has_holders(beside=self.holder):
-            self.may_be_invalid = True  # `good_state` fails the other calls that may have made the edits
-        elif has_edits:
-            self.undo_edits()
-        added = tuple(one for one in reminders if one not in self.log.reminders)
-        has_new_reminders = added != self.log.only_starts(added)
-        if has_edits or has_new_reminders:
-            raise NoSuchKey(self.owned.service, self.key)
-
-    @property
-    def is_missing(self) -> bool:
-        """Whether the key has no working state, and gets none until a handler assigns one."""
-        return self._state is None and self.owned.form.missing is not None
-
-    def good_state(self) -> bytes:
-        """Return the working state as bytes, after going back to that of the last write if it cannot be stored.
-
-        That is done before a later call, and not at the refusal: the handler may catch the error and repair the state.
-        """
-        try:
-            raw = self.checked(self.log.reminders)
-        except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
-            raw = self.log.last or self.log.committed
-            if raw and self.epoch.ending is None:
-                text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
-                if not isinstance(error, NoSuchKey):  # any caller can name a missing key
-                    _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
-                self._replace(raw, unsaved=self.save_point)
-                self.undo_edits()
-                self.log.drop_starts()
-        self.may_be_invalid = False
-        return raw
-
-    def is_kept(self, raw: bytes | None = None) -> bool:
-        """Return whether a crash would leave the working state, which may be given as ``raw``: see `KeyState.kept`."""
-        return self.log.is_settled and (raw or self.encoded()) == self.log.committed
-
-    def count_checkpoints(self) -> int:
-        """Return the number of the last write: see `KeyState.checkpoints`."""
-        return max(self.log.begun, self.lease.sequence)
-
-    def new_id(self) -> bytes:
-        """Return 16 bytes that no other call of this method returns, for any key on any node."""
-        fence = self.lease.fence
-        self.lease.ids += 1
-        count = self.lease.ids
-        text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {count}"  # keys can share a fence
-        return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
-
-    # ---------------------------------------------------------------------- calls that overlap: see `state_holders.py`
-
-    @property
-    def holder(self) -> StateUser | None:
-        """The holder of the current call. Code outside of the handlers of this key has none, and is not restricted."""
-        holder = current_holder.get()
-        if holder is not None and holder.kept is self:
-            return holder
-        return None
-
-    def enter_epoch(self) -> Epoch:
-        """Count one more holder of the current epoch, and return that."""
-        epoch = self.epoch
-        if epoch is UNREAD:
-            epoch = self.epoch = Epoch()
-        epoch.holders += 1
-        return epoch
-
-    def leave_epoch(self) -> None:
-        """Count one holder less in the current epoch."""
-        epoch = self.epoch
-        epoch.holders -= 1
-        if not (epoch.holders or epoch.ending):
-            self.epoch = UNREAD
-
-    def set_state(self, state: Any) -> None:
-        """Replace the working state: see `KeyState.state`."""
-        holder = self.holder
-        if holder and self.is_disturbed:
-            holder.check_assignment(state)
-        if (ending := self.epoch.ending) is not None:
-            self._assign_after_deletion(state, holder, ending)
-        if holder:
-            holder.hold()
-        self._state = state
-
-    def _assign_after_deletion(self, state: Any, holder: StateUser | None, ending: Ending) -> None:
-        """Let ``state`` be the next state of a deleted key, or take the place of the deleted object."""
-        is_deleter = holder is ending.deleter
-        # The deleter's own assignment counts only with ``auto_create=False``, where an assignment creates a key.
-        creates_key = holder is not None and (not is_deleter or self.owned.form.missing)
-        if not creates_key:
-            if state is not self._state:  # the key stays deleted, so other calls may only read this object too
-                self.epoch = Epoch()
-                self.epoch.ending = Ending(state, ending.deleter, None)
-            return
-        raw = self.checked(self.log.reminders, self.owned.dump(state))
-        if not is_deleter:
-            self.undo_edits()
-        self.log.write(raw)  # this is the next state, which no first state may replace
-        self._unknown = ()
-        if is_deleter and state is ending.state:
-            self._revoke_deletion()
-        else:
-            self.epoch = UNREAD
-
-    def go_back_to(self, raw: bytes, memento: Memento | None = None) -> None:
-        """Undo a change. With a ``memento``, or if nothing has changed, the objects stay for their holders."""
-        if memento is not None:
-            memento.put_back()
-            self._state = memento.state
-        if self.epoch.ending is not None:  # a decoded object would bring the deleted state back
-            return
-        is_alone = self.owned.one_at_a_time and not self.epoch.holders
-        if is_alone or self.try_encoded() != raw:
-            self._replace(raw)
-
-    def fail_riders(self, change: OpenChange) -> None:
-        """Fail the followers whose changes are undone together with ``change``."""
-        for rider in change.riders:
-            self.is_disturbed = True
-            rider.fail(UNDONE)
-
-    def _replace(self, raw: bytes, *, unsaved: object = None) -> None:
-        """Decode a new working state. The old object is read-only for its holders. For ``unsaved``, see `Ending`."""
-        if self.epoch.holders:
-            self._end_epoch(None, unsaved)
-            self.epoch = UNREAD
-        self.restore(raw)
-
-    def _end_epoch(self, deleter: StateUser | None, unsaved: object = None) -> None:
-        self.is_disturbed = True
-        if self.epoch is UNREAD:
-            self.epoch = Epoch()
-        self.epoch.ending = Ending(self._state, deleter, unsaved)
-        if self.has_holders(beside=deleter):
-            self.epoch.ending.protect(self.owned.dump)
-
-    def has_holders(self, *, beside: StateUser | None) -> bool:
-        """Return whether a running call other than ``beside`` has read the state."""
-        others = self.epoch.holders
-        if beside is not None and beside.epoch is self.epoch:
-            others -= 1
-        return others > 0
-
-    def note_deletion(self, deleter: StateUser, *, is_final: bool = True) -> None:
-        """Record a deletion, after which a reminder that runs beside ``deleter`` may store nothing.
-
-        A deletion that ``is_final`` ends the epoch. It is not final if the same write brings the state back.
-        """
-        self.is_disturbed = True
-        self.deletions += 1
-        deleter.note_deletion()
-        if is_final and self.epoch.ending is None:
-            self._end_epoch(deleter)
-            if deleter.is_running:
-                deleter.hold()
-
-    def _check_revival(self) -> None:
-        if self.is_disturbed and (holder := self.holder):
-            holder.check_revival()
-
-    def _revoke_deletion(self) -> None:
-        """Make the deleted object the live state again, if the key is deleted."""
-        if self.epoch.ending is not None:
-            self.epoch.ending.revoke()
-            self.epoch.ending = None
-
-    @property
-    def needs_next_state(self) -> bool:
-        """Whether the current call goes on to a new state, because the call that has deleted this one has ended."""
-        ending = self.epoch.ending
-        if ending is None or ending.deleter_runs:
-            return False
-        return self.holder is not None and self.holder.is_plain
-
-    def fingerprint(self) -> tuple[bytes, int]:
-        """Return a value that differs after any change of the state or its records."""
-        return self.try_encoded(), self.record_position
-
-    @property
-    def save_point(self) -> object:
-        """A value that changes within an epoch only at moments when a write contains all changes.
-
-        Each holder notes it when it runs. If the state later cannot be stored, and goes back to the last write, only
-        the holders that have noted the current value may have lost a change, and only these fail.
-        """
-        return self.log.last, self.epoch.times_seen_saved
-
-    def note_wait(self) -> None:
-        """Note that a handler begins to wait, and may have left a change that no write has."""
-        if self.epoch is not UNREAD:
-            self.epoch.has_waited = True
-
-    def look_whether_saved(self) -> None:
-        """Move the `save_point` if all changes are committed. Call it before the turn of a handler without ``once``.
-
-        If that handler leaves a state that cannot be stored, the followers have then lost nothing, and go on.
-        """
-        if self.epoch.has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
-            self.epoch.times_seen_saved += 1
-        self.epoch.has_waited = False
-
-    # ------------------------------------------------------------------------------- the parts that not every key needs
-
-    @property
-    def answers(self) -> KeyAnswers:
-        """The answers of the calls with ``once=True``."""
-        if self._answers is None:
-            self._answers = KeyAnswers(self.lease, self.log.found_answers, self._now)
-        return self._answers
-
-    def open_feed(self, moved: Callable[[], OwnershipLost]) -> ChangeFeed[Any]:
-        """Return `feed`, which begins with the last commit. ``moved`` makes the error that ends its readers."""
-        if self.feed is None:
-            self.feed = ChangeFeed(self.log.copy, load=self.owned.form.load, moved=moved)
-        return self.feed
-
-    def open_records(self) -> OpenRecords | None:
-        """Return the records for a handler that may edit them; None if the backend cannot store any."""
-        records = self.lease.backend.open_records(self.lease)
-        if records is not None:
-            self.log.use_records(records.log)
-        return records
-
-    @property
-    def record_position(self) -> int:
-        """A number that each edit of a record raises, and that `undo_edits` lowers again."""
-        return 0 if self.lease.records is None else self.lease.records.log.last.position
-
-    def undo_edits(self, position: int = 0) -> None:
-        """Take back the edits of records that are in no write, behind the `record_position` ``position``."""
-        if self.lease.records is not None:
-            self.lease.records.log.undo(position)
-
-    @contextmanager
-    def watching(self, watch: Callable[[bytes], None]) -> Iterator[None]:
-        """Pass the state of each commit and hand-off during the block to ``watch``, which may change its reminders."""
-        self._watch = watch
-        try:
-            yield
-        finally:
-            self._watch = None
-
-    # ---------------------------------------------------------------------------- writes of handlers without once=True
+    # ---------------------------------------------------------------------------------- writes: from working to pending
 
     async def checkpoint(self) -> None:
         """Commit the working state: see `KeyState.checkpoint`."""
-        if self.change is not None or self.is_disturbed:
+        if self.transaction is not None or self.is_disturbed:
             await self.wait_writable()
             self._check_revival()
-        if self._state is None and self.is_missing:  # the first half saves most writes the call of a property
+        if self._state is None and self.is_missing:  # the first test is only a shortcut for the second
             await self.commit_with(self.log.reminders)
             return
-        self.log.write(self.checked(self.log.reminders))
-        self._revoke_deletion()
+        self.log.write(self.encode_for_write(self.log.reminders))
+        self._revoke_deletion()  # a checkpoint after the handler's own deletion brings the state back
         await self.wait_committed()
 
     async def delete(self) -> None:
         """Delete the state: see `KeyState.delete`."""
-        await self.wait_change_ended()
-        holder = self.holder or StateUser()  # the second stands for code outside of a handler
+        await self.wait_transaction_ended()
+        holder = self.holder or StateUser()  # code outside of a handler gets a stand-in, which passes all checks
         holder.check_write(overwrites=True)  # a call that is going to fail must not delete first
         self.note_deletion(holder)
         self.log.delete()
@@ -435,10 +132,10 @@ class KeptState(WorkingState):
     async def commit_with(self, reminders: Reminders) -> None:
         """Commit the working state with other reminders. If the state is invalid, the reminders stay as they are."""
         self._check_revival()
-        state = self.checked(reminders)
+        state = self.encode_for_write(reminders)
         if self.is_missing and reminders == self.log.reminders:  # there is nothing else to store
             await self.commit_starts()
-            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()  # Trio's kind of checkpoint: let other tasks run
             return
         self.log.set_reminders(reminders)  # before the write, which adds the starts to them
         self.log.write(state)
@@ -447,9 +144,9 @@ class KeptState(WorkingState):
 
     async def commit_starts(self) -> None:
         """Return when all starts are committed, with the working state or its deletion; raises as `checkpoint`."""
-        await self.wait_change_ended()
+        await self.wait_transaction_ended()
         if self.log.starts and self.log.is_usable:
-            self.log.write(self.checked(self.log.reminders))
+            self.log.write(self.encode_for_write(self.log.reminders))
         elif self.log.starts:  # the key is deleted, and a write of its state would bring it back
             self.log.delete()
         if self.log.is_pending:
@@ -460,34 +157,13 @@ class KeptState(WorkingState):
         if self.log.write_reminders():
             await self.wait_committed()
 
-    def begin_change(self, change: OpenChange) -> None:
-        """Let other writes wait, because a handler with ``once=True`` has the turn: they would commit half of it."""
-        self.change = change
-
-    def end_change(self, change: OpenChange) -> None:
-        """Let other writes begin."""
-        self.change = None
-        if change.waiting is not None:
-            change.waiting.unpark_all()
-
-    async def wait_writable(self) -> None:
-        """Wait until the current handler may begin a write; raises as `Holder.check_write`."""
-        if self.change is not None and (holder := self.holder) and holder.epoch is not None:
-            self.change.add_rider(holder)  # it may have made a change through a variable, or in another task
-        await self.wait_change_ended()
-        if self.is_disturbed and (holder := self.holder):
-            holder.check_write()
-
-    async def wait_change_ended(self) -> None:
-        """Wait until a write may begin."""
-        while self.change is not None:  # the next handler may begin its change before the woken task runs
-            self.change.waiting = self.change.waiting or trio.lowlevel.ParkingLot()
-            await self.change.waiting.park()
-
-    # --------------------------------------------------------------------------------------------------------- commits
+    # ------------------------------------------------------------------------------- commits: from pending to committed
 
     async def wait_committed(self, *, yields: bool = True) -> None:
-        """Return when the last write is committed, which has to be pending. A write that has failed is repeated.
+        """Return when the last write is committed. Call it only while that write is pending.
+
+        If no commit is in flight, this task becomes the leader, and makes one. Otherwise it waits. If a leader fails or
+        is cancelled, a waiting task takes the lead, and commits the writes that are still pending.
 
         With ``yields=False`` it may return without letting other tasks run. That suits a write whose handler has ended.
 
@@ -510,19 +186,19 @@ class KeptState(WorkingState):
                 copy = await lease.backend.commit(lease, self._begin_commit)
         except BaseException as error:
             if isinstance(error, Overloaded):
-                self._refuse(error)
+                self._fail_refused_writes(error)
             self._pass_lead()
             raise
-        through = self.log.acknowledge(copy)
+        last_committed_write = self.log.acknowledge(copy)
         self._is_committing = False
-        if self.feed is not None and self.log.is_write:
+        if self.feed is not None and self.log.is_write:  # a commit of only answers has nothing new for followers
             self.feed.publish(copy)
         if self._waiting_writes is not None:
-            self._waiting_writes.release(through)
+            self._waiting_writes.release(last_committed_write)
             self._pass_lead()
 
     def _pass_lead(self) -> None:
-        """Let a task that waits make the next commit."""
+        """End this task's lead. If other writers wait, one of them makes the next commit."""
         self._is_committing = False
         if self._waiting_writes:
             self._waiting_writes.wake_leader()
@@ -536,12 +212,12 @@ class KeptState(WorkingState):
     def _begin_commit(self) -> Content:
         """Return the last write. The backend asks when it is ready to send, so writes that began meanwhile join."""
         state, self.lease.is_write = self.log.begin_commit()
-        return self._content(state)
+        return self._make_content(state)
 
-    def _content(self, state: bytes) -> Content:
+    def _make_content(self, state: bytes) -> Content:
         """Return all that the backend stores together: ``state``, the answers of calls, and the reminders."""
-        if self._watch is not None:
-            self._watch(state)
+        if self._before_storing is not None:
+            self._before_storing(state)
         # One commit can contain several writes, and `KeyState.checkpoints` counts each. The backend numbers its copy
         # `sequence + 1`, which has to be the number of the last of these writes.
         if self.log.begun > self.lease.sequence:
@@ -550,40 +226,269 @@ class KeptState(WorkingState):
             return state, self.log.found_answers, self.log.reminders
         return state, self._answers.encoded(), self.log.reminders
 
-    def _refuse(self, error: Overloaded) -> None:
+    def _fail_refused_writes(self, error: Overloaded) -> None:
         """Fail the writes of a commit that found no capacity, and undo them if `WriteLog.refuse` decides so."""
-        refusal = self.log.refuse(self._state_without_change)
+        refusal = self.log.refuse(self._state_outside_transaction)
         for call in refusal.calls:
             self.answers.discard(call)
         if refusal.is_undone:
-            if self.log.is_usable:
+            if self.log.is_usable:  # the key has a state again, so any deletion was among the undone writes
                 self._revoke_deletion()
-            if self.change is None:
+            if self.transaction is None:
                 self.go_back_to(self.log.last)
-            else:  # a handler is using the working state
-                self.change.refuse(self.log.last, error)
+            else:  # the transaction is using the working state, and undoes the writes when it ends
+                self.transaction.refuse(self.log.last, error)
         if self._waiting_writes:
             self._waiting_writes.release(refusal.through, error)
 
-    def _state_without_change(self) -> bytes:
-        """Return the working state without the change that a handler is making; `NO_STATE` if it cannot be encoded."""
-        if self.change is not None:
-            return self.change.before
+    def is_kept(self, raw: bytes | None = None) -> bool:
+        """Return whether a crash would leave the working state, which may be given as ``raw``: see `KeyState.kept`."""
+        return self.log.is_settled and (raw or self.encoded()) == self.log.committed
+
+    def count_checkpoints(self) -> int:
+        """Return the number of the last write: see `KeyState.checkpoints`."""
+        return max(self.log.begun, self.lease.sequence)
+
+    # ------------------------------------------------------------------------------------ writes wait for a transaction
+
+    def begin_transaction(self, transaction: Transaction) -> None:
+        """Let other writes wait until ``transaction`` ends: they would commit half of its change."""
+        self.transaction = transaction
+
+    def end_transaction(self, transaction: Transaction) -> None:
+        """Let other writes begin."""
+        self.transaction = None
+        if transaction.waiting is not None:
+            transaction.waiting.unpark_all()
+
+    async def wait_writable(self) -> None:
+        """Wait until the current handler may begin a write; raises as `Holder.check_write`."""
+        if self.transaction is not None and (holder := self.holder) and holder.epoch is not None:
+            # The handler may have changed the state unseen, through a variable or in another task. If the transaction
+            # is undone, that change is erased too, so this write has to fail.
+            self.transaction.add_rider(holder)
+        await self.wait_transaction_ended()
+        if self.is_disturbed and (holder := self.holder):
+            holder.check_write()
+
+    async def wait_transaction_ended(self) -> None:
+        """Wait until no transaction has the turn."""
+        while self.transaction is not None:  # the next transaction may begin before the woken task runs
+            self.transaction.waiting = self.transaction.waiting or trio.lowlevel.ParkingLot()
+            await self.transaction.waiting.park()
+
+    def _state_outside_transaction(self) -> bytes:
+        """Return the working state as it was before the running transaction, if any; `NO_STATE` if it is invalid."""
+        if self.transaction is not None:
+            return self.transaction.before
         return self.try_encoded()
 
-    # -------------------------------------------------------------------------------------------------------- hand-off
+    # ------------------------------------------------------------------------------------ a state that cannot be stored
+
+    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
+        """Return the working state as bytes, after checking that a write can store it with ``reminders``.
+
+        If ``raw`` is given, these bytes are checked and returned in place of the working state.
+
+        Raises:
+            LocalProtocolError: it does not fit its type, or is too large.
+            NoSuchKey: the key has new reminders or records, but no state.
+        """
+        raw = raw or self.encoded()
+        if self._state is None and raw == self.owned.form.missing:
+            self._check_write_of_missing_key(reminders)
+        reminders_size = 0
+        if reminders or self.log.starts:
+            reminders_size = size_of_reminders(reminders + self.log.starts)
+        if len(raw) + reminders_size > MAX_STATE_BYTES:
+            self.may_be_invalid = True
+            found = f"a state of {len(raw)} bytes"
+            if reminders_size:
+                found += f", and reminders of {reminders_size}"
+            error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
+            raise with_code(ErrorCode.TOO_LARGE, error)
+        return raw
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether the key has no working state, and gets none until a handler assigns one."""
+        return self._state is None and self.owned.form.missing is not None
+
+    def _check_write_of_missing_key(self, reminders: Reminders) -> None:
+        """Refuse new records and reminders of a missing key. Starts are allowed, as they also outlast a deletion."""
+        records = self.lease.records
+        # ``life`` is empty if the last change has deleted all records, which a missing key may store.
+        has_edits = records is not None and records.log.has_changes and bool(records.log.last.life)
+        if has_edits and self.has_holders(beside=self.holder):
+            self.may_be_invalid = True  # `good_state` fails the other calls that may have made the edits
+        elif has_edits:
+            self.undo_edits()
+        # The log stores a start in the form of a reminder, so the starts have to be left out here.
+        added = tuple(one for one in reminders if one not in self.log.reminders)
+        has_new_reminders = added != self.log.only_starts(added)
+        if has_edits or has_new_reminders:
+            raise NoSuchKey(self.owned.service, self.key)
+
+    def good_state(self) -> bytes:
+        """Return the working state as bytes. If it cannot be stored, first replace it by that of the last write.
+
+        A checkpoint that finds such a state only raises, because its handler may catch the error and repair the state.
+        This method runs later, before the next call uses the state.
+        """
+        try:
+            raw = self.encode_for_write(self.log.reminders)
+        except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
+            raw = self.log.last or self.log.committed
+            if raw and self.epoch.ending is None:  # a deleted key must not get its last state back
+                text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
+                if not isinstance(error, NoSuchKey):  # any caller could fill the log by naming missing keys
+                    _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
+                self._replace_object(raw, unsaved=self.save_point)
+                self.undo_edits()
+                self.log.drop_starts()
+        self.may_be_invalid = False
+        return raw
+
+    @property
+    def save_point(self) -> object:
+        """A token for the last moment at which all changes were known to be in a write. It is only ever compared.
+
+        It decides which calls fail when `good_state` drops the unsaved changes. Each holder notes the token whenever
+        its handler runs. A holder with an older token has not run since that moment, and so has lost nothing.
+        """
+        return self.log.last, self.epoch.times_seen_saved
+
+    def look_whether_saved(self) -> None:
+        """Move the `save_point` if all changes are committed. Call it before the turn of a handler without ``once``.
+
+        If that handler leaves a state that cannot be stored, the followers have then lost nothing, and go on.
+        """
+        if self.epoch.has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
+            self.epoch.times_seen_saved += 1
+        self.epoch.has_waited = False
+
+    # ----------------------------------------------------------------------------------------------- a new state object
+
+    def begin_with(self, state: Any) -> None:
+        """Give a new or deleted key its first state. Handlers that go on after a deletion see it, too.
+
+        Raises:
+            LocalProtocolError: it does not fit its type.
+        """
+        raw = self.owned.dump(state)
+        if (ending := self.epoch.ending) is not None:
+            if state is not None and state is ending.state:  # ``initial`` returns the same object each time
+                self._revoke_deletion()
+            else:
+                self.epoch = UNREAD
+        self.log.begin_with(raw)
+        self._state = state
+        self._unknown = ()
+        self.undo_edits()  # the deleter may have edited records after its deletion; they are no part of the new state
+
+    def set_state(self, state: Any) -> None:
+        """Replace the working state, for ``own.state = state``.
+
+        If the key is deleted, the effect depends on the code that assigns:
+
+            a call other than the deleter               creates the key anew
+            the deleter, with ``auto_create=False``     the same, since an assignment is what creates such a key
+            the deleter otherwise                       the key stays deleted, unless a checkpoint follows
+            code outside of a handler                   the same
+        """
+        holder = self.holder
+        if holder and self.is_disturbed:
+            holder.check_assignment(state)
+        if (ending := self.epoch.ending) is not None:
+            is_deleter = holder is ending.deleter
+            if holder and (not is_deleter or self.owned.form.missing):
+                self._recreate_key(state, ending, by_deleter=is_deleter)
+            elif state is not self._state:
+                self._swap_deleted_object(state, ending.deleter)
+        if holder:
+            holder.hold()
+        self._state = state
+
+    def _recreate_key(self, state: Any, ending: Ending, *, by_deleter: bool) -> None:
+        """Make ``state`` the next state of a deleted key."""
+        raw = self.encode_for_write(self.log.reminders, self.owned.dump(state))
+        if not by_deleter:
+            self.undo_edits()  # what the deleter has edited since its deletion is no part of another call's state
+        self.log.write(raw)  # without a write, the next call would find no state, and begin with the initial one
+        self._unknown = ()
+        if by_deleter and state is ending.state:  # the deleted object itself is live again, for all of its holders
+            self._revoke_deletion()
+        else:
+            self.epoch = UNREAD
+
+    # ---------------------------------------------------------------------------------------------------------- records
+
+    def open_records(self) -> OpenRecords | None:
+        """Return the records for a handler that may edit them; None if the backend cannot store any."""
+        records = self.lease.backend.open_records(self.lease)
+        if records is not None:
+            self.log.use_records(records.log)
+        return records
+
+    @property
+    def record_position(self) -> int:
+        """A number that each edit of a record raises, and that `undo_edits` lowers again."""
+        return 0 if self.lease.records is None else self.lease.records.log.last.position
+
+    def undo_edits(self, position: int = 0) -> None:
+        """Take back the edits that are in no write: all, or those since `record_position` was ``position``."""
+        if self.lease.records is not None:
+            self.lease.records.log.undo(position)
+
+    def fingerprint(self) -> tuple[bytes, int]:
+        """Return a value that differs after any change of the state or its records."""
+        return self.try_encoded(), self.record_position
+
+    # --------------------------------------------------------------------------------------- answers, ids and observers
+
+    @property
+    def answers(self) -> KeyAnswers:
+        """The answers of the calls with ``once=True``."""
+        if self._answers is None:
+            self._answers = KeyAnswers(self.lease, self.log.found_answers, self._now)
+        return self._answers
+
+    def new_id(self) -> bytes:
+        """Return 16 bytes that no other call of this method returns, for any key on any node."""
+        fence = self.lease.fence
+        self.lease.ids += 1
+        count = self.lease.ids
+        text = f"{self.owned.service} {self.key!a} {fence.number} {fence.owner} {count}"  # keys can share a fence
+        return hashlib.blake2b(text.encode(errors="backslashreplace"), digest_size=16).digest()
+
+    def open_feed(self, moved: Callable[[], OwnershipLost]) -> ChangeFeed[Any]:
+        """Return `feed`, which begins with the last commit. ``moved`` makes the error that ends its readers."""
+        if self.feed is None:
+            self.feed = ChangeFeed(self.log.copy, load=self.owned.form.load, moved=moved)
+        return self.feed
+
+    @contextmanager
+    def watching(self, watch: Callable[[bytes], None]) -> Iterator[None]:
+        """Pass the state of each commit and hand-off during the block to ``watch``, which may change its reminders."""
+        self._before_storing = watch
+        try:
+            yield
+        finally:
+            self._before_storing = None
+
+    # --------------------------------------------------------------------------------------- hand-off to the next owner
 
     def hand_off_reminders(self) -> None:
         """Store the reminders for the next owner, with the state of the last write: a handler may be amid a change."""
         if (state := self.log.state_for_reminders) is not None:
             with suppress(Overloaded, OwnershipLost):  # the next owner then finds the reminders of the last commit
-                self.lease.backend.hand_off(self.lease, self._content(state))
+                self.lease.backend.hand_off(self.lease, self._make_content(state))
 
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         # If the working state cannot be stored, a pending write still has to reach the next owner.
         has_pending_state = self.log.is_pending and self.log.last
-        may_go_back = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
-        state = self.log.take_final(self.good_state if may_go_back else self.encoded)
+        needs_good_state = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
+        state = self.log.take_final(self.good_state if needs_good_state else self.encoded)
         if state is not None:
-            self.lease.backend.hand_off(self.lease, self._content(state))
+            self.lease.backend.hand_off(self.lease, self._make_content(state))

@@ -257,9 +257,9 @@ class KeyReminders:
                 if is_once:
                     return await self._handle_once(begun, partial(handle, given), call_id)
                 await (Holder(key) if is_start else Holder(key).end_with_key()).run_in_steps(handle(given))
-            await key.wait_change_ended()
+            await key.wait_transaction_ended()
             # A deleted state would come back.
-            return key.checked(key.log.reminders) if key.log.is_usable and not is_start else None
+            return key.encode_for_write(key.log.reminders) if key.log.is_usable and not is_start else None
         except BaseException as error:
             _, cancellation = failure_in(error, trio.Cancelled)
             self._look_for_change()  # one without a checkpoint stays as well, or is handed off

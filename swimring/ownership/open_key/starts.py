@@ -59,7 +59,7 @@ class KeyStarts:
             LocalProtocolError: the state cannot be stored with it.
         """
         log = self._key.log
-        self._key.checked((*log.reminders, start))
+        self._key.encode_for_write((*log.reminders, start))
         if not log.starts:
             start_clean(self._context.nursery, self._commit_later, name="swimring start")
         log.add_start(start)

@@ -161,7 +161,11 @@ RACE_BUGS = {
     "no memento": (KeptState.go_back_to, "memento is not None", "False"),
     "a memento of the root only": (Memento.__init__, "for one in found:", "for one in [state]:"),
     "earlier deleted objects are not checked": (Holder.check, "in self._earlier:", "in ():"),
-    "an undo erases the checkpoint of a follower": (KeptState.wait_writable, "self.change.add_rider(holder)", "pass"),
+    "an undo erases the checkpoint of a follower": (
+        KeptState.wait_writable,
+        "self.transaction.add_rider(holder)",
+        "pass",
+    ),
 }
 
 

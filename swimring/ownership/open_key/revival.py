@@ -1,0 +1,64 @@
+"""A call that deletes its key, and then tries too late to bring the state back.
+
+A handler may go on with the object that it has deleted. Its next checkpoint is a *revival*: it makes that object the
+live state again. That is impossible once another call has given the key its next state:
+
+    the deleter                    another call
+    account = own.state
+    await own.delete()
+                                   gives the key its next state
+    account.cents = 5
+    await own.checkpoint()         stores the next state, which lacks the 5
+
+The deleter cannot see the difference, so it has to fail. It fails only if both things happen, in either order: a change
+of the deleted object, and a late checkpoint. The change alone was never meant to be stored, and the checkpoint alone
+loses nothing: it may only set a reminder.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from .epochs import Baseline
+
+TOO_LATE: Final = "the key got a new state after the handler had deleted it: read own.state anew after each await"
+
+
+class RevivalGuard:
+    """Finds out whether a deleter has lost a change. The deleter's `Holder` reports the events."""
+
+    _next_state_exists = False
+    _has_assigned = False
+    _has_late_checkpoint = False
+    """Whether the deleter has made a checkpoint although the next state existed. It then stays true."""
+
+    def __init__(self, deleted: Baseline) -> None:
+        """``deleted`` has the contents of the object after the deletion."""
+        self._deleted = deleted
+
+    def note_step(self, *, next_state_exists: bool) -> None:
+        """Record what the deleter finds when it goes on after a wait."""
+        self._next_state_exists = next_state_exists
+
+    def note_assignment(self) -> None:
+        """Record that the deleter assigns another object to ``own.state``."""
+        if not self._next_state_exists:  # otherwise the assignment reaches the live state, and is not lost
+            self._has_assigned = True
+
+    def note_checkpoint(self) -> bool:
+        """Record that the deleter makes a checkpoint; return whether that is too late for a revival."""
+        if self._next_state_exists:
+            self._has_late_checkpoint = True
+        return self._next_state_exists
+
+    @property
+    def ends_with_read(self) -> bool:
+        """Whether a read of ``own.state`` shows the deleter the next state in time, so that it expects no revival."""
+        return self._next_state_exists and not self._has_late_checkpoint
+
+    def find_lost_change(self) -> bool:
+        """Return whether the deleter has made a change that its late checkpoint only seems to store."""
+        if not self._has_late_checkpoint:
+            return False
+        return self._has_assigned or self._deleted.find_change(puts_back=False)

@@ -1,0 +1,152 @@
+"""The key's side of calls that overlap: it counts the holders of the state object, and ends that object's epoch.
+
+`state_holders.py` has the side of the calls, and explains the problem and the terms. Read its opening first.
+
+A key is in one of three situations, by `SharedState.epoch`:
+
+    situation   epoch             it becomes
+    unread      `UNREAD`          held, when a call uses the state; deleted, by a deletion
+    held        has no ending     unread, when the last holder ends or the object is replaced; deleted, by a deletion
+    deleted     has an ending     unread, when the next state exists; held, when the deletion is *revoked*, because
+                                  its deleter makes a checkpoint or its commit is undone
+
+Invariant: an epoch that a call holds is never given up without an ending, by which that call notices the loss.
+
+An undo need not end the epoch. A transaction that begins beside another holder takes a *memento*: shallow copies of the
+state's objects, from which `go_back_to` restores them in place. Mementos and riders exist only with a transaction.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .epochs import UNDONE, UNREAD, Ending, Epoch, StateUser, current_holder
+from .working_state import WorkingState
+
+if TYPE_CHECKING:
+    from .memento import Memento
+    from .transaction import Transaction
+
+
+class SharedState(WorkingState):
+    """A working state that several running calls may hold. The subclass `KeptState` initializes the fields."""
+
+    __slots__ = ("epoch", "is_disturbed", "times_deleted")
+
+    epoch: Epoch
+    """The epoch of the working state. It has an ending from a deletion until the next state exists."""
+    times_deleted: int
+    """How often handlers have deleted the key since it was opened."""
+    is_disturbed: bool
+    """Whether a deletion or an undo may have harmed a call, so that holders need checks. It then stays true."""
+
+    # ---------------------------------------------------------------------------------------------------------- holders
+
+    @property
+    def holder(self) -> StateUser | None:
+        """The holder of the current call. Code outside of the handlers of this key has none, and is not restricted."""
+        holder = current_holder.get()
+        if holder is not None and holder.kept is self:
+            return holder
+        return None
+
+    def enter_epoch(self) -> Epoch:
+        """Count one more holder of the current epoch, and return that."""
+        epoch = self.epoch
+        if epoch is UNREAD:
+            epoch = self.epoch = Epoch()
+        epoch.holders += 1
+        return epoch
+
+    def leave_epoch(self) -> None:
+        """Count one holder less in the current epoch."""
+        epoch = self.epoch
+        epoch.holders -= 1
+        if not (epoch.holders or epoch.ending):
+            self.epoch = UNREAD
+
+    def has_holders(self, *, beside: StateUser | None) -> bool:
+        """Return whether a running call other than ``beside`` has read the state."""
+        others = self.epoch.holders
+        if beside is not None and beside.epoch is self.epoch:
+            others -= 1
+        return others > 0
+
+    def note_wait(self) -> None:
+        """Note that a handler begins to wait, and may have left a change that no write has."""
+        if self.epoch is not UNREAD:
+            self.epoch.has_waited = True
+
+    def _end_epoch(self, deleter: StateUser | None, unsaved: object = None) -> None:
+        """Make the state object read-only for all calls but ``deleter``, which is None if the object is replaced."""
+        self.is_disturbed = True
+        if self.epoch is UNREAD:
+            self.epoch = Epoch()
+        self.epoch.ending = Ending(self._state, deleter, unsaved)
+        if self.has_holders(beside=deleter):
+            self.epoch.ending.protect(self.owned.dump)
+
+    # --------------------------------------------------------------------------------------------------------- deletion
+
+    def note_deletion(self, deleter: StateUser, *, is_final: bool = True) -> None:
+        """Record a deletion, after which a reminder that runs beside ``deleter`` may store nothing.
+
+        A deletion that ``is_final`` ends the epoch. It is not final if the same write brings the state back.
+        """
+        self.is_disturbed = True
+        self.times_deleted += 1
+        deleter.note_deletion()
+        if is_final and self.epoch.ending is None:
+            self._end_epoch(deleter)
+            if deleter.is_running:
+                deleter.hold()
+
+    @property
+    def needs_next_state(self) -> bool:
+        """Whether the current call goes on to a new state, because the call that has deleted this one has ended."""
+        ending = self.epoch.ending
+        if ending is None or ending.deleter_runs:
+            return False
+        return self.holder is not None and self.holder.survives_deletion
+
+    def _check_revival(self) -> None:
+        """Raise if the current call tries too late to bring back a state that it has deleted: see `revival.py`."""
+        if self.is_disturbed and (holder := self.holder):
+            holder.check_revival()
+
+    def _revoke_deletion(self) -> None:
+        """Make the deleted object the live state again, if the key is deleted."""
+        if self.epoch.ending is not None:
+            self.epoch.ending.revoke()
+            self.epoch.ending = None
+
+    def _swap_deleted_object(self, state: object, deleter: StateUser | None) -> None:
+        """Let ``state`` take the place of the deleted object. The key stays deleted, so others may only read it."""
+        self.epoch = Epoch()
+        self.epoch.ending = Ending(state, deleter, None)
+
+    # ------------------------------------------------------------------------------------------------------------- undo
+
+    def go_back_to(self, raw: bytes, memento: Memento | None = None) -> None:
+        """Undo a change. With a ``memento``, or if nothing has changed, the objects stay for their holders."""
+        if memento is not None:
+            memento.put_back()
+            self._state = memento.state
+        if self.epoch.ending is not None:  # a decoded object would bring the deleted state back
+            return
+        is_alone = self.owned.one_at_a_time and not self.epoch.holders
+        if is_alone or self.try_encoded() != raw:
+            self._replace_object(raw)
+
+    def fail_riders(self, transaction: Transaction) -> None:
+        """Fail the followers whose changes are undone together with ``transaction``."""
+        for rider in transaction.riders:
+            self.is_disturbed = True
+            rider.fail(UNDONE)
+
+    def _replace_object(self, raw: bytes, *, unsaved: object = None) -> None:
+        """Decode a new working state. The old object is read-only for its holders. For ``unsaved``, see `Ending`."""
+        if self.epoch.holders:
+            self._end_epoch(None, unsaved)
+            self.epoch = UNREAD
+        self.restore(raw)
