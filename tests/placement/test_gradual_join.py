@@ -111,6 +111,25 @@ async def test_the_steps_are_quarters_a_second_apart(autojump_clock: trio.testin
     assert (STEP, STEP_INTERVAL) == (4, 1.0)
 
 
+@pytest.mark.parametrize(
+    ("phase", "service", "share"),
+    [(Phase.DRAINING, (), FULL_SHARE), (Phase.SERVING, (), STEP), (Phase.DRAINING, ("chat",), STEP)],
+    ids=["needed", "no drain", "other service"],
+)
+async def test_a_drain_beside_a_node_without_memory_ends_the_steps(autojump_clock, phase, service, share):
+    voice = Voice(STATEFUL)
+    await voice.settling().begin()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(voice.settling().run)
+        await trio.sleep(STEP_INTERVAL / 4)
+        voice.others += [serving_state(member("c"), phase=phase), serving_state(member("d", *service), scarce=True)]
+        voice.changed.set()
+        voice.changed = trio.Event()
+        await trio.sleep(STEP_INTERVAL / 4)
+        nursery.cancel_scope.cancel()
+    assert voice.settling().share == share
+
+
 async def test_a_step_waits_for_the_state_of_the_one_before_for_ten_seconds(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -243,7 +262,7 @@ async def test_a_restart_without_an_observed_death_has_a_hold_as_well() -> None:
 
 @pytest.mark.parametrize(
     ("third", "share"),
-    [({}, 0), ({"phase": Phase.DRAINING}, STEP), ({"scarce": True}, STEP), ({"scarce": True, "share": STEP}, 0)],
+    [({}, 0), ({"phase": Phase.DRAINING}, STEP), ({"scarce": True}, FULL_SHARE), ({"scarce": True, "share": STEP}, 0)],
 )
 def test_a_node_waits_only_for_a_single_drain_whose_takers_have_memory(third, share):
     voice = Voice(STATEFUL, serving_state(member("c"), phase=Phase.DRAINING), serving_state(member("d"), **third))
