@@ -13,6 +13,7 @@ Each read of a packed copy may return a new object: never compare copies by iden
 
 from __future__ import annotations
 
+import math
 import struct
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
@@ -30,6 +31,10 @@ if TYPE_CHECKING:
     from .reminders import Reminders
 
 MAX_OBJECTS: Final = 65_536
+_CAPACITY_PER_OBJECT: Final = 4_096
+"""An object takes more memory than its copy counts. So a store has only one for so many bytes of its capacity."""
+_FEW_OBJECTS: Final = 4_096
+"""So many objects are allowed in a store of any capacity."""
 PARTS: Final = 256
 """For each service. CRC-32 chooses among them, because `hash` differs between two runs of a simulation."""
 _PACKED_AT_ONCE: Final = 64
@@ -59,9 +64,10 @@ class RestNote(NamedTuple):
 class CopyTable:
     """At most one copy for each key. The packed form never leaves the process."""
 
-    def __init__(self, position_of: Callable[[StateKey], int]) -> None:
-        """Start empty; ``position_of`` returns the position of a key on the rings."""
+    def __init__(self, position_of: Callable[[StateKey], int], *, capacity: float = math.inf) -> None:
+        """``position_of`` returns the position of a key on the rings; ``capacity`` is the bound of the store."""
         self._position_of = position_of
+        self._max_objects = min(max(capacity / _CAPACITY_PER_OBJECT, _FEW_OBJECTS), MAX_OBJECTS)
         self.objects: Final[dict[StateKey, StateCopy]] = {}
         """The copies that are not packed, the oldest first. The fast path of a write replaces a value directly."""
         self._parts: dict[tuple[int, str], dict[bytes, bytes]] = {}
@@ -96,7 +102,7 @@ class CopyTable:
         if copy.state_key not in self.objects:
             self._enter(copy.state_key, _IS_OBJECT)
         self.objects[copy.state_key] = copy
-        if len(self.objects) > MAX_OBJECTS:
+        if len(self.objects) > self._max_objects:
             for oldest in list(islice(self.objects.values(), _PACKED_AT_ONCE)):
                 self.pack(oldest)
 

@@ -74,6 +74,14 @@ def test_a_table_that_changes_during_a_scan_behaves_as_a_dictionary(monkeypatch,
     compare_with_a_dictionary(seed=parts)
 
 
+def test_a_smaller_store_holds_fewer_copies_as_objects(monkeypatch):
+    monkeypatch.setattr(copy_table, "_FEW_OBJECTS", 8)
+    store = ReplicaStore(capacity=2**20)
+    for number in range(400):
+        store.put(StateCopy(state_key=("a", b"%d" % number), fence=Fence(1, "x"), sequence=1, replicas=0, state=b"s"))
+    assert 128 < len(store._objects) <= 256 < len(store)
+
+
 BUGS = {
     "a scan misses a copy that is unpacked meanwhile": (CopyTable.scan, "elif entry is not None:", "elif False:"),
     "a copy is both packed and an object": (CopyTable.pack, "self.objects.pop(copy.state_key, None)", "pass"),

@@ -12,12 +12,16 @@ if TYPE_CHECKING:
 
 
 class Batch:
-    """Keys that are transferred together."""
+    """Keys that are transferred together.
+
+    A batch lets go of each copy at its confirmation. The store then drops the copy, and gives its capacity to other
+    copies and to open keys. So a list of all copies of a batch would hold memory that no bound counts.
+    """
 
     def __init__(self, state_keys: list[StateKey]) -> None:
         self.state_keys: Final = state_keys
-        self.parts: Final[dict[str, list[StateCopy]]] = {}
-        """For each node, the copies to offer it, as they were at the start of the batch."""
+        self.parts: Final[dict[str, dict[StateKey, StateCopy]]] = {}
+        """For each node, the copies that it has yet to confirm, as they were at the start of the batch."""
         self.unconfirmed: Final[dict[StateKey, list[str]]] = {}
         """For each key that is not done, the nodes that should keep it and have not confirmed that they do."""
         self.rings: Final[dict[str, HashRing]] = {}
@@ -30,11 +34,12 @@ class Batch:
     def add(self, copy: StateCopy, targets: tuple[str, ...]) -> None:
         """Add a copy to the parts of the nodes that have to confirm it."""
         for name in targets:
-            self.parts.setdefault(name, []).append(copy)
+            self.parts.setdefault(name, {})[copy.state_key] = copy
             self.unconfirmed.setdefault(copy.state_key, []).append(name)
 
     def confirm(self, state_key: StateKey, name: str) -> bool:
         """Record the confirmation of one node; return whether it was the last for that key."""
+        del self.parts[name][state_key]
         names = self.unconfirmed[state_key]
         names.remove(name)
         if not names:
@@ -43,7 +48,7 @@ class Batch:
 
     def lacking(self, name: str, copies: list[StateCopy]) -> list[StateCopy]:
         """Return those of ``copies`` that a node has yet to confirm."""
-        return [copy for copy in copies if name in self.unconfirmed.get(copy.state_key, ())]
+        return [copy for copy in copies if copy.state_key in self.parts[name]]
 
 
 class BatchesInFlight:

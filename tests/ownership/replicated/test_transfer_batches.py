@@ -1,5 +1,6 @@
 """Several batches are in flight, without more requests for the same work, and without a key that is forgotten."""
 
+import sys
 from functools import partial
 
 import pytest
@@ -65,6 +66,18 @@ async def test_the_copies_that_wait_for_a_silent_peer_are_bounded(autojump_clock
         fill_and_unseat(a, silent, keys=1_000)
         await trio.sleep(5)
         assert AT_ONCE < a.ownership._transfer._in_flight.keys_left <= 2 * AT_ONCE
+
+
+async def test_a_batch_holds_no_copy_that_the_store_has_dropped(autojump_clock):
+    state = bytes(200_000)
+    unused = sys.getrefcount(state)
+    async with open_nodes("a", "b", bandwidth=200_000) as (a, b):
+        fill_and_unseat(a, b, keys=20, state=state)
+        await trio.sleep(10)
+        for copy in b.ownership.store:
+            b.ownership.store.drop(copy.state_key)
+        references = sys.getrefcount(state) - unused
+        assert 0 < len(a.ownership.store) <= references < 15
 
 
 async def test_a_batch_stops_when_its_ring_has_changed(autojump_clock):

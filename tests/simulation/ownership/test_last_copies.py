@@ -192,6 +192,26 @@ async def test_an_owner_exceeds_its_bound_by_half_and_then_the_loss_is_reported(
 
 
 @simulated
+async def test_a_hasty_roll_of_nearly_full_nodes_leaves_a_part_of_the_reserve_unused(stage):
+    def watch(store):
+        store.observe(lambda *_: sizes.append(store.size))
+
+    sizes = []
+    large = 100 * COPY
+    memory = 100 * large
+    for node in await stage.start(3, state_memory=memory, hand_over_bandwidth=memory // 2):
+        watch(node.ownership.store)
+        store_copies(node, 77, state=bytes(large - 392))
+    for one in list(stage.cluster.running):
+        await trio.sleep(0.5)  # the node that has restarted is at its first step
+        await one.drain()
+        await one.restart()
+        watch(one.node.ownership.store)
+        assert max(sizes) < 1.3 * memory
+    assert len({copy.state_key for one in stage.cluster.running for copy in one.node.ownership.store}) == 3 * 77
+
+
+@simulated
 async def test_the_node_behind_a_full_owner_keeps_its_states_where_claims_find_them(stage):
     leaver, other = await stage.start(2)
     [full] = await stage.start(1, state_memory=COPY)
@@ -281,6 +301,20 @@ async def test_keys_whose_writes_an_overfull_node_refuses_do_not_stay_open(stage
     await trio.sleep(1)
     assert other.ownership_statistics().scopes == 0
     assert {await other.call(read, key) for key in keys} == {1}
+
+
+@simulated
+async def test_a_refused_write_leaves_no_further_encoding_of_the_state(stage):
+    caller, full = await stage.start(2, state_memory=10 * COPY)
+    [key] = keys_of(full, 1, prefix="open")
+    for _ in range(24):  # Python shares all encodings of a single byte
+        await full.call(touch, key)
+    store_copies(caller, 10)
+    await caller.drain()
+    with pytest.raises(Overloaded):
+        await caller.call(touch, key)
+    [lease] = full.ownership._leases
+    assert lease.holder.log.last is lease.holder.log.committed
 
 
 @simulated
@@ -394,6 +428,10 @@ BUGS = {
         bug(StateTransfer._targets, "if self._skip(", "if copy.is_deleted or self._skip("),
     ),
     "a joiner waits for any drain": (waits_for_joiner, bug(gradual_join._waits_for_drain, "False", "bool(draining)")),
+    "a joiner takes steps beside full nodes": (
+        test_a_hasty_roll_of_nearly_full_nodes_leaves_a_part_of_the_reserve_unused,
+        bug(gradual_join._is_needed_at_once, "return any(", "return False and any("),
+    ),
     "the command gets no loss": (beside_cordoned, bug(Drainer._report, ", unsaved=unsaved", "")),
 }
 
