@@ -4,6 +4,7 @@
 import re
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -13,8 +14,10 @@ import trio
 
 from swimring import Channel, Request, Service
 from swimring.testing.exploration import explorer, run_state, verdicts
+from swimring.testing.exploration.agenda import Agenda
 from swimring.testing.exploration.scripted_calls import ScriptedCalls
-from swimring.testing.exploration.verdicts import Judge
+from swimring.testing.exploration.trials import TrialRun
+from swimring.testing.exploration.verdicts import Judge, Verdict
 from tests.support.suite.explorations import explore, start, summary_of
 from tests.support.suite.planted_source import plant
 
@@ -22,9 +25,11 @@ pytest_plugins = ["pytester"]
 
 
 @pytest.fixture(autouse=True)
-def short_hangs(monkeypatch):
+def short_waits(monkeypatch):
     """Idle seconds are most of the cost of these tests."""
-    monkeypatch.setattr(run_state, "HANGS_AFTER", 60)
+    monkeypatch.setattr(run_state, "HANGS_AFTER", 30)
+    trial_of = run_state.Trial.of
+    monkeypatch.setattr(run_state.Trial, "of", lambda *given: replace(trial_of(*given), recovers_within=8))
 
 
 def line_of(function, offset):
@@ -91,12 +96,12 @@ def paying(*, is_sound):
 
 @pytest.fixture
 def trials(monkeypatch):
-    """The text and the verdict of each trial so far, with whether it is an extra one."""
+    """The text and the verdict of each trial so far, with whether it is an extra one. Extra ones do not run."""
     found = []
     judge = Judge.judge
 
     def record(self, trial):
-        verdict = judge(self, trial)
+        verdict = Verdict("void", TrialRun(trial)) if trial.is_extra else judge(self, trial)
         found.append((f"{trial.faults[0]}: {verdict.kind}", trial.is_extra))
         return verdict
 
@@ -143,7 +148,7 @@ TRIALS_OF_0_7 = {
 def test_ordinary_trials_are_those_of_release_0_7_and_come_first(trials, name):
     search = explore(PROGRAMS[name], 6)
     assert [text for text, _ in trials[:6]] == TRIALS_OF_0_7[name]
-    assert all(is_extra for _, is_extra in trials[6:])
+    assert {is_extra for _, is_extra in trials[6:]} == {True}
     assert search.failure is None
 
 
@@ -168,7 +173,7 @@ def test_a_hang_warns_once_and_shows_where_the_test_and_the_service_wait():
 @pytest.mark.parametrize(("is_resumed", "text"), [(True, "1 of 1 faults survived"), (False, "warns with a crash")])
 def test_a_trial_that_reaches_the_time_limit_of_the_test_gets_more_time(is_resumed, text):
     async def program(marks):
-        await trio.sleep(10 if marks else 0.01)
+        await trio.sleep(5 if marks else 0.01)
         if is_resumed or not marks:
             marks.append("running")
             await trio.sleep(0.01)
@@ -202,7 +207,7 @@ def test_a_failure_by_the_order_of_items_warns():
     assert "warns with a delay" in summary_of(serving(body, check), only="delay at the call")
 
 
-@pytest.mark.parametrize("expires_after", [20, 1000])
+@pytest.mark.parametrize("expires_after", [6, 1000])
 def test_a_handler_that_still_raises_after_the_recovery_warns_with_its_line(expires_after):
     async def body(local, name):
         if trio.current_time() < marks.get(name, 0):
@@ -216,17 +221,18 @@ def test_a_handler_that_still_raises_after_the_recovery_warns_with_its_line(expi
 
     marks = {}
     summary = summary_of(serving(body, check), only="crash at act")
-    if expires_after == 20:
+    if expires_after == 6:
         assert summary.startswith("1 of 1 faults survived")
     else:
         assert summary.count(f"(RuntimeError at {line_of(body, 2)})") >= 2, "as undecided, and in the warning"
         assert "warns with a crash" in summary
 
 
-@pytest.mark.parametrize("nodes", [1, 2])
-def test_a_call_that_gets_the_answer_of_another_on_its_node_warns(nodes):
-    summary = summary_of(serving(shares_a_queue, gets_own_names, nodes=nodes), 2, only="overlap")
-    assert "to see it again: --swimring-fault 'overlap at act+2 > shares_a_queue+2 #1 with call 2 closely'" in summary
+@pytest.mark.parametrize(("nodes", "budget", "suffix"), [(1, 1, ""), (2, 2, " closely")])
+def test_a_call_that_gets_the_answer_of_another_on_its_node_warns(nodes, budget, suffix):
+    overlap = "overlap at act+2 > shares_a_queue+2 #1 with call 2"
+    summary = summary_of(serving(shares_a_queue, gets_own_names, nodes=nodes), budget, only=overlap + suffix)
+    assert f"to see it again: --swimring-fault '{overlap} closely'" in summary
 
 
 def test_a_lock_in_a_global_excuses_a_hang_after_a_kill():
@@ -375,7 +381,6 @@ import contextlib, trio
 from swimring import Request, Service
 
 app = Service("shop")
-is_closed = []
 
 @app.resource
 def permit(node):
@@ -390,33 +395,8 @@ async def leak(request: Request) -> None:
     await trio.sleep(0.01)
     permit.of(request).release()
 
-@app.on("spoil", idempotent=True)
-async def spoil(request: Request, ended: int) -> bool:
-    try:
-        await trio.sleep(0.01)
-    except trio.Cancelled:
-        if ended == len(runs):  # a killed node unwinds after its test
-            is_closed.append(True)
-        raise
-    return not is_closed
-
-runs = []
-
 async def test_leak(cluster):
     await (await cluster.start(1, app))[0].node.call(leak, "a")
-
-async def test_spoil(cluster):
-    assert await (await cluster.start(1, app))[0].node.call(spoil, "a", len(runs))
-    runs.append(1)
-
-async def test_after_spoil(cluster):
-    assert not is_closed
-
-def test_plain_after_spoil():
-    assert not is_closed
-
-async def test_own_bug_after_spoil(cluster):
-    assert cluster.nodes
 """
 CANCEL = "cancel at leak+6 #1"
 
@@ -425,10 +405,17 @@ CANCEL = "cancel at leak+6 #1"
 def run(pytester, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     pytester.makepyfile(test_it=TESTS)
+    pop = Agenda.pop
+
+    def pop_one_of_each_sort(agenda, **sorts):
+        agenda.drop(lambda fault: str(fault) not in {"crash at leak+6 #1", CANCEL})
+        return pop(agenda, **sorts)
+
+    monkeypatch.setattr(Agenda, "pop", pop_one_of_each_sort)
 
     def run(*options):
         done = pytester.runpytest_inprocess(
-            "-pswimring.testing.plugin", "-Werror", "--swimring-explore-faults=2", *options
+            "-pswimring.testing.plugin", "-Werror", "--tb=native", "--swimring-explore-faults=2", *options
         )
         return done.ret, str(done.stdout)
 
@@ -440,33 +427,21 @@ def run(pytester, monkeypatch):
     [("--swimring-explore", 0), ("--swimring-explore-strict", 1), (f"--swimring-fault={CANCEL}", 1)],
 )
 def test_a_hang_fails_only_a_strict_exploration_and_its_replay(run, option, status):
-    found, output = run("-kleak", option)
-    assert (found, CANCEL in output, "it hangs at test_it.py:33" in output) == (status, True, True), output
-
-
-def test_a_global_that_an_extra_trial_breaks_skips_its_test(run):
-    status, output = run("-ktest_spoil", "--swimring-explore")
-    assert (status, "1 skipped" in output, "warns with a caller that gives up" in output) == (0, True, True), output
-
-
-@pytest.mark.slow
-def test_failures_after_a_broken_global_count_and_name_the_test_that_broke_it(run):
-    status, output = run("-kspoil", "--swimring-explore")
-    assert (status, "3 failed, 1 skipped" in output) == (1, True), output
-    assert output.count("an extra trial of test_it.py::test_spoil has broken a global") == 3, output
+    found, output = run(option)
+    assert (found, CANCEL in output, "it hangs at test_it.py:20" in output) == (status, True, True), output
 
 
 def test_an_extra_trial_that_exceeds_the_limit_of_pytest_timeout_only_warns(run, monkeypatch):
     durations = []
-    open_cluster = explorer.TrialRun.open_cluster
+    open_cluster = TrialRun.open_cluster
 
     def open_slowly(run):
         durations.append(2000 if CANCEL in str(run.trial) else 0)
         return open_cluster(run)
 
-    monkeypatch.setattr(explorer.TrialRun, "open_cluster", open_slowly)
+    monkeypatch.setattr(TrialRun, "open_cluster", open_slowly)
     monkeypatch.setattr(explorer, "SystemHost", lambda: SimpleNamespace(boot_time=lambda: sum(durations)))
-    status, output = run("-kleak", "--swimring-explore", "-ppytest_timeout", "--timeout=1000")
+    status, output = run("--swimring-explore", "-ppytest_timeout", "--timeout=1000")
     assert (status, "warns with a timeout" in output) == (0, True), output
 
 

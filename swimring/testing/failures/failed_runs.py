@@ -20,8 +20,9 @@ from swimring.testing.histories.linearizability import NotLinearizable
 from swimring.testing.runtime.watchdog import Deadlock
 
 from .picture import draw
+from .pytest_workers import WorkerEnded
 from .reduction import MOST_ITERATIONS, Reduction, describe
-from .reduction_workers import Answer, Request, WorkerEnded, Workers, open_workers
+from .reduction_workers import Answer, Request, Workers, open_workers
 
 if TYPE_CHECKING:
     import pytest

@@ -7,10 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import tempfile
 import threading
-from collections import deque
 from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -18,7 +16,8 @@ from typing import TYPE_CHECKING, Any, Final
 from swimring.testing.clusters.fault_plans import FaultStep, Plan, Scenario
 from swimring.testing.runtime.task_order import Iteration
 
-from .seed_sweep import free_processors, start_worker
+from .pytest_workers import receive_line, send_line, serve_lines, start_worker
+from .seed_sweep import free_processors
 
 if TYPE_CHECKING:
     import subprocess
@@ -26,11 +25,8 @@ if TYPE_CHECKING:
 
     import pytest
 
-_ANSWER: Final = "swimring answers: "
-"""Precedes an answer. The rest of the output is that of pytest and of the test."""
 _GRACE: Final = 10.0
 """Seconds that the workers get after the budget, for the run that is in flight and for the picture."""
-_LAST_LINES: Final = 40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,11 +78,7 @@ def _write(message: Request | Answer) -> str:
         fields["scenario"]["order"] = [
             (t.tasks, t.number, hex(t.decision), t.at, t.of_user) for t in message.scenario.order
         ]
-    return json.dumps(fields) + "\n"
-
-
-class WorkerEnded(Exception):
-    """A worker has ended without an answer. The text is the end of its output."""
+    return json.dumps(fields)
 
 
 class Workers:
@@ -107,25 +99,13 @@ class Workers:
         """
         busy = self._processes[: len(requests)]
         for process, request in zip(busy, requests, strict=True):
-            assert process.stdin is not None
-            with contextlib.suppress(OSError):  # the worker has ended, and its output says why
-                process.stdin.write(_write(request))
-                process.stdin.flush()
-        return [_answer_of(process) for process in busy]
+            send_line(process, _write(request))
+        return [Answer(**_read(receive_line(process))) for process in busy]
 
     def kill(self) -> None:
         """Kill all workers."""
         for process in self._processes:
             process.kill()
-
-
-def _answer_of(process: subprocess.Popen[str]) -> Answer:
-    output = deque[str](maxlen=_LAST_LINES)
-    for line in process.stdout or ():
-        if line.startswith(_ANSWER) and line.endswith("\n"):
-            return Answer(**_read(line.removeprefix(_ANSWER)))
-        output.append(line)
-    raise WorkerEnded("".join(output))
 
 
 @contextlib.contextmanager
@@ -150,12 +130,4 @@ def open_workers(item: pytest.Item, *, seed: int, budget: float) -> Iterator[Wor
 
 def serve(config: pytest.Config, run: Callable[[Request], Answer]) -> None:
     """Answer the requests on the input of this process until it ends."""
-    capture = config.pluginmanager.getplugin("capturemanager")
-    if capture is not None:  # pytest has replaced the standard streams, and has no public way to the input
-        capture.suspend_global_capture(in_=True)
-    with os.fdopen(os.dup(0)) as requests, os.fdopen(os.dup(1), "w") as answers:
-        if capture is not None:
-            capture.resume_global_capture()
-        for line in requests:
-            answers.write(f"\n{_ANSWER}{_write(run(Request(**_read(line))))}")
-            answers.flush()
+    serve_lines(config, lambda line: _write(run(Request(**_read(line)))))

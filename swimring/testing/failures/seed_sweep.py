@@ -9,7 +9,6 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor, as_completed
@@ -21,6 +20,9 @@ import pytest
 
 from swimring.errors import ConfigError
 from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
+
+from .pytest_workers import hash_seed as hash_seed
+from .pytest_workers import read_report, start_worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -112,7 +114,7 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         if seed <= last:
             summary.add(SweepSummary(**counts))
     return Swept(
-        reports=[_read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
+        reports=[read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
         seeds=len(traces),
         digest=hashlib.blake2b(json.dumps(traces).encode(), digest_size=16).hexdigest(),
         findings=chosen["findings"],
@@ -126,45 +128,9 @@ def free_processors() -> int:
     return max(1, processors // int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
 
 
-def hash_seed(*, default: str = "") -> dict[str, str]:
-    """Return PYTHONHASHSEED as a dictionary for an environment; empty if it is random and there is no ``default``."""
-    seed = (os.environ.get("PYTHONHASHSEED") or "random").replace("random", default)  # Python ignores an empty one
-    return {"PYTHONHASHSEED": seed} if seed else {}
-
-
 def _run_process(item: pytest.Item, share: Share) -> str:
     with start_worker(item, ["--swimring-share", str(share)], share.place / f"of.{share.first}") as worker:
         return worker.communicate()[0]
-
-
-def start_worker(item: pytest.Item, more: Sequence[str], place: Path) -> subprocess.Popen[str]:
-    """Start pytest for ``item`` alone, with the options of this run and ``more``; its files go to the new ``place``."""
-    config = item.config
-    place.mkdir()
-    _, _, inside = item.nodeid.partition("::")
-    options = [argument for argument in config.invocation_params.args if argument not in config.args]
-    command = [sys.executable, "-m", "pytest", *map(str, options), f"{item.path}::{inside}", *more, "-q"]
-    command += ["--basetemp", str(place / "tmp")]  # pytest empties this folder when it starts
-    if hasattr(config, "cache"):
-        command += ["-o", f"cache_dir={place / 'cache'}"]
-    if config.pluginmanager.hasplugin("xdist"):
-        command += ["-n", "0"]  # whatever the other options and `addopts` say: this process is a worker already
-    return subprocess.Popen(  # noqa: S603 - this interpreter, with the arguments of this process
-        command,
-        cwd=config.invocation_params.dir,
-        env={**os.environ, **hash_seed(default="0")},  # the order of sets of strings has to be the same in all
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        errors="replace",
-    )
-
-
-def _read_report(config: pytest.Config, data: dict[str, Any], *, nodeid: str) -> pytest.TestReport:
-    report: pytest.TestReport = config.hook.pytest_report_from_serializable(config=config, data=data)
-    report.nodeid = nodeid
-    return report
 
 
 # -------------------------------------------------------------------------------------------- a process of the sweep
