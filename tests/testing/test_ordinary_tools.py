@@ -12,6 +12,8 @@ from swimring.testing import allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime.determinism_guard import is_allowed
 from tests.support.suite.pytest_process import run_pytest
 
+pytest_plugins = ["pytester"]
+
 app = Service("files")
 
 
@@ -78,6 +80,18 @@ async def test_a_start_without_a_number_says_what_to_write(cluster):
         await cluster.start(app)
 
 
+@pytest.fixture
+def output_of(pytester, monkeypatch):
+    """Run the tests of a source text in this process, without other plugins."""
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+
+    def run(source, *options):
+        pytester.makepyfile(test_it=source)
+        return str(pytester.runpytest_inprocess("-pswimring.testing.plugin", "--tb=short", *options).stdout)
+
+    return run
+
+
 EXAMPLES = """
 import pytest
 from hypothesis import assume, given, settings, strategies
@@ -112,9 +126,8 @@ def test_each_example_of_hypothesis_gets_a_new_cluster(tmp_path):
     assert output.count("seed 0; to see it again") == 1
 
 
-def test_an_exploration_names_the_tests_of_hypothesis_that_it_leaves_out(tmp_path):
-    (tmp_path / "test_it.py").write_text(EXAMPLES)
-    _, output = run_pytest(tmp_path, "--swimring-explore", "-ksound")
+def test_an_exploration_names_the_tests_of_hypothesis_that_it_leaves_out(output_of):
+    output = output_of(EXAMPLES.replace("max_examples=4", "max_examples=1"), "--swimring-explore", "-ksound")
     assert output.count("not explored test_it.py::TestInClass::test_sound") == 2, output
     assert "no test with `cluster` has a verdict" in output
 
@@ -149,9 +162,8 @@ async def test_other_mistake(cluster, inner_token, tmp_path):
 """
 
 
-def test_a_report_names_what_has_stayed_outside_of_the_simulation(tmp_path):
-    (tmp_path / "test_it.py").write_text(OUTSIDE)
-    _, output = run_pytest(tmp_path)
+def test_a_report_names_what_has_stayed_outside_of_the_simulation(output_of):
+    output = output_of(OUTSIDE)
     assert "3 failed, 1 passed" in output, output
     assert "the simulated date begins at 2025-06-15, but plain fixtures (token) see today's" in output
     assert output.count("note: a connection to 127.0.0.1:") == 1
