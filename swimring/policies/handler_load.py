@@ -14,7 +14,8 @@ import math
 from collections import deque
 from typing import Final
 
-from .admission import LATE, PATIENCE, PROOF_LASTS, SIMILAR, CallerPatience
+from .admission import LATE, MAY_WAIT, PROOF_LASTS, SIMILAR
+from .caller_patience import CallerPatience
 
 _RUN: Final = 16
 """Answers that the means cover, and that have to be slow in a row."""
@@ -63,7 +64,7 @@ class HandlerLoad:
         if ahead * self._took < self._ahead * took:  # else steady time-outs would raise the bound
             self._ahead += (ahead - self._ahead) / _RUN
             self._took += (took - self._took) / _RUN
-        if self._quickest >= time / 4 or len(self._last) < _RUN or min(self._last) <= PATIENCE * time:
+        if self._quickest >= time / 4 or len(self._last) < _RUN or min(self._last) <= MAY_WAIT * time:
             return False
         if not self._fewer_are_quicker(time):
             return False
@@ -92,7 +93,7 @@ class HandlerLoad:
 
     def _bound(self, time: float) -> float:
         """Return the calls in flight with which a queue of this rate answers within half of ``time``."""
-        return self._ahead / self._took * time * PATIENCE if self._took else math.inf
+        return self._ahead / self._took * time * MAY_WAIT if self._took else math.inf
 
     def _fewer_are_quicker(self, time: float) -> bool:
         """Return whether the last calls that began well below the bound were answered within half of ``time``."""
@@ -101,4 +102,4 @@ class HandlerLoad:
             return True
         # The highest level that lies wholly below three quarters of the bound, so that chance does not decide.
         level = int(0.75 * max(bound, _LEAST_BOUND)).bit_length() - 1
-        return self._by_ahead.get(level, 0.0) <= PATIENCE * time
+        return self._by_ahead.get(level, 0.0) <= MAY_WAIT * time

@@ -16,8 +16,8 @@ import trio
 
 from swimring.errors import NotOwner, Overloaded
 from swimring.ownership.open_key.activation import Activation, KeyTable
+from swimring.ownership.open_key.handler_steps import HoldingReply
 from swimring.ownership.open_key.opening import Opening
-from swimring.ownership.open_key.state_holders import HoldingReply
 from swimring.ownership.open_key.turns import TurnWatch
 from swimring.rpc import refuse_unless_owner
 from swimring.service import Reply

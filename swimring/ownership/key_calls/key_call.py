@@ -171,7 +171,7 @@ class KeyCall(Generic[T]):
         """Return the awaitable of a handler that changes the working state directly, and makes its own checkpoints."""
         kept = activation.kept
         if kept.may_be_invalid:  # an earlier handler may have left a state that cannot be stored
-            kept.good_state()
+            kept.good_state()  # rolls such a state back
         if kept.epoch.holders and turn != NO_TURN:
             kept.look_whether_saved()
         handling = self.handle(activation.own)

@@ -1,4 +1,17 @@
-"""The lives of a key's state, and the read-only objects that they leave. `state_holders.py` has the rules."""
+"""The lives of a key's state, and the read-only objects that they leave.
+
+An *epoch* is the life of one state object. A deletion ends it, and so does an undo that has to replace the object.
+The epoch then gets an `Ending`, which keeps the *ended object*, since running calls may still have that in variables.
+Only the *deleter*, the call that has deleted the object, may still change it. `state_holders.py` enforces that.
+
+A call is in one of four situations, by the epoch in which it has last used the state:
+
+    its epoch                 the call has             if it changes that object
+    None                      not used the state       -
+    the key's, no ending      the live state           the change counts
+    the key's, with ending    the deleted state        it fails, unless it is the deleter
+    another, with ending      an outdated object       the same. Its next use of ``own.state`` takes the key's epoch
+"""
 
 from __future__ import annotations
 
@@ -47,12 +60,12 @@ class Baseline:
 class Ending:
     """The end of an epoch, with the object that was the state then."""
 
-    def __init__(self, state: object, deleter: StateUser | None, unsaved: object) -> None:
+    def __init__(self, state: object, deleter: StateUser | None, dropped_since: object) -> None:
         self.state = None if is_immutable(state) else state
         self.deleter: Final = deleter
         """None if the key has gone back to an earlier state."""
-        self.unsaved: Final = unsaved
-        """For an invalid state, the `KeptState.save_point` behind which all changes were dropped."""
+        self.dropped_since: Final = dropped_since
+        """If an invalid state was rolled back, the `CheckedState.save_point` since which all changes were dropped."""
         self.reason: Final = UNDONE if deleter is None else DELETED
         self.blames_all = False
         """Whether the object was changed outside of a watched step, so by any of the calls that have read it."""
@@ -63,8 +76,8 @@ class Ending:
         """Whether the deleting call can still use the object."""
         return self.deleter is not None and self.deleter.is_running
 
-    def protect(self, dump: Callable[[Any], bytes]) -> None:
-        """Make the object read-only, because a call other than its deleter has it. Until then, nothing is encoded."""
+    def remember_contents(self, dump: Callable[[Any], bytes]) -> None:
+        """Encode the object for `find_change`. That is needed only once a call other than its deleter has it."""
         if self._baseline is None and self.state is not None:
             self._baseline = Baseline(self.state, dump)
 
@@ -90,7 +103,7 @@ class Epoch:
     """The running calls that have read the state. They are counted only in the current epoch."""
     ending: Ending | None = None
     times_seen_saved: int = 0
-    """How often `KeptState.look_whether_saved` has found all changes committed."""
+    """How often `CheckedState.look_whether_saved` has found all changes committed."""
     has_waited: bool = True
     """Whether a handler may have begun to wait since the last such look."""
 

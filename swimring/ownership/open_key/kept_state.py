@@ -1,6 +1,6 @@
 """The state of one open key, and its way to the backend, which is the replicas or a database.
 
-A state passes three stages, and a crash leaves only the last:
+`KeptState` takes a state through three stages, and is named for the last, which alone survives a crash:
 
     working     the object that handlers change                    `WorkingState`
     pending     the bytes of the last write, not yet committed     `WriteLog.last`
@@ -13,6 +13,7 @@ Invariant: a write returns only after a commit that contains it has succeeded, a
 
 An ordinary write is `checkpoint` and then `wait_committed`. The first writer is the *leader*, and makes the commit.
 Writers that come meanwhile wait, and one of them then leads one commit for all of them. This is group commit.
+Writes are numbered, and `WriteLog.begun` is the number of the last. A commit answers all writers up to its number.
 
 The terms:
 
@@ -23,29 +24,30 @@ The terms:
     start         a request for a workflow run, which the next write stores too
     missing key   a key with ``auto_create=False`` that has no state
     holder        the record of what one running call has read: see `state_holders.py`
-    epoch         the life of one state. ``epoch.ending`` is set while the key is deleted, and names the *deleter*
 
-The base class `SharedState` keeps track of holders and epochs. They matter only after a deletion or an undo, which sets
-`is_disturbed`. Its own base, `WorkingState`, encodes and decodes the object.
+The base classes look after the working state. An ordinary write needs only the first two:
+
+    WorkingState      encodes and decodes the object
+    CheckedState      `encode_for_write` refuses a state that cannot be stored, and `good_state` rolls it back
+    SharedState       keeps track of the holders. They need checks only once a deletion or an undo sets `is_disturbed`
+    AssignableState   replaces the object, for ``own.state = state``
 """
 
 from __future__ import annotations
 
 import hashlib
-import logging
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
 import trio
 
-from swimring._internal.error_codes import ErrorCode, with_code
-from swimring.errors import LocalProtocolError, NoSuchKey, Overloaded, OwnershipLost
-from swimring.state import MAX_STATE_BYTES, NO_STATE, MissingKeyLog, WriteLog, size_of_reminders
+from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost
+from swimring.state import NO_STATE, MissingKeyLog, WriteLog
 
 from .answers import KeyAnswers
+from .assignable_state import AssignableState
 from .change_feed import ChangeFeed
 from .epochs import UNREAD, StateUser
-from .shared_state import SharedState
 from .waiting_writes import WaitingWrites
 
 if TYPE_CHECKING:
@@ -57,19 +59,13 @@ if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from swimring.state import Reminders
 
-    from .epochs import Ending
     from .transaction import Transaction
 
-_log = logging.getLogger("swimring.ownership")
 
-
-class KeptState(SharedState):
+class KeptState(AssignableState):
     """The state of one open key. Each commit stores it together with its reminders and the answers of its calls."""
 
-    __slots__ = (
-        "_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "feed", "lease", "log",
-        "transaction",
-    )  # fmt: skip
+    __slots__ = ("_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "feed", "transaction")
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
         """Begin with the stored state that this node has found when it took ``lease``."""
@@ -79,7 +75,7 @@ class KeptState(SharedState):
         self.is_disturbed = False
         self.lease = lease
         self._now = now
-        make_log = MissingKeyLog if owned.form.missing else WriteLog
+        make_log = WriteLog if owned.form.missing is None else MissingKeyLog  # the latter for ``auto_create=False``
         self.log = make_log(lease, lease.restored, self._decode_stored_state(), owned._is_start)  # noqa: SLF001
         if lease.records is not None:
             self.log.use_records(lease.records.log)
@@ -91,7 +87,7 @@ class KeptState(SharedState):
         self.transaction: Transaction | None = None
         """The transaction that has the turn. All other writes wait for its end."""
         self._before_storing: Callable[[bytes], None] | None = None
-        """Gets each state that is about to go to the backend. `watching` sets it."""
+        """Gets each state that is about to go to the backend. `calling_before_storing` sets it."""
         self.feed: ChangeFeed[Any] | None = None
         """The committed states for the followers, if the key has any."""
 
@@ -241,10 +237,6 @@ class KeptState(SharedState):
         if self._waiting_writes:
             self._waiting_writes.release(refusal.through, error)
 
-    def is_kept(self, raw: bytes | None = None) -> bool:
-        """Return whether a crash would leave the working state, which may be given as ``raw``: see `KeyState.kept`."""
-        return self.log.is_settled and (raw or self.encoded()) == self.log.committed
-
     def count_checkpoints(self) -> int:
         """Return the number of the last write: see `KeyState.checkpoints`."""
         return max(self.log.begun, self.lease.sequence)
@@ -283,145 +275,7 @@ class KeptState(SharedState):
             return self.transaction.before
         return self.try_encoded()
 
-    # ------------------------------------------------------------------------------------ a state that cannot be stored
-
-    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
-        """Return the working state as bytes, after checking that a write can store it with ``reminders``.
-
-        If ``raw`` is given, these bytes are checked and returned in place of the working state.
-
-        Raises:
-            LocalProtocolError: it does not fit its type, or is too large.
-            NoSuchKey: the key has new reminders or records, but no state.
-        """
-        raw = raw or self.encoded()
-        if self._state is None and raw == self.owned.form.missing:
-            self._check_write_of_missing_key(reminders)
-        reminders_size = 0
-        if reminders or self.log.starts:
-            reminders_size = size_of_reminders(reminders + self.log.starts)
-        if len(raw) + reminders_size > MAX_STATE_BYTES:
-            self.may_be_invalid = True
-            found = f"a state of {len(raw)} bytes"
-            if reminders_size:
-                found += f", and reminders of {reminders_size}"
-            error = LocalProtocolError(f"{found}; at most {MAX_STATE_BYTES} are stored")
-            raise with_code(ErrorCode.TOO_LARGE, error)
-        return raw
-
-    @property
-    def is_missing(self) -> bool:
-        """Whether the key has no working state, and gets none until a handler assigns one."""
-        return self._state is None and self.owned.form.missing is not None
-
-    def _check_write_of_missing_key(self, reminders: Reminders) -> None:
-        """Refuse new records and reminders of a missing key. Starts are allowed, as they also outlast a deletion."""
-        records = self.lease.records
-        # ``life`` is empty if the last change has deleted all records, which a missing key may store.
-        has_edits = records is not None and records.log.has_changes and bool(records.log.last.life)
-        if has_edits and self.has_holders(beside=self.holder):
-            self.may_be_invalid = True  # `good_state` fails the other calls that may have made the edits
-        elif has_edits:
-            self.undo_edits()
-        # The log stores a start in the form of a reminder, so the starts have to be left out here.
-        added = tuple(one for one in reminders if one not in self.log.reminders)
-        has_new_reminders = added != self.log.only_starts(added)
-        if has_edits or has_new_reminders:
-            raise NoSuchKey(self.owned.service, self.key)
-
-    def good_state(self) -> bytes:
-        """Return the working state as bytes. If it cannot be stored, first replace it by that of the last write.
-
-        A checkpoint that finds such a state only raises, because its handler may catch the error and repair the state.
-        This method runs later, before the next call uses the state.
-        """
-        try:
-            raw = self.encode_for_write(self.log.reminders)
-        except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
-            raw = self.log.last or self.log.committed
-            if raw and self.epoch.ending is None:  # a deleted key must not get its last state back
-                text = "key %r of %s goes on from its last checkpoint, because its state cannot be stored: %s"
-                if not isinstance(error, NoSuchKey):  # any caller could fill the log by naming missing keys
-                    _log.warning(text, self.key, self.owned.service, error, extra={"event": "state.refused"})
-                self._replace_object(raw, unsaved=self.save_point)
-                self.undo_edits()
-                self.log.drop_starts()
-        self.may_be_invalid = False
-        return raw
-
-    @property
-    def save_point(self) -> object:
-        """A token for the last moment at which all changes were known to be in a write. It is only ever compared.
-
-        It decides which calls fail when `good_state` drops the unsaved changes. Each holder notes the token whenever
-        its handler runs. A holder with an older token has not run since that moment, and so has lost nothing.
-        """
-        return self.log.last, self.epoch.times_seen_saved
-
-    def look_whether_saved(self) -> None:
-        """Move the `save_point` if all changes are committed. Call it before the turn of a handler without ``once``.
-
-        If that handler leaves a state that cannot be stored, the followers have then lost nothing, and go on.
-        """
-        if self.epoch.has_waited and (raw := self.try_encoded()) and self.is_kept(raw):
-            self.epoch.times_seen_saved += 1
-        self.epoch.has_waited = False
-
-    # ----------------------------------------------------------------------------------------------- a new state object
-
-    def begin_with(self, state: Any) -> None:
-        """Give a new or deleted key its first state. Handlers that go on after a deletion see it, too.
-
-        Raises:
-            LocalProtocolError: it does not fit its type.
-        """
-        raw = self.owned.dump(state)
-        if (ending := self.epoch.ending) is not None:
-            if state is not None and state is ending.state:  # ``initial`` returns the same object each time
-                self._revoke_deletion()
-            else:
-                self.epoch = UNREAD
-        self.log.begin_with(raw)
-        self._state = state
-        self._unknown = ()
-        self.undo_edits()  # the deleter may have edited records after its deletion; they are no part of the new state
-
-    def set_state(self, state: Any) -> None:
-        """Replace the working state, for ``own.state = state``.
-
-        If the key is deleted, the effect depends on the code that assigns:
-
-            a call other than the deleter               creates the key anew
-            the deleter, with ``auto_create=False``     the same, since an assignment is what creates such a key
-            the deleter otherwise                       the key stays deleted, unless a checkpoint follows
-            code outside of a handler                   the same
-        """
-        holder = self.holder
-        if holder and self.is_disturbed:
-            holder.check_assignment(state)
-        if (ending := self.epoch.ending) is not None:
-            is_deleter = holder is ending.deleter
-            if holder and (not is_deleter or self.owned.form.missing):
-                self._recreate_key(state, ending, by_deleter=is_deleter)
-            elif state is not self._state:
-                self._swap_deleted_object(state, ending.deleter)
-        if holder:
-            holder.hold()
-        self._state = state
-
-    def _recreate_key(self, state: Any, ending: Ending, *, by_deleter: bool) -> None:
-        """Make ``state`` the next state of a deleted key."""
-        raw = self.encode_for_write(self.log.reminders, self.owned.dump(state))
-        if not by_deleter:
-            self.undo_edits()  # what the deleter has edited since its deletion is no part of another call's state
-        self.log.write(raw)  # without a write, the next call would find no state, and begin with the initial one
-        self._unknown = ()
-        if by_deleter and state is ending.state:  # the deleted object itself is live again, for all of its holders
-            self._revoke_deletion()
-        else:
-            self.epoch = UNREAD
-
-    # ---------------------------------------------------------------------------------------------------------- records
+    # ------------------------------------------------------------------------------ records, answers, ids and observers
 
     def open_records(self) -> OpenRecords | None:
         """Return the records for a handler that may edit them; None if the backend cannot store any."""
@@ -429,22 +283,6 @@ class KeptState(SharedState):
         if records is not None:
             self.log.use_records(records.log)
         return records
-
-    @property
-    def record_position(self) -> int:
-        """A number that each edit of a record raises, and that `undo_edits` lowers again."""
-        return 0 if self.lease.records is None else self.lease.records.log.last.position
-
-    def undo_edits(self, position: int = 0) -> None:
-        """Take back the edits that are in no write: all, or those since `record_position` was ``position``."""
-        if self.lease.records is not None:
-            self.lease.records.log.undo(position)
-
-    def fingerprint(self) -> tuple[bytes, int]:
-        """Return a value that differs after any change of the state or its records."""
-        return self.try_encoded(), self.record_position
-
-    # --------------------------------------------------------------------------------------- answers, ids and observers
 
     @property
     def answers(self) -> KeyAnswers:
@@ -468,9 +306,9 @@ class KeptState(SharedState):
         return self.feed
 
     @contextmanager
-    def watching(self, watch: Callable[[bytes], None]) -> Iterator[None]:
-        """Pass the state of each commit and hand-off during the block to ``watch``, which may change its reminders."""
-        self._before_storing = watch
+    def calling_before_storing(self, prepare: Callable[[bytes], None]) -> Iterator[None]:
+        """In the block, call ``prepare`` with the state of each commit and hand-off. It may change the reminders."""
+        self._before_storing = prepare
         try:
             yield
         finally:
@@ -488,7 +326,7 @@ class KeptState(SharedState):
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         # If the working state cannot be stored, a pending write still has to reach the next owner.
         has_pending_state = self.log.is_pending and self.log.last
-        needs_good_state = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
-        state = self.log.take_final(self.good_state if needs_good_state else self.encoded)
+        may_roll_back = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
+        state = self.log.take_final(self.good_state if may_roll_back else self.encoded)
         if state is not None:
             self.lease.backend.hand_off(self.lease, self._make_content(state))

@@ -199,7 +199,7 @@ class KeyReminders:
                 await self._begin(begun)
             if self._current(begun) is None:  # without turns, a call can remove it or delete the key during that commit
                 return False
-            with key.watching(self._note_state):
+            with key.calling_before_storing(self._note_state):
                 raw = await self._handle(begun, handle, late=late)
         except OwnershipLost:
             if key.lease.is_closed or self._find(begun) is not None:

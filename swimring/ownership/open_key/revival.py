@@ -1,4 +1,4 @@
-"""A call that deletes its key, and then tries too late to bring the state back.
+"""The rule of a `Holder` for a call that deletes its key, and then tries too late to bring the state back.
 
 A handler may go on with the object that it has deleted. Its next checkpoint is a *revival*: it makes that object the
 live state again. That is impossible once another call has given the key its next state:
@@ -19,8 +19,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from .epochs import Baseline
+from .handler_steps import SteppedCall
+
 if TYPE_CHECKING:
-    from .epochs import Baseline
+    from .epochs import Ending
 
 TOO_LATE: Final = "the key got a new state after the handler had deleted it: read own.state anew after each await"
 
@@ -62,3 +65,27 @@ class RevivalGuard:
         if not self._has_late_checkpoint:
             return False
         return self._has_assigned or self._deleted.find_change(puts_back=False)
+
+
+class RevivalRule(SteppedCall):
+    """Gives a deleter its `RevivalGuard`."""
+
+    _revival_guard: RevivalGuard | None = None
+    """Set while the call goes on after its own deletion, and has not read the next state."""
+
+    def _guard_revival(self, ending: Ending) -> None:
+        """Make or update the `RevivalGuard` of a call that goes on after it has deleted the key."""
+        kept = self.kept
+        next_state_exists = self.epoch is not kept.epoch
+        calls_may_overlap = not kept.owned.one_at_a_time or kept.feed is not None
+        if next_state_exists or calls_may_overlap:  # a deleter that is alone needs no guard, which costs an encoding
+            if self._revival_guard is None:
+                self._revival_guard = RevivalGuard(Baseline(ending.state, kept.owned.dump))
+            self._revival_guard.note_step(next_state_exists=next_state_exists)
+
+    def check_revival(self) -> None:
+        """Raise as `check` before a checkpoint that comes too late to bring back the state that this call deleted."""
+        if self._revival_guard:
+            is_too_late = self._revival_guard.note_checkpoint()
+            if is_too_late:
+                self.check()

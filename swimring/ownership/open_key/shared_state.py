@@ -1,6 +1,6 @@
 """The key's side of calls that overlap: it counts the holders of the state object, and ends that object's epoch.
 
-`state_holders.py` has the side of the calls, and explains the problem and the terms. Read its opening first.
+`state_holders.py` has the side of the calls, and explains the problem. `epochs.py` has the terms.
 
 A key is in one of three situations, by `SharedState.epoch`:
 
@@ -77,14 +77,14 @@ class SharedState(WorkingState):
         if self.epoch is not UNREAD:
             self.epoch.has_waited = True
 
-    def _end_epoch(self, deleter: StateUser | None, unsaved: object = None) -> None:
+    def _end_epoch(self, deleter: StateUser | None, dropped_since: object = None) -> None:
         """Make the state object read-only for all calls but ``deleter``, which is None if the object is replaced."""
         self.is_disturbed = True
         if self.epoch is UNREAD:
             self.epoch = Epoch()
-        self.epoch.ending = Ending(self._state, deleter, unsaved)
+        self.epoch.ending = Ending(self._state, deleter, dropped_since)
         if self.has_holders(beside=deleter):
-            self.epoch.ending.protect(self.owned.dump)
+            self.epoch.ending.remember_contents(self.owned.dump)
 
     # --------------------------------------------------------------------------------------------------------- deletion
 
@@ -144,9 +144,9 @@ class SharedState(WorkingState):
             self.is_disturbed = True
             rider.fail(UNDONE)
 
-    def _replace_object(self, raw: bytes, *, unsaved: object = None) -> None:
-        """Decode a new working state. The old object is read-only for its holders. For ``unsaved``, see `Ending`."""
+    def _replace_object(self, raw: bytes, *, dropped_since: object = None) -> None:
+        """Decode a new working state. The old object is read-only for its holders, and gets an `Ending`."""
         if self.epoch.holders:
-            self._end_epoch(None, unsaved)
+            self._end_epoch(None, dropped_since)
             self.epoch = UNREAD
         self.restore(raw)

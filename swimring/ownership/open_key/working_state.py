@@ -53,16 +53,16 @@ class _Unreadable:
 class WorkingState:
     """The decoded state of one open key. It may have changes that no checkpoint has committed."""
 
-    __slots__ = ("_state", "_unknown", "key", "may_be_invalid", "owned")
+    __slots__ = ("_state", "_unknown_fields", "key", "may_be_invalid", "owned")
 
     def __init__(self, owned: OwnedKeys[Any], key: Key) -> None:
         self.owned = owned
         self.key = key
         self._state: Any = None
-        self._unknown: UnknownFields = ()
+        self._unknown_fields: UnknownFields = ()
         """Fields that a newer version of the program has stored; see `StateForm`."""
         self.may_be_invalid = False
-        """Whether the state could not be stored, and may not have been repaired since: see `KeptState.good_state`."""
+        """Whether the state could not be stored, and may not have been repaired since: see `checked_state.py`."""
 
     @property
     def state_object(self) -> object:
@@ -92,7 +92,7 @@ class WorkingState:
     def encoded_size(self) -> int:
         """Return the length of `encoded`. It raises the same, but no later call goes back to a checkpoint for that."""
         state = self._state
-        return len(state.raw if type(state) is _Unreadable else self.owned.form.dump(state, self._unknown))
+        return len(state.raw if type(state) is _Unreadable else self.owned.form.dump(state, self._unknown_fields))
 
     def encoded(self) -> bytes:
         """Return the working state as bytes.
@@ -104,7 +104,7 @@ class WorkingState:
         if type(state) is _Unreadable:
             return state.raw
         try:
-            return self.owned.form.dump(state, self._unknown)
+            return self.owned.form.dump(state, self._unknown_fields)
         except Exception:
             self.may_be_invalid = True
             raise
@@ -122,13 +122,13 @@ class WorkingState:
             form = self.owned.form
             state = self.get_state()
             # A snapshot checks no constraint, and for most types an unchanged state has the same bytes in both.
-            return form.snapshot(state) != raw and form.dump(state, self._unknown) != raw
+            return form.snapshot(state) != raw and form.dump(state, self._unknown_fields) != raw
         return False
 
     def restore(self, raw: bytes) -> None:
         """Replace the working state by one that was encoded."""
         try:
-            self._state, self._unknown = self.owned.load(raw)
+            self._state, self._unknown_fields = self.owned.load(raw)
         except Exception as error:  # noqa: BLE001 - code of the application checks the state
             self._state = _Unreadable(raw=raw, reason=str(error))
-            self._unknown = ()
+            self._unknown_fields = ()

@@ -43,7 +43,8 @@ def _read_moment(text: str) -> datetime:
     return moment
 
 
-def _read_day(text: str) -> date:
+def _read_day_or_moment(text: str) -> date | datetime:
+    """Read a text for a field of dates. `FieldType.convert` turns a moment into a day, or refuses it."""
     try:
         return date.fromisoformat(text)
     except ValueError:
@@ -55,12 +56,12 @@ _READERS: Final[Mapping[type, Callable[[str], object]]] = {
     int: Decimal,
     float: Decimal,
     Decimal: Decimal,
-    timedelta: Decimal,
+    timedelta: Decimal,  # in seconds
     str: str,
     bytes: bytes.fromhex,
     UUID: UUID,
     datetime: _read_moment,
-    date: _read_day,
+    date: _read_day_or_moment,
     time: time.fromisoformat,
 }
 """The bases, each with the function that reads it from a text. The first match counts, so `bool` precedes `int`."""
@@ -80,10 +81,10 @@ _OF_PYDANTIC: Final[Mapping[str, type]] = {"Datetime": datetime, "Date": date, "
 class FieldType:
     """The annotation of one attribute or property. Without one, or with ``Any``, each value is taken as it is."""
 
-    def __init__(self, kind: Any, name: str) -> None:
-        """Read the annotation of ``name`` in the class ``kind``, which may be a generic one with its arguments."""
+    def __init__(self, state_class: Any, name: str) -> None:
+        """Read the annotation of ``name`` in ``state_class``, which may be a generic class with its arguments."""
         try:
-            hint = _hint_of(kind, name)
+            hint = _hint_of(state_class, name)
         except (ConfigError, KeyError, NameError, TypeError):
             hint = object
         classes = dict.fromkeys(_classes_in(hint))
@@ -91,8 +92,8 @@ class FieldType:
         self._is_optional = NoneType in classes
         self._classes = [one for one in classes if one is not NoneType]
         """The members of a union without None, or the only class."""
-        self._is_open = not self._classes or any(map(_is_abstract, self._classes))
-        """Whether the annotation leaves open which kind of value the field has."""
+        self._allows_any_kind = not self._classes or any(map(_is_abstract, self._classes))
+        """Whether the annotation leaves open which kind of value the field has, as ``Any`` does."""
         self._bases = [base for one in self._classes for base in _bases_of(one)]
 
     def __str__(self) -> str:
@@ -101,7 +102,7 @@ class FieldType:
     @property
     def can_be_indexed(self) -> bool:
         """Whether any value of the type can have an entry."""
-        return self._is_open or bool(self._bases)
+        return self._allows_any_kind or bool(self._bases)
 
     def convert(self, value: object, *, is_bound: bool) -> object:
         """Return ``value`` as one of the field's kind.
@@ -126,14 +127,14 @@ class FieldType:
         raise self._refusal(value)
 
     @property
-    def _is_unknown(self) -> bool:
-        """Whether the annotation names no base to which a value could be converted."""
-        return self._is_open or not self._bases
+    def _lacks_target_base(self) -> bool:
+        """Whether there is no base to convert a value to: the field allows any kind, or its classes have no base."""
+        return self._allows_any_kind or not self._bases
 
     def _needs_no_conversion(self, value: object) -> bool:
         """Return whether the entry of ``value`` is of the field's kind already, or one of the two kinds is unknown."""
         base = _base_of(type(value))
-        if self._is_unknown or base is None:
+        if self._lacks_target_base or base is None:
             return True
         both_are_numbers = base in _NUMBERS and not _NUMBERS.isdisjoint(self._bases)
         both_are_texts = base in _SHAPES and str in self._bases
@@ -141,7 +142,7 @@ class FieldType:
 
     def read(self, text: str, *, is_bound: bool) -> object:
         """Return the value that a text means, as the first class of a union that can read it; raises as `convert`."""
-        if self._is_unknown:
+        if self._lacks_target_base:
             with suppress(ValueError):
                 return json.loads(text, parse_float=Decimal)
             return text
@@ -181,14 +182,14 @@ def _begins_an_entry(text: str, base: type) -> bool:
     return _SHAPES[base].startswith(re.sub(digit, "0", text))
 
 
-def _hint_of(kind: Any, name: str) -> Any:
-    """Return the annotation of a property, a field or another attribute of ``kind``."""
-    plain_class = get_origin(kind) or kind
+def _hint_of(state_class: Any, name: str) -> Any:
+    """Return the annotation of a property, a field or another attribute of ``state_class``."""
+    plain_class = get_origin(state_class) or state_class
     member = inspect.getattr_static(plain_class, name, None)
     getter = getattr(member, "fget", None) or getattr(member, "func", None)  # of `property` or `cached_property`
     if getter is not None:
         return get_type_hints(getter)["return"]
-    described = struct_type(kind, name)
+    described = struct_type(state_class, name)
     if described is not None:
         for field in described.fields:
             if field.name == name:

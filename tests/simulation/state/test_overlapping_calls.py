@@ -13,9 +13,10 @@ import trio
 from swimring import CallError, Overloaded, OwnershipLost, Request, Service
 from swimring.ownership.open_key import memento
 from swimring.ownership.open_key.activation import Activation
+from swimring.ownership.open_key.ended_objects import MAX_ENDED
 from swimring.ownership.open_key.epochs import Ending
 from swimring.ownership.open_key.kept_state import KeptState
-from swimring.ownership.open_key.state_holders import MAX_ENDED, Holder
+from swimring.ownership.open_key.state_holders import Holder
 from tests.support.suite.planted_source import plant
 
 LOST = "OwnershipLost"

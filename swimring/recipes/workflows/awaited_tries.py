@@ -1,0 +1,133 @@
+"""Who waits for a try of a step, and whether the run can have begun another try meanwhile.
+
+A run begins another try only after it has stopped waiting for this one. So a try that was awaited all the time is the
+*sole* one. A `Heartbeat` notes every few seconds which tries are awaited, and a gap in these notes ends that certainty:
+
+    this node                                  the next owner of the run
+    begins a try, and pauses for ten minutes   begins another try, which makes a debit
+    wakes; the try makes the same debit
+
+The first try finds the gap, and so sends its debit as a possible repetition, and not as a new call.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring.service.recipe_interface import start_clean
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+
+    from swimring import NodeView
+
+    from .run_state import TryResult
+
+_UNAWAITED_FOR: Final = 10.0
+"""Seconds without a waiting owner after which the run may have begun another try.
+
+A shorter gap is harmless, because a key that both tries call still remembers its answer to the first call.
+"""
+
+
+class AwaitedTry:
+    """One try of a step.
+
+    Attributes:
+        watchers: a function for each owner of the run that waits for the try. Each is called with the result.
+        result: None until `end`.
+    """
+
+    def __init__(self, now: Callable[[], float], planned_at: float) -> None:
+        self._now = now
+        self._awaited_at = planned_at
+        self._is_sole = True
+        self.watchers: Final[list[Callable[[TryResult], None]]] = []
+        self.result: TryResult | None = None
+
+    def is_sole(self) -> bool:
+        """Return whether the run has waited for this try all the time. Once False, it stays False."""
+        self._notice_gap()
+        return self._is_sole
+
+    def _notice_gap(self) -> None:
+        if self._now() >= self._awaited_at + _UNAWAITED_FOR:
+            self._is_sole = False
+
+    def note_awaited(self) -> None:
+        """Note that an owner of the run waits for the try at this moment."""
+        self._notice_gap()  # a gap counts, also if it is over
+        self._awaited_at = self._now()
+
+    def excuse_gap(self) -> None:
+        """Count time that a simulation has skipped as awaited: no other try can have begun in it."""
+        self._awaited_at = self._now()
+
+    def watch(self, on_end: Callable[[TryResult], None]) -> None:
+        """Add a watcher to a try that has no result yet."""
+        self.note_awaited()
+        self.watchers.append(on_end)
+
+    async def wait(self) -> TryResult:
+        """Wait for the end of the try, on behalf of the owner of its run."""
+        if self.result is None:
+            ended = trio.Event()
+
+            def on_end(_result: TryResult) -> None:
+                ended.set()
+
+            self.watch(on_end)
+            try:
+                await ended.wait()
+            finally:
+                self.unwatch(on_end)
+        assert self.result is not None
+        return self.result
+
+    def unwatch(self, on_end: Callable[[TryResult], None]) -> None:
+        """Remove a watcher, unless it has had the result."""
+        if self.result is None:
+            self.watchers.remove(on_end)
+
+    def end(self, result: TryResult) -> None:
+        """Give ``result`` to the watchers."""
+        self.result = result
+        while self.watchers:
+            self.watchers.pop()(result)
+
+
+class Heartbeat:
+    """Marks each try with a watcher as awaited, again and again. A pause of this process then shows as a gap."""
+
+    def __init__(self, node: NodeView, nursery: trio.Nursery, tries: Mapping[str, AwaitedTry]) -> None:
+        """``tries`` is the node's table of tries, which the heartbeat only reads."""
+        self._node = node
+        self._nursery = nursery
+        self._tries = tries
+        self._is_running = False
+
+    def ensure_running(self) -> None:
+        """Start the task of the heartbeat, unless it runs. It ends when no try is left."""
+        if not self._is_running:
+            self._is_running = True
+            start_clean(self._nursery, self._note_awaited, name="swimring awaited steps")
+
+    async def _note_awaited(self) -> None:
+        # Both blocks matter only to a simulation that skips idle time. `upkeep` lets it postpone this sleep, and
+        # `on_skip` reports each skip, which would otherwise look like a pause.
+        loop = self._node.event_loop
+        with loop.on_skip(self._excuse_gap):
+            while self._tries:
+                with loop.upkeep():
+                    await trio.sleep(_UNAWAITED_FOR / 3)
+                for one in self._tries.values():
+                    if one.watchers:
+                        one.note_awaited()
+        self._is_running = False
+
+    def _excuse_gap(self, _seconds: float, _kept: object) -> None:
+        for one in self._tries.values():
+            if one.watchers:
+                one.excuse_gap()
