@@ -200,6 +200,14 @@ def test_a_reduction_ends_with_its_budget(run):
     assert "the reduction stopped after 0.01 s" in run(WALL_CLOCK, "--swimring-shrink-for=0.01")
 
 
+def test_a_reduction_is_announced_before_it_begins(run, monkeypatch, capsys):
+    monkeypatch.setattr(failed_runs, "open_workers", lambda *_, **__: pytest.exit("the reduction begins"))
+    run(WALL_CLOCK, "--swimring-shrink-for=7", "--swimring-no-shrink")
+    assert "reducing" not in capsys.readouterr().err
+    assert "the reduction begins" in run(WALL_CLOCK, "--swimring-shrink-for=7")
+    assert "seed 1 fails; reducing it for up to 7 s" in capsys.readouterr().err
+
+
 def test_a_worker_that_ends_leaves_the_failure_and_its_last_output(run):
     source = WAITS_FOR_NODES.replace("await trio.sleep(1)", "import os; os.write(1, b'two were needed'); os._exit(1)")
     out = run(source, f"--swimring-shrink-for={HANGS}", "--capture=no")

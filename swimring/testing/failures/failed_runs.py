@@ -25,6 +25,8 @@ from .reduction import MOST_ITERATIONS, Reduction, describe
 from .reduction_workers import Answer, Request, Workers, open_workers
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     import pytest
 
     from swimring.testing.clusters.sim_cluster import SimCluster
@@ -94,13 +96,19 @@ def _signature(error: BaseException) -> str:
     return f"{type(error).__qualname__} {own} {places[-1:]}"
 
 
-def follow_up(item: pytest.Item, *, seed: int, picture: str, signature: str, ended: float) -> str:
-    """Save the picture of a run, reduce its failure if there is a ``signature``, and return the report of both."""
+def follow_up(
+    item: pytest.Item, show: Callable[[str], None], *, seed: int, picture: str, signature: str, ended: float
+) -> str:
+    """Save the picture of a run, reduce its failure if there is a ``signature``, and return the report of both.
+
+    ``show`` prints a line at once, since a silent reduction looks like a hang.
+    """
     lines = [_save(item, picture, seed=seed, suffix="")]
     budget = item.config.getoption("swimring_shrink_for")
     budget = _BUDGET if budget is None else budget
     if not signature or budget <= 0 or item.config.getoption("swimring_no_shrink") or item.get_closest_marker("xfail"):
         return lines[0]
+    show(f"seed {seed} fails; reducing it for up to {budget:g} s (--swimring-no-shrink skips that)")
     with open_workers(item, seed=seed, budget=budget) as workers:
         reducer = _Reducer(workers, signature, until=2 * ended + _LONGER)
         stopped = f"the reduction stopped after {budget:g} s; --swimring-shrink-for gives it more"
