@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 import struct
+import sys
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from zlib import crc32
@@ -203,7 +204,7 @@ class CopyTable:
             state, answers, reminders = self._outside[state_key]
         copy = StateCopy(
             state_key=state_key,
-            fence=Fence(number, owner),
+            fence=Fence(number, sys.intern(owner)),  # the fence of each copy that moves away stays as a promise
             sequence=sequence,
             replicas=replicas,
             state=state,
