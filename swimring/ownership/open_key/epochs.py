@@ -72,6 +72,15 @@ class Ending:
         self._baseline: Baseline | None = None
 
     @property
+    def is_undo(self) -> bool:
+        """Whether the key has gone back to an earlier state, and was not deleted."""
+        return self.deleter is None
+
+    def drops_changes_since(self, save_point: object) -> bool:
+        """Return whether this is the rollback of an invalid state, with all that was changed after ``save_point``."""
+        return self.dropped_since == save_point
+
+    @property
     def deleter_runs(self) -> bool:
         """Whether the deleting call can still use the object."""
         return self.deleter is not None and self.deleter.is_running

@@ -23,6 +23,9 @@ The terms:
     edit          a change of the key's records, which the next write stores beside the state
     start         a request for a workflow run, which the next write stores too
     missing key   a key with ``auto_create=False`` that has no state
+    live state    a state that calls may build on (`WriteLog.is_usable`). A deleted key has none until its next write
+    revival       a checkpoint after the handler's own deletion, which brings the state back: see `revival.py`
+    epoch         the life of one state object, until a deletion or an undo replaces it: see `epochs.py`
     holder        the record of what one running call has read: see `state_holders.py`
 
 The base classes look after the working state. An ordinary write needs only the first two:
@@ -70,7 +73,8 @@ class KeptState(AssignableState):
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
         """Begin with the stored state that this node has found when it took ``lease``."""
         super().__init__(owned, key)
-        self.epoch = UNREAD
+        # These three belong to `SharedState`. An `__init__` of its own would cost a call for each key that opens.
+        self.epoch = UNREAD  # stands in for an epoch until a handler reads the state
         self.times_deleted = 0
         self.is_disturbed = False
         self.lease = lease
@@ -108,9 +112,9 @@ class KeptState(AssignableState):
         """Commit the working state: see `KeyState.checkpoint`."""
         if self.transaction is not None or self.is_disturbed:
             await self.wait_writable()
-            self._check_revival()
+            self._check_revival()  # raises if another call has given the key a new state first
         if self._state is None and self.is_missing:  # the first test is only a shortcut for the second
-            await self.commit_with(self.log.reminders)
+            await self.commit_with(self.log.reminders)  # it stores only the starts, and so does not create the key
             return
         self.log.write(self.encode_for_write(self.log.reminders))
         self._revoke_deletion()  # a checkpoint after the handler's own deletion brings the state back
@@ -126,7 +130,7 @@ class KeptState(AssignableState):
         await self.wait_committed()
 
     async def commit_with(self, reminders: Reminders) -> None:
-        """Commit the working state with other reminders. If the state is invalid, the reminders stay as they are."""
+        """Commit the working state with ``reminders``. If the state is invalid, the reminders stay as they are."""
         self._check_revival()
         state = self.encode_for_write(reminders)
         if self.is_missing and reminders == self.log.reminders:  # there is nothing else to store
@@ -187,7 +191,8 @@ class KeptState(AssignableState):
             raise
         last_committed_write = self.log.acknowledge(copy)
         self._is_committing = False
-        if self.feed is not None and self.log.is_write:  # a commit of only answers has nothing new for followers
+        # `is_write` is False if the commit has only added answers of calls, which are no news for followers.
+        if self.feed is not None and self.log.is_write:
             self.feed.publish(copy)
         if self._waiting_writes is not None:
             self._waiting_writes.release(last_committed_write)
@@ -200,7 +205,7 @@ class KeptState(AssignableState):
             self._waiting_writes.wake_leader()
         else:
             self._waiting_writes = None
-            self.log.abandon()
+            self.log.abandon()  # pending writes stay, and cannot be undone any more: no writer is left to be told
 
     def _has_leader(self) -> bool:
         return self._is_committing
@@ -324,9 +329,13 @@ class KeptState(AssignableState):
 
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
-        # If the working state cannot be stored, a pending write still has to reach the next owner.
         has_pending_state = self.log.is_pending and self.log.last
-        may_roll_back = self.may_be_invalid or self.is_missing or self.log.starts or has_pending_state
-        state = self.log.take_final(self.good_state if may_roll_back else self.encoded)
+        if has_pending_state or self.log.starts:
+            encode = self.good_state  # these must reach the next owner, even if the working state cannot be stored
+        elif self.may_be_invalid or self.is_missing:
+            encode = self.good_state  # the working state is not to be stored unchecked
+        else:
+            encode = self.encoded  # if this raises, the next owner goes on from the last commit
+        state = self.log.take_final(encode)
         if state is not None:
             self.lease.backend.hand_off(self.lease, self._make_content(state))

@@ -83,6 +83,11 @@ class RevivalRule(SteppedCall):
                 self._revival_guard = RevivalGuard(Baseline(ending.state, kept.owned.dump))
             self._revival_guard.note_step(next_state_exists=next_state_exists)
 
+    def _expect_no_revival_after_read(self) -> None:
+        """Record a read of ``own.state``. A deleter that sees the next state in time needs no guard any more."""
+        if self._revival_guard and self._revival_guard.ends_with_read:
+            self._revival_guard = None
+
     def check_revival(self) -> None:
         """Raise as `check` before a checkpoint that comes too late to bring back the state that this call deleted."""
         if self._revival_guard:

@@ -46,6 +46,10 @@ class StaleEditRule(SteppedCall):
             state, position = self.kept.fingerprint()
             self._stale_edits = StaleEdits(self._edits_based_on, state, position, len(self.kept.log.starts))
 
+    def _base_edits_on_current_state(self) -> None:
+        """Record a read of ``own.state``: the edits that follow are not based on an earlier object."""
+        self._edits_based_on = None
+
     def _undo_edits_if_failed(self, edits: StaleEdits) -> None:
         """Take back the stale edits of the step that ends, if the call has failed."""
         # If the step has changed the live state too, that change stays, and so must the edits that belong to it.

@@ -9,7 +9,8 @@ That can happen when calls overlap in one key, and a handler keeps the state in 
 
 No write may store this account, which would bring the 10 back. So ``deposit`` must not report success.
 
-Invariant: **a change reaches the live state, or its call fails** with `OwnershipLost`.
+Invariant: **a change reaches the live state, or its call fails** with `OwnershipLost`. The one exception is a
+call that has answered, without a checkpoint, before an undo erases its change: see `riders.py`.
 
 Read the openings of `epochs.py` (*epoch*, *ended object*, *deleter*) and `handler_steps.py` (*step*) first.
 A *transaction* is a handler with ``once=True``, whose change is undone if it raises. The example runs like this:
@@ -57,7 +58,16 @@ _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were
 class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
     """Applies the rules to one call. No rule uses another; they share only their base `SteppedCall`.
 
-    ``self.kept`` is the key's state. ``self.epoch`` is the epoch in which the call has last used it, or None.
+    The inherited fields that this class reads:
+
+        kept                   the key's state
+        epoch                  the epoch in which the call has last used that state, or None
+        _failure               why the call has failed, if it has
+        _earlier               the endings of the epochs that the call has used before that one
+        _watched               the endings whose objects this step could change
+        _revival_guard         set while the call goes on after its own deletion
+        _stale_edits           set if this step has made edits that are based on an ended object
+        _fingerprint_at_read   set if this step has read the state during another call's transaction
     """
 
     is_transaction = False
@@ -93,12 +103,11 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
             self._notice_losses()
             if self._failure and kept.log.is_usable:  # the log is usable while the key has a live state
                 # A failed call must not get the live state: it could pay out a balance, and not record that.
-                self.check()
+                self.check()  # raises that failure
             self._leave_outdated_epoch()
             if reads:  # from here on, the handler acts on the current state
-                self._edits_based_on = None
-                if self._revival_guard and self._revival_guard.ends_with_read:
-                    self._revival_guard = None
+                self._base_edits_on_current_state()
+                self._expect_no_revival_after_read()
         if self.epoch is None:
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
@@ -125,7 +134,7 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         self._notice_losses()
         if self.epoch is not None and (last := self.epoch.ending) is not None:
             self._compare(last)  # fails the call if the object has changed
-            if self.is_transaction and last.deleter is None:
+            if self.is_transaction and last.is_undo:
                 # An undo has replaced the object, and the transaction's answer may rest on what was undone.
                 self.fail(UNDONE)
         if not is_item:
@@ -174,11 +183,7 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         if self._revival_guard and self._revival_guard.find_lost_change():
             self.fail(TOO_LATE)
         # An invalid state was rolled back. The call has run since the last save point, so it may have lost a change.
-        if (
-            self.epoch is not None
-            and self.epoch.ending is not None
-            and self.epoch.ending.dropped_since == self._save_point
-        ):
+        if self.epoch is not None and self.epoch.ending and self.epoch.ending.drops_changes_since(self._save_point):
             self.fail(UNDONE)
 
     # ------------------------------------------------------------------------------------------------- around each step
@@ -207,15 +212,19 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
     def _end_step(self) -> None:
         """Check what the step has changed, before any other call can see it."""
         if self.epoch is not None and self.kept.is_disturbed:
+            # 1. If the step has changed an ended object, put that change back, and fail the call.
             for ending in self._watched:
-                self._compare(ending)  # puts a change back, and fails the call
-            if self._stale_edits is not None:  # whether they stay depends on whether the call has failed by now
+                self._compare(ending)
+            # 2. Edits that are based on an ended object stay only if the call has not failed, so look for each loss.
+            if self._stale_edits is not None:
                 self._notice_losses()
                 self._compare(self._stale_edits.based_on)
                 self._undo_edits_if_failed(self._stale_edits)
+            # 3. If the call had failed before this step, put back what it has changed in the live state.
             if self._state_to_restore is not None:
                 self._state_to_restore.find_change(puts_back=True)
                 self._state_to_restore = None
+        # 4. A change during another call's transaction shares the fate of that transaction.
         if self._fingerprint_at_read is not None:
             self._become_rider_if_changed()
         self._in_step = False
