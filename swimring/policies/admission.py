@@ -4,7 +4,7 @@ A *line* is a queue of calls. If calls arrive faster than it is served, each rea
 up: the node is busy, and answers nothing in time. Refusing the calls that have waited long lets the others succeed.
 
 The *time* of a call is the number of seconds that it had left when it arrived. No rule here has a target for latency,
-because such a target refuses calls that are slow and healthy. A line refuses only with a *proof* of overload, which is
+because such a target refuses calls that are slow and healthy. A line waits for a *proof* of overload, which is
 a call that was late in it. Four calls with a time of 1 s reach the front in this order:
 
     a call has waited 0.7 s    it begins: there is no proof
@@ -30,7 +30,7 @@ LATE: Final = 0.9
 MAY_WAIT: Final = 0.5
 """The part of its time that a call may wait while overload is proven."""
 PROOF_LASTS: Final = 10.0
-"""Seconds. The refusals of a line do not prolong its proof, so a line that can recover does."""
+"""Seconds. The refusals of a line do not prolong its proof, so they end unless another call is late."""
 SIMILAR: Final = 2.0
 """A proof holds for calls with at most this multiple of the time of the late call."""
 

@@ -7,7 +7,7 @@ encodes the object again to compare. To *watch* an object is to compare it both 
     await trio.sleep(1)       another call deletes the key; the ending remembers an account of 10
                               `_watch` finds 10
     account.cents += 100
-    await trio.sleep(1)       `_compare` finds 110, puts the 10 back, and fails this call
+    await trio.sleep(1)       `_fail_if_changed` finds 110, puts the 10 back, and fails this call
 
 A change outside of a watched step is found later, by `Holder.check`. Its author is unknown then, so it fails all calls
 that have read the object. The deleter is exempt from this rule.
@@ -73,7 +73,7 @@ class EndedObjectRule(SteppedCall):
             # A full tuple loses its oldest item, which the handler is least likely to use.
             self._watched = (*self._watched[-MAX_ENDED:], ending)
 
-    def _compare(self, ending: Ending) -> None:
+    def _fail_if_changed(self, ending: Ending) -> None:
         """Compare an ended object with its remembered bytes. If they differ, fail the call, and undo its change.
 
         A watched object was compared earlier in this step, so a change is this call's. `Ending.find_change` puts it

@@ -11,15 +11,16 @@ encodes the working state for the log, gives the backend one commit at a time, a
 
 Invariant: a write returns only after a commit that contains it has succeeded, and at most one commit is in flight.
 
-An ordinary write is `checkpoint` and then `wait_committed`. The first writer is the *leader*, and makes the commit.
+`checkpoint` logs an ordinary write, and calls `wait_committed`. The first writer is the *leader*, and makes the commit.
 Writers that come meanwhile wait, and one of them then leads one commit for all of them. This is group commit.
 Writes are numbered, and `WriteLog.begun` is the number of the last. A commit answers all writers up to its number.
 
-The terms:
+That is all for most keys. The other cases use these terms:
 
     turn          a handler's exclusive use of the key
     transaction   a running handler with ``once=True``. Its change is written when it returns, and undone if it raises
-    follower      a handler that has given its turn back to read ``own.changes()``, and so runs beside later calls
+    feed          the committed states, for handlers that read ``own.changes()``. These run beside later calls
+    reminder      a call that the key makes to itself later. It is stored with the state
     edit          a change of the key's records, which the next write stores beside the state
     start         a request for a workflow run, which the next write stores too
     missing key   a key with ``auto_create=False`` that has no state
@@ -30,9 +31,10 @@ The terms:
 
 The base classes look after the working state. An ordinary write needs only the first two:
 
-    WorkingState      encodes and decodes the object
+    WorkingState      `encoded` and `restore` turn the object into bytes and back
     CheckedState      `encode_for_write` refuses a state that cannot be stored, and `good_state` rolls it back
-    SharedState       keeps track of the holders. They need checks only once a deletion or an undo sets `is_disturbed`
+    SharedState       keeps track of the holders. They need checks only once `is_disturbed` is set, by a deletion
+                      (`note_deletion`) or an undo (`go_back_to`). A revival is `_check_revival` and `_revoke_deletion`
     AssignableState   replaces the object, for ``own.state = state``
 """
 
@@ -93,7 +95,7 @@ class KeptState(AssignableState):
         self._before_storing: Callable[[bytes], None] | None = None
         """Gets each state that is about to go to the backend. `calling_before_storing` sets it."""
         self.feed: ChangeFeed[Any] | None = None
-        """The committed states for the followers, if the key has any."""
+        """The committed states for the readers of ``own.changes()``, if the key has any."""
 
     def _decode_stored_state(self) -> bytes:
         """Decode the stored state, if there is one; return it as this program encodes it."""
@@ -114,7 +116,8 @@ class KeptState(AssignableState):
             await self.wait_writable()
             self._check_revival()  # raises if another call has given the key a new state first
         if self._state is None and self.is_missing:  # the first test is only a shortcut for the second
-            await self.commit_with(self.log.reminders)  # it stores only the starts, and so does not create the key
+            # A checkpoint must not create the key. With unchanged reminders, this only checks it and commits starts.
+            await self.commit_with(self.log.reminders)
             return
         self.log.write(self.encode_for_write(self.log.reminders))
         self._revoke_deletion()  # a checkpoint after the handler's own deletion brings the state back
@@ -191,7 +194,7 @@ class KeptState(AssignableState):
             raise
         last_committed_write = self.log.acknowledge(copy)
         self._is_committing = False
-        # `is_write` is False if the commit has only added answers of calls, which are no news for followers.
+        # `is_write` is False if the commit has only added answers of calls, which are no news for the feed.
         if self.feed is not None and self.log.is_write:
             self.feed.publish(copy)
         if self._waiting_writes is not None:
@@ -262,7 +265,7 @@ class KeptState(AssignableState):
         """Wait until the current handler may begin a write; raises as `Holder.check_write`."""
         if self.transaction is not None and (holder := self.holder) and holder.epoch is not None:
             # The handler may have changed the state unseen, through a variable or in another task. If the transaction
-            # is undone, that change is erased too, so this write has to fail.
+            # is undone, that change is erased too, so this write has to fail. A *rider* fails with such an undo.
             self.transaction.add_rider(holder)
         await self.wait_transaction_ended()
         if self.is_disturbed and (holder := self.holder):
@@ -330,12 +333,13 @@ class KeptState(AssignableState):
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         has_pending_state = self.log.is_pending and self.log.last
-        if has_pending_state or self.log.starts:
-            encode = self.good_state  # these must reach the next owner, even if the working state cannot be stored
-        elif self.may_be_invalid or self.is_missing:
-            encode = self.good_state  # the working state is not to be stored unchecked
+        has_more_to_lose = has_pending_state or self.log.starts
+        is_doubtful = self.may_be_invalid or self.is_missing
+        if has_more_to_lose or is_doubtful:
+            # `good_state` replaces an invalid working state by the last write, so the hand-off still takes place.
+            state = self.log.take_final(self.good_state)
         else:
-            encode = self.encoded  # if this raises, the next owner goes on from the last commit
-        state = self.log.take_final(encode)
+            # The last write is committed, so a rollback would save nothing. An invalid state raises, which is logged.
+            state = self.log.take_final(self.encoded)
         if state is not None:
             self.lease.backend.hand_off(self.lease, self._make_content(state))

@@ -1,6 +1,7 @@
 """A `Holder` follows one running call, and fails it if a change that the call has made to its key's state is lost.
 
-That can happen when calls overlap in one key, and a handler keeps the state in a variable while it waits:
+Calls overlap in one key with ``one_at_a_time=False``, or after a handler has given its turn back by ``own.changes()``.
+A change can then be lost if a handler keeps the state in a variable while it waits:
 
     deposit                        close
     account = own.state
@@ -25,7 +26,7 @@ These are the ways to lose a change. Each ends in `fail`, after which every `che
 explains the loss; this file says when each one is looked for.
 
     loss                                 fields                  found by                   explained in
-    the call changes an ended object     _earlier, _watched      _compare                   ended_objects.py
+    the call changes an ended object     _earlier, _watched      _fail_if_changed           ended_objects.py
     another call's undo erases a change  _fingerprint_at_read    _become_rider_if_changed   riders.py
     a deleter's checkpoint is too late   _revival_guard          _notice_losses             revival.py
     an invalid state is rolled back      _save_point             _notice_losses             checked_state.py
@@ -60,19 +61,27 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
 
     The inherited fields that this class reads:
 
-        kept                   the key's state
-        epoch                  the epoch in which the call has last used that state, or None
+        kept                   the key's state; ``kept.epoch`` is the key's current epoch
+        epoch                  the epoch in which this call has last used that state, or None
         _failure               why the call has failed, if it has
         _earlier               the endings of the epochs that the call has used before that one
         _watched               the endings whose objects this step could change
         _revival_guard         set while the call goes on after its own deletion
         _stale_edits           set if this step has made edits that are based on an ended object
         _fingerprint_at_read   set if this step has read the state during another call's transaction
+
+    The inherited methods that change them:
+
+        fail                            sets `_failure`
+        _leave_outdated_epoch           if the key has a later epoch: adds the ending to `_earlier`, and clears `epoch`
+        _watch_anew                     chooses `_watched` for the step that begins
+        _guard_revival                  sets `_revival_guard`; `_expect_no_revival_after_read` clears it
+        _note_read_during_transaction   sets `_fingerprint_at_read`; `_become_rider_if_changed` clears it
     """
 
     is_transaction = False
     _save_point: object = ()
-    """The `CheckedState.save_point` when the call has last run. `hold` and `_begin_step` renew it."""
+    """A token for the key's last write before this call has last run. A rollback to that write may lose its change."""
     _state_to_restore: Baseline | None = None
     """The live state before the step, if the call had failed by then. `_begin_step` sets it."""
     _ends_with_key = False
@@ -108,7 +117,7 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
             if reads:  # from here on, the handler acts on the current state
                 self._base_edits_on_current_state()
                 self._expect_no_revival_after_read()
-        if self.epoch is None:
+        if self.epoch is None:  # the call's first use of the state, or it has just left an outdated epoch
             self.epoch = kept.enter_epoch()
         self._save_point = kept.save_point
         if kept.transaction is None or self.is_transaction:
@@ -133,13 +142,13 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         """
         self._notice_losses()
         if self.epoch is not None and (last := self.epoch.ending) is not None:
-            self._compare(last)  # fails the call if the object has changed
+            self._fail_if_changed(last)
             if self.is_transaction and last.is_undo:
                 # An undo has replaced the object, and the transaction's answer may rest on what was undone.
                 self.fail(UNDONE)
         if not is_item:
             for ending in self._earlier:
-                self._compare(ending)
+                self._fail_if_changed(ending)
             if len(self._earlier) > MAX_ENDED:  # the tuple is full, and may lack objects that the call has changed
                 self.fail(_TOO_MANY)
         if self._failure:
@@ -191,14 +200,14 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
     def _begin_step(self) -> None:
         """Notice what other calls have done while the handler waited, and choose what `_end_step` has to check."""
         self._in_step = True
-        if self.epoch is None:
+        if self.epoch is None:  # the call has not used the state, so it has nothing to lose
             return
         kept = self.kept
-        if self.epoch is kept.epoch:
+        if self.epoch is kept.epoch:  # the step may change the state through a variable, without calling `hold`
             self._save_point = kept.save_point
         if not kept.is_disturbed:
             return
-        ending = self.epoch.ending
+        ending = self.epoch.ending  # None if the call's object is still the live state
         if ending and ending.deleter is self:
             self._guard_revival(ending)
         self._notice_losses()
@@ -214,11 +223,11 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         if self.epoch is not None and self.kept.is_disturbed:
             # 1. If the step has changed an ended object, put that change back, and fail the call.
             for ending in self._watched:
-                self._compare(ending)
+                self._fail_if_changed(ending)
             # 2. Edits that are based on an ended object stay only if the call has not failed, so look for each loss.
             if self._stale_edits is not None:
                 self._notice_losses()
-                self._compare(self._stale_edits.based_on)
+                self._fail_if_changed(self._stale_edits.based_on)
                 self._undo_edits_if_failed(self._stale_edits)
             # 3. If the call had failed before this step, put back what it has changed in the live state.
             if self._state_to_restore is not None:

@@ -106,7 +106,7 @@ def test_that_minute_has_every_step_fault_and_option():
 
 BUGS = {
     "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
-    "a change of a deleted object is acknowledged": (Holder._compare, "self.fail(ending.reason)", "pass"),
+    "a change of a deleted object is acknowledged": (Holder._fail_if_changed, "self.fail(ending.reason)", "pass"),
     "a removed reminder begins": (KeyReminders._attempt, "if self._current(begun) is None:", "if False:"),
     "the reminder of a deleted key is stored": (Holder._notice_losses, "self.fail(DELETED)", "pass"),
     "a reminder that was set anew deletes its key": (ReminderChange._write, "not self._is_set()", "False"),
