@@ -15,7 +15,7 @@ a call that was late in it. Four calls with a time of 1 s reach the front in thi
 Some callers cancel long before their deadline, so their calls are never late. `caller_patience.py` learns after how
 many seconds they leave. While that *patience* is known, a call may wait for half of it, also without a proof.
 
-`admission_queue.py` chooses the line that is served next. docs/spec/load.md has the reasons for the numbers.
+`admission_queue.py` chooses the line that is served next.
 """
 
 from __future__ import annotations
@@ -28,11 +28,13 @@ from .caller_patience import CallerPatience
 LATE: Final = 0.9
 """The part of its time after which a waiting call proves overload. A batch may use most of its time and be in time."""
 MAY_WAIT: Final = 0.5
-"""The part of its time that a call may wait while overload is proven."""
+"""The part of its time that a call may wait while overload is proven. Tasks that call in a loop, and wait for less,
+recover from a stall without a refusal."""
 PROOF_LASTS: Final = 10.0
 """Seconds. The refusals of a line do not prolong its proof, so they end unless another call is late."""
 SIMILAR: Final = 2.0
-"""A proof holds for calls with at most this multiple of the time of the late call."""
+"""A proof holds for calls with at most this multiple of the time of the late call. Late calls of 1 s prove nothing
+about a batch in the same line."""
 
 
 class OverloadProof:

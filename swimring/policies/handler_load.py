@@ -6,6 +6,8 @@ deadline. A long poll, a barrier, a hanging database and a handler that is alway
 A handler that has only become slow can show it. A bound would then feed on itself: with fewer calls in flight and the
 same durations, the measured rate falls, and with it the bound. But in a queue, calls that found few others ahead were
 quick. So the bound holds only while fewer calls bring quicker answers.
+
+Adaptive limits and targets for latency would refuse healthy calls that wait, or would not see such a queue.
 """
 
 from __future__ import annotations

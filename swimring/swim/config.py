@@ -2,6 +2,9 @@
 
 All durations are in seconds. The values are those of hashicorp/memberlist for the same kind of network; where they
 differ, the field gives the reason.
+
+The sizes of metadata and frames, and the number of members, are no fields of a profile: every member has to be able to
+read what any other writes.
 """
 
 from __future__ import annotations

@@ -3,6 +3,8 @@
 At most one rumour per member is queued, the newest. Each packet takes first the rumour about its receiver, so that an
 accused member can refute at once. Then come the rumours sent least often; of those, the largest that still fits, then
 the newest. A rumour leaves the queue when it has been sent as often as the limit says, counted per packet.
+
+The queue is kept in that order, so that a packet takes slices of it.
 """
 
 from __future__ import annotations

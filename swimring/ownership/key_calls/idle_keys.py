@@ -12,6 +12,10 @@ Invariant: an open key without calls is in one *order* of its `own_keys`, and ea
 
 A key stays in its order during a call, which saves two steps for each. If its turn comes meanwhile, it only leaves the
 order. The end of each call puts the key at the end of the idle order.
+
+A resting key needs a claim after a change of its copy or of the rings, a promise of a later fence, a pause of the
+process, the start of a recovery from a partition, or its expiry. No key begins to rest during such a recovery, after
+its deletion, or if its replicas may have another state.
 """
 
 from __future__ import annotations

@@ -15,6 +15,9 @@ make its changes after its last await. One that does not is logged, and its earl
 Without turns, another call can also delete the key while the handler waits. The handler then has the deleted state, and
 its write would bring that back. So its change is undone, and the caller repeats the call on a new state.
 `state_holders.py` has these rules, and `memento.py` the undo that disturbs no other call.
+
+The state is encoded before and after each handler. A remembered encoding would miss the changes that a task makes
+outside of any call.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The reads that walk an index. Each names its index, and bounds both the documents that it examines and its bytes."""
+"""The reads that walk an index. Each names its index, and bounds both the documents that it examines and its bytes.
+
+MongoDB cannot limit a reply by its bytes. So a search or a read of records first gets only the sizes of large values,
+and is then repeated for as many as fit into a portion.
+"""
 
 from __future__ import annotations
 

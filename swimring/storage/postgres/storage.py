@@ -1,6 +1,8 @@
 """Durable keys in PostgreSQL, for nodes on several machines: the tables and the statements.
 
 `primary` finds the server that runs them, and `connection` gives each one its transaction.
+
+Takes, saves and reads of rows are prepared, because planning takes half the time of a save.
 """
 
 from __future__ import annotations
