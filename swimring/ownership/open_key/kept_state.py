@@ -21,8 +21,7 @@ That is all for most keys. The other cases use these terms:
     transaction   a running handler with ``once=True``. Its change is written when it returns, and undone if it raises
     feed          the committed states, for handlers that read ``own.changes()``. These run beside later calls
     reminder      a call that the key makes to itself later. It is stored with the state
-    edit          a change of the key's records, which the next write stores beside the state
-    start         a request for a workflow run, which the next write stores too
+    start         a request for a workflow run, which the next write stores beside the state
     missing key   a key with ``auto_create=False`` that has no state
     live state    a state that calls may build on (`WriteLog.is_usable`). A deleted key has none until its next write
     revival       a checkpoint after the handler's own deletion, which brings the state back: see `revival.py`
@@ -111,7 +110,7 @@ class KeptState(AssignableState):
     # ---------------------------------------------------------------------------------- writes: from working to pending
 
     async def checkpoint(self) -> None:
-        """Commit the working state: see `KeyState.checkpoint`."""
+        """Commit the working state: see `KeyState.checkpoint`. Most need only `log.write` and `wait_committed`."""
         if self.transaction is not None or self.is_disturbed:
             await self.wait_writable()
             self._check_revival()  # raises if another call has given the key a new state first
@@ -333,9 +332,9 @@ class KeptState(AssignableState):
     def hand_off_changes(self) -> None:
         """Store what is not committed for the next owner, when no handler runs any more; raises as `checkpoint`."""
         has_pending_state = self.log.is_pending and self.log.last
-        has_more_to_lose = has_pending_state or self.log.starts
-        is_doubtful = self.may_be_invalid or self.is_missing
-        if has_more_to_lose or is_doubtful:
+        has_pending_work = has_pending_state or self.log.starts  # an error here would lose it
+        needs_check = self.may_be_invalid or self.is_missing  # a missing key must not hand off new records
+        if has_pending_work or needs_check:
             # `good_state` replaces an invalid working state by the last write, so the hand-off still takes place.
             state = self.log.take_final(self.good_state)
         else:

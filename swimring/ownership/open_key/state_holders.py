@@ -81,7 +81,7 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
 
     is_transaction = False
     _save_point: object = ()
-    """A token for the key's last write before this call has last run. A rollback to that write may lose its change."""
+    """The key's save point when this call last ran. A rollback to that point may lose the call's change."""
     _state_to_restore: Baseline | None = None
     """The live state before the step, if the call had failed by then. `_begin_step` sets it."""
     _ends_with_key = False
@@ -109,7 +109,7 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         """
         kept = self.kept
         if kept.is_disturbed:
-            self._notice_losses()
+            self._notice_losses()  # first, because it needs the call's epoch, which is left below
             if self._failure and kept.log.is_usable:  # the log is usable while the key has a live state
                 # A failed call must not get the live state: it could pay out a balance, and not record that.
                 self.check()  # raises that failure
