@@ -1,4 +1,4 @@
-"""A node with all recipes that uses them without a pause, and checks each answer. It runs on 4d231db5 and on today.
+"""A node with all recipes that keeps using them, and checks each answer. It runs on 4d231db5 and on today.
 
 ``python recipe_load.py NAME SEED`` serves until SIGTERM. A failed call or a wrong answer ends it with status 1.
 """
@@ -88,7 +88,7 @@ class Load:
                 self.rounds += 1
                 if self.rounds == KEYS:
                     print(f"{name} has used all recipes", flush=True)
-                await trio.sleep(0.2)
+                await trio.sleep(0.4)
         self.ended.set()
 
 

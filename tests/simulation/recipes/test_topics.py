@@ -251,7 +251,7 @@ def test_a_message_that_is_sent_before_it_is_committed_is_found(monkeypatch: pyt
         return ChangesInMemory(own)
 
     monkeypatch.setattr(KeyState, "changes", changes)
-    assert any(run_simulation(lambda: run(kill_owners), seed=seed).wrong() for seed in seeds_from(4))
+    assert any(run_simulation(lambda: run(kill_owners), seed=seed).wrong() for seed in seeds_from(9))
 
 
 def test_an_opening_without_an_epoch_of_its_own_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -120,6 +120,7 @@ BUGS = {
     "a deleted record stays": (RecordLog.edit, " and name not in last.last_ids", ""),
 }
 FOUND_BY = {
+    "a removed reminder begins": 8,
     "each undo replaces the object": 20,
     "the reminder of a deleted key is stored": 10,
     "a reminder that was set anew deletes its key": 57,
