@@ -39,3 +39,29 @@ async def test_on_a_slow_link_a_call_waits_behind_one_small_write_of_an_upload(p
             await pairs.caller.call(pairs.echo, "key", b"small")
             waits.append(trio.current_time() - began)
     assert buffer / rate < max(waits) < (buffer + 64 * 1024) / rate + 0.01
+
+
+@with_pairs
+async def test_a_transfer_makes_batches_only_while_it_has_the_connection_to_itself(pairs):
+    async def pieces_in_one_iteration():
+        async def look():
+            seen.append(near.sent)
+
+        seen = []
+        await near.send(bytes(8192))  # the first piece of a batch lets other tasks run
+        before = near.sent
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(look)
+            for _ in range(8):
+                await near.send(bytes(8192))
+        return (seen[0] - before) // 8192
+
+    near, far = await pairs.stream()
+    await near.send(bytes(64 * 1024))
+    assert await pieces_in_one_iteration() == 8
+    await pairs.caller.call(pairs.echo, "key", b"small")
+    assert await pieces_in_one_iteration() <= 1
+    await trio.sleep(0.2)
+    assert await pieces_in_one_iteration() == 8
+    await near.send_eof()
+    assert len(await read_all(far)) == near.sent
