@@ -41,14 +41,25 @@ def follow_moves(folder):
     for line in git("diff", "--name-status", "--diff-filter=R", "-M30%", RELEASE, "--", "swimring/*.py").splitlines():
         before, after = (path.removesuffix(".py").replace("/", ".") for path in line.split("\t")[1:])
         moves[before] = after
+
+    def follow_import(found):
+        """Rewrite the line ``from package import a, b``, of whose names some are modules that have moved."""
+        package = found["package"]
+        statements = []
+        for clause in found["names"].split(", "):
+            words = clause.split()  # a name, or "name as alias"
+            if moved := moves.get(f"{package}.{words[0]}"):
+                statements.append(f"import {moved} as {words[-1]}")
+            else:
+                statements.append(f"from {package} import {clause}")
+        return found["indent"] + "; ".join(statements)
+
+    old_path = re.compile(rf"(?:{'|'.join(map(re.escape, moves))})\b")
+    packages = "|".join({re.escape(before.rpartition(".")[0]) for before in moves})
+    old_import = re.compile(rf"(?m)^(?P<indent> *)from (?P<package>{packages}) import (?P<names>[\w, ]+)$")
     for file in folder.glob("tests/**/*.py"):
-        text = file.read_text()
-        for before, after in moves.items():
-            if before in text:
-                text = re.sub(rf"{re.escape(before)}\b", after, text)
-            package, _, name = before.rpartition(".")
-            text = text.replace(f"from {package} import {name}\n", f"import {after} as {name}\n")
-        file.write_text(text)
+        text = old_path.sub(lambda found: moves[found[0]], file.read_text())
+        file.write_text(old_import.sub(follow_import, text))
 
 
 def changed_tests():
