@@ -39,6 +39,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias, TypeVar
 
 import trio
 
+from swimring._internal.clean_tasks import start_clean
 from swimring.errors import ConfigError, DeadlineExceeded, InvalidRequest, Overloaded, OwnershipLost, failure_in
 from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turns_of
@@ -603,7 +604,7 @@ class Activation:
         """
         options = self.owned.options
         if options.streams_finish:
-            until = trio.current_time() + options.budget
+            until = trio.current_time() + options.budget / 2
             self._offered = self._still_offered() + (until,) * count
 
     def _still_offered(self) -> tuple[float, ...]:
@@ -838,10 +839,19 @@ class Activation:
         """Close a key that moves as soon as its last call has ended: the next owner is waiting."""
         if not self._running:
             self._running = None
-            # A cancelled load calls this again as it ends, and so does an offered stream. If that stream never
-            # begins, the end of the budget closes the key.
-            if self.lease.state is _MOVING and self._load is None and not self._still_offered():
-                self.finish()
+            if self.lease.state is _MOVING and self._load is None:  # a cancelled load calls this again as it ends
+                if offered := self._still_offered():
+                    nursery = self._table.context.nursery
+                    start_clean(nursery, self._give_up_streams, max(offered), name="swimring offered streams")
+                else:
+                    self.finish()
+
+    async def _give_up_streams(self, expected_until: float) -> None:
+        """Stop waiting for streams that never begin, before the end of the budget closes the key without a hand-off."""
+        with trio.move_on_at(min(expected_until, self.lease.deadline - STREAM_ENDS_WITHIN)):
+            await self.lease.wait_closed()
+        self._offered = ()
+        self._finish_if_empty()
 
     def finish(self) -> None:
         """Close the key, in which no call runs, and hand off its state.

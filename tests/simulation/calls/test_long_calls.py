@@ -158,3 +158,34 @@ def test_the_stream_of_a_reply_has_its_budget_if_the_key_moves_before_it_begins(
             assert trio.current_time() - began < 10, "the key moves when its streams have ended"
 
     run_simulation(scenario, seed=seed)
+
+
+@pytest.mark.parametrize("seconds", [0, 8], ids=["before the move", "late in the move"])
+def test_a_reply_that_is_dropped_does_not_cost_the_hand_off(seconds: int, caplog: pytest.LogCaptureFixture) -> None:
+    app = Service("files")
+    downloads = app.own_keys(int, budget=10)
+
+    @app.middleware
+    async def drop_streams(request: Request, call_next):
+        return (await call_next(request)).value
+
+    @app.on("download")
+    async def download(request: Request) -> Reply[int]:
+        await trio.sleep(seconds)
+        downloads.of(request).state += 1
+        return Reply(downloads.of(request).state, {"body": b"body"})
+
+    async def scenario() -> None:
+        async with open_sim_cluster() as cluster:
+            await cluster.start(2, app)
+            [caller] = await cluster.start(1)
+            await cluster.settled()
+            message = {"ns": "files", "cmd": "download", "key": "k"}
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(caller.node.request, message)
+                await trio.sleep(0.5)
+                await cluster.owner_of("k").drain()
+            assert await caller.node.request(message) == 2
+
+    run_simulation(scenario, seed=1)
+    assert "within its budget" not in caplog.text
