@@ -57,10 +57,10 @@ def test_unknown_to_a_new_process(process):
 def explore(pytester, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
-    def explore(later_tests):
+    def explore(later_tests, *more):
         pytester.makepyfile(test_it=SHOP + later_tests)
         options = "-pswimring.testing.plugin", "-Werror", "-rs", "--swimring-explore", "--swimring-explore-faults=2"
-        return pytester.runpytest_inprocess(*options)
+        return pytester.runpytest_inprocess(*options, *more)
 
     return explore
 
@@ -71,6 +71,12 @@ def test_sound_tests_stay_green_and_are_still_explored(explore, pytester):
     assert done.ret == 0
     assert str(done.stdout).count("warns with a caller that gives up") == 2
     assert not (pytester.path / "taken").exists()
+
+
+def test_a_replacement_keeps_the_name_of_its_worker_and_takes_paths_after_two_dashes(explore):
+    later = "def test_name(worker_id):\n    assert (is_closed, worker_id) == ([], 'gw0')"
+    done = explore(later, "-pxdist.plugin", "-n1", "-Wignore::pytest.PytestAssertRewriteWarning", "--", "test_it.py")
+    done.assert_outcomes(passed=1, skipped=1)
 
 
 def test_a_bug_still_fails_and_a_test_that_cannot_move_names_the_broken_global(explore):

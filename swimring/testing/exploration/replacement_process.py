@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
@@ -87,7 +88,11 @@ class ReplacementClient:
         config = item.config
         if self._process is None:
             place = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="swimring-explore-"))
-            arguments = [*map(str, config.invocation_params.args), "--swimring-replacement"]
+            # After ``--``, the added options would be paths.
+            arguments = [str(argument) for argument in config.invocation_params.args if argument != "--"]
+            arguments.append("--swimring-replacement")
+            if config.pluginmanager.hasplugin("logging"):  # a log file of this run must not be emptied
+                arguments.append("--log-file-mode=a")
             self._process = self._cleanup.enter_context(start_pytest(config, arguments, Path(place)))
             self._cleanup.callback(self._process.kill)
             self._cleanup.callback(self._process.communicate)  # at the end of its input, it tears down its fixtures
@@ -106,6 +111,8 @@ class ReplacementServer:
         """Begin without reports."""
         self._config = config
         self._reports: list[dict[str, Any]] = []
+        if "PYTEST_XDIST_TESTRUNUID" in os.environ:
+            config.pluginmanager.register(_XdistIdentity())
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
@@ -126,6 +133,20 @@ class ReplacementServer:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Keep a report for the answer."""
         self._reports.append(self._config.hook.pytest_report_to_serializable(config=self._config, report=report))
+
+
+class _XdistIdentity:
+    """Gives a replacement the fixtures of the worker that it replaces. Tests name their databases and ports by them."""
+
+    @staticmethod
+    @pytest.fixture(scope="session")
+    def worker_id() -> str:
+        return os.environ["PYTEST_XDIST_WORKER"]
+
+    @staticmethod
+    @pytest.fixture(scope="session")
+    def testrun_uid() -> str:
+        return os.environ["PYTEST_XDIST_TESTRUNUID"]
 
 
 def log_reports(item: pytest.Item, reports: Iterable[pytest.TestReport]) -> None:

@@ -45,7 +45,7 @@ def start_pytest(config: pytest.Config, arguments: Sequence[str], place: Path) -
     command += ["--basetemp", str(place / "tmp")]  # pytest empties this folder when it starts
     if hasattr(config, "cache"):
         command += ["-o", f"cache_dir={place / 'cache'}"]
-    if config.pluginmanager.hasplugin("xdist"):
+    if hasattr(config.option, "numprocesses"):  # xdist is loaded, under whatever name
         command += ["-n", "0"]  # whatever the other options and `addopts` say: this process is a worker already
     return subprocess.Popen(  # noqa: S603 - this interpreter, with the arguments of this process
         command,
