@@ -29,6 +29,8 @@ from swimring.testing.failures.pytest_workers import (
     start_pytest,
 )
 
+from . import xdist_identity
+
 if TYPE_CHECKING:
     import subprocess
     from collections.abc import Iterable
@@ -112,7 +114,7 @@ class ReplacementServer:
         self._config = config
         self._reports: list[dict[str, Any]] = []
         if "PYTEST_XDIST_TESTRUNUID" in os.environ:
-            config.pluginmanager.register(_XdistIdentity())
+            config.pluginmanager.register(xdist_identity)
 
     @pytest.hookimpl(tryfirst=True)
     def pytest_runtestloop(self, session: pytest.Session) -> bool:
@@ -133,20 +135,6 @@ class ReplacementServer:
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Keep a report for the answer."""
         self._reports.append(self._config.hook.pytest_report_to_serializable(config=self._config, report=report))
-
-
-class _XdistIdentity:
-    """Gives a replacement the fixtures of the worker that it replaces. Tests name their databases and ports by them."""
-
-    @staticmethod
-    @pytest.fixture(scope="session")
-    def worker_id() -> str:
-        return os.environ["PYTEST_XDIST_WORKER"]
-
-    @staticmethod
-    @pytest.fixture(scope="session")
-    def testrun_uid() -> str:
-        return os.environ["PYTEST_XDIST_TESTRUNUID"]
 
 
 def log_reports(item: pytest.Item, reports: Iterable[pytest.TestReport]) -> None:
