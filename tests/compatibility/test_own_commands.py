@@ -102,7 +102,7 @@ async def test_a_node_of_a_release_has_what_the_table_says_and_serves_todays_com
     each_release, number, run, tmp_path
 ):
     declared = {one.cmd: one for one in builtin_api.api.endpoints if not one.has_items}
-    if is_before(number, "0.3"):  # these report the version of the installed package, which is today's here
+    if is_before(number, "0.4"):  # these report the version of the installed package, which is today's here
         (each_release / "swimring-0.1.0.dist-info").mkdir()
         (each_release / "swimring-0.1.0.dist-info" / "METADATA").write_text("Name: swimring\nVersion: 0.1.0\n")
     async with AsyncExitStack() as stack:
