@@ -29,9 +29,12 @@ from swimring.calls import LEFT_UNCHANGED
 from swimring.errors import LocalProtocolError, Overloaded
 from swimring.identity import AttemptCallId
 from swimring.mux import decode, encode
+from swimring.ownership.open_key.assignments import assign_state
+from swimring.ownership.open_key.handler_writes import checkpoint, delete
 from swimring.ownership.open_key.memento import Memento
 from swimring.ownership.open_key.state_holders import TransactionHolder
 from swimring.ownership.open_key.transaction import Transaction
+from swimring.ownership.open_key.unique_ids import new_id
 from swimring.rpc import derive_ids
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
 
@@ -269,7 +272,7 @@ class Change(Transaction):
 
     def set_state(self, state: Any) -> None:
         """Replace the state."""
-        self._kept.set_state(state)
+        assign_state(self._kept, state)
         if self._is_deleted and self._kept.owned.form.missing:  # the assignment creates the key anew
             self._is_deleted = False
 
@@ -282,14 +285,14 @@ class Change(Transaction):
         """Return the id of the call as text. A call without one is not repeated, and gets a new one."""
         if not self._call_id:
             call = self._call
-            self._call_id = self._kept.new_id().hex() if call is None else f"{call.caller.hex()}-{call.number}"
+            self._call_id = new_id(self._kept).hex() if call is None else f"{call.caller.hex()}-{call.number}"
         return self._call_id
 
     async def checkpoint(self) -> None:
         """Return at once: the end of the handler commits the state."""
         self._is_deleted = False
         if self._is_over:
-            await self._kept.checkpoint()
+            await checkpoint(self._kept)
 
     async def delete(self) -> None:
         """Return at once: the end of the handler deletes the state."""
@@ -297,7 +300,7 @@ class Change(Transaction):
         self._is_deleted = True
         self._edits = (*self._edits, None)
         if self._is_over:
-            await self._kept.delete()
+            await delete(self._kept)
         elif self._key.lease.records is not None:
             self._key.lease.records.log.end()
 

@@ -287,7 +287,7 @@ class Lease:
         self.base = 0
         """The sequence of the copy that the claim of this fence found."""
         self.ids = 0
-        """The number of ids that `KeptState.new_id` has made under this fence."""
+        """The number of ids that `unique_ids.new_id` has made under this fence."""
         self.answers_at: float | None = None
         """When `KeyAnswers` last encoded or first read the answers under this fence. Their ages count from then."""
         self.is_resting = False

@@ -46,8 +46,11 @@ from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turn
 from swimring.service import REMINDER_COMMAND, KeyState, Reply
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
+from .assignments import assign_state, set_first_state
 from .change_feed import Changes
 from .epochs import current_holder
+from .hand_off import hand_off_changes
+from .handler_writes import checkpoint, commit_with, delete, wait_writable
 from .kept_state import KeptState
 from .opening import Opening
 from .reminders import KeyReminders
@@ -227,7 +230,7 @@ class Activation:
             # A load that was cancelled has made nothing. A handler that goes on after the deletion may have written a
             # state during the load, and that write must not be replaced.
             if made and not self.log.has_state:
-                self.kept.begin_with(made[0])
+                set_first_state(self.kept, made[0])
         except BaseException as error:  # noqa: BLE001 - what the application raises is the failure of the calls that wait
             failure, propagating = failure_in(error, trio.Cancelled)
             raise (propagating or failure or error) from error.__cause__
@@ -243,7 +246,7 @@ class Activation:
         if self.kept.needs_next_state and not self.log.has_state:
             made = self._call_initial()
             if not isinstance(made, Awaitable):
-                self.kept.begin_with(made)
+                set_first_state(self.kept, made)
             elif isinstance(made, Coroutine):
                 made.close()
 
@@ -255,7 +258,7 @@ class Activation:
             made = self._call_initial()
             state = await made if isinstance(made, Awaitable) else made
             if not self.log.has_state:  # else a handler outside of a turn has assigned one meanwhile
-                self.kept.begin_with(state)
+                set_first_state(self.kept, state)
 
     @property
     def _load(self) -> trio.CancelScope | None:
@@ -694,17 +697,17 @@ class Activation:
 
     def set_state(self, state: Any) -> None:
         """See `KeyState.state`."""
-        self.kept.set_state(state)
+        assign_state(self.kept, state)
 
     def checkpoint(self) -> Coroutine[Any, Any, None]:
         """See `KeyState.checkpoint`."""
         if self.kept.is_disturbed:
             self._begin_next_state()
-        return self.kept.checkpoint()
+        return checkpoint(self.kept)
 
     def delete(self) -> Coroutine[Any, Any, None]:
         """See `KeyState.delete`."""
-        return self.kept.delete()
+        return delete(self.kept)
 
     def is_kept(self) -> bool:
         """See `KeyState.kept`."""
@@ -720,11 +723,12 @@ class Activation:
     def open_records(self) -> tuple[RecordKeeper, bool]:
         """Return the records for a handler that may edit them: see `KeyState.open_records`."""
         is_new = self.lease.records is None
-        records = self.kept.open_records()
+        records = self.lease.backend.open_records(self.lease)
         if records is None:  # they were declared after the start, which would have failed
             raise ConfigError(
                 f"records of {self.owned.service}", "a storage without them", "restart the node to see why"
             )
+        self.log.use_records(records.log)
         if is_new and self.lease.state is _MOVING:  # `end_soon` has found no records whose followers it could end
             records.end_following(self._lost)
         records.guard_edits(self._before_edit)
@@ -742,7 +746,7 @@ class Activation:
     async def remind(self, new: NewReminder) -> None:
         """Commit the working state with a reminder: see `KeyState.remind`. A start waits for the next write."""
         self._begin_next_state()
-        await self.kept.wait_writable()
+        await wait_writable(self.kept)
         stored = self.reminder_runs.plan(new, among=self.log.reminders)
         if self.log.only_starts((stored,)):
             if holder := self.kept.holder:
@@ -751,13 +755,13 @@ class Activation:
             return
         if new.ends_attempt:
             self.reminder_runs.end_early(stored)
-        await self.kept.commit_with(replace_reminder(self.log.reminders, stored.name, stored.id, stored))
+        await commit_with(self.kept, replace_reminder(self.log.reminders, stored.name, stored.id, stored))
 
     async def forget_reminder(self, name: str, id: str) -> None:  # noqa: A002 - as `KeyState` names it
         """Commit the working state without a reminder: see `KeyState.forget_reminder`."""
         self._begin_next_state()
-        await self.kept.wait_writable()
-        await self.kept.commit_with(replace_reminder(self.log.reminders, name, id, None))
+        await wait_writable(self.kept)
+        await commit_with(self.kept, replace_reminder(self.log.reminders, name, id, None))
 
     async def run_reminder(self, name: str, handle: Callable[..., Awaitable[object]]) -> None:
         """Run the reminders that are due: see `KeyState.run_reminder`."""
@@ -863,7 +867,7 @@ class Activation:
 
     def _hand_off(self) -> None:
         try:
-            self.kept.hand_off_changes()
+            hand_off_changes(self.kept)
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
             _log.warning(
                 "the state of %s was not handed off after its last checkpoint: %s",

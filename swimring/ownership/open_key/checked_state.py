@@ -24,6 +24,7 @@ from swimring.state import MAX_STATE_BYTES, NO_STATE, size_of_reminders
 from .shared_state import SharedState
 
 if TYPE_CHECKING:
+    from swimring.errors import Overloaded
     from swimring.ownership.leases.lease import Lease
     from swimring.state import Reminders, WriteLog
 
@@ -69,6 +70,11 @@ class CheckedState(SharedState):
         """Whether the key has no working state, and gets none until a handler assigns one."""
         return self._state is None and self.owned.form.missing is not None
 
+    @property
+    def has_live_state(self) -> bool:
+        """Whether calls may build on the working state. A deleted key has none until it gets its next state."""
+        return self.log.is_usable
+
     def _check_write_of_missing_key(self, reminders: Reminders) -> None:
         """Refuse new records and reminders of a missing key. Starts are allowed, as they also outlast a deletion."""
         records = self.lease.records
@@ -110,6 +116,15 @@ class CheckedState(SharedState):
             self.undo_edits()
             self.log.drop_starts()
         return raw
+
+    def go_back_after_refusal(self, error: Overloaded) -> None:
+        """Let the working state follow the log, which has undone the writes that the backend refused with ``error``."""
+        if self.has_live_state:  # so any deletion was among the undone writes
+            self.revoke_deletion()
+        if self.transaction is None:
+            self.go_back_to(self.log.last)
+        else:  # the transaction is using the working state, and undoes the writes when it ends
+            self.transaction.refuse(self.log.last, error)
 
     @property
     def save_point(self) -> object:

@@ -1,13 +1,13 @@
-"""The rule of a `Holder` for a call that changes an object which was deleted or replaced.
+"""Fails a call that changes an object which was deleted or replaced.
 
 Python does not report changes of an object. So the `Ending` remembers the bytes of the ended object, and the holder
 encodes the object again to compare. To *watch* an object is to compare it both before and after a step:
 
     account = own.state
     await trio.sleep(1)       another call deletes the key; the ending remembers an account of 10
-                              `_watch` finds 10
+                              `begin_step` finds 10
     account.cents += 100
-    await trio.sleep(1)       `_fail_if_changed` finds 110, puts the 10 back, and fails this call
+    await trio.sleep(1)       `end_step` finds 110, puts the 10 back, and fails this call
 
 A change outside of a watched step is found later, by `Holder.check`. Its author is unknown then, so it fails all calls
 that have read the object. The deleter is exempt from this rule.
@@ -17,45 +17,52 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
-from .handler_steps import SteppedCall
-
 if TYPE_CHECKING:
     from .epochs import Ending
+    from .handler_steps import SteppedCall
 
 MAX_ENDED: Final = 64
 """Ended objects that one call keeps beside the last one. With more, it can send items, but neither write nor answer."""
 
 
-class EndedObjectRule(SteppedCall):
-    """Keeps the ended objects that a call can still reach, and fails the call if it changes one."""
+class EndedObjects:
+    """The ended objects that one call can still reach."""
 
-    _earlier: tuple[Ending, ...] = ()
-    """The endings of the epochs that the call has held before. It may still have their objects in variables."""
-    _watched: tuple[Ending, ...] = ()
-    """The ended objects to compare at the end of this step."""
+    def __init__(self, call: SteppedCall) -> None:
+        self._call = call
+        self._earlier: tuple[Ending, ...] = ()
+        """The endings of the epochs that the call has held before. It may still have their objects in variables."""
+        self._watched: tuple[Ending, ...] = ()
+        """The ended objects to compare at the end of this step."""
 
-    def _leave_outdated_epoch(self) -> None:
-        """Leave the call's epoch if the key has a later one, and watch the ended objects that this step can reach."""
-        kept = self.kept
-        if self.epoch is not None and self.epoch is not kept.epoch:
-            ending = self.epoch.ending
-            assert ending is not None
-            self._watch(ending)
-            if ending.state is not None and ending.deleter is not self:  # None stands for an immutable object
-                # A full tuple loses its last item. That is safe, because `Holder.check` fails a call with so many.
-                self._earlier = (*self._earlier[:MAX_ENDED], ending)
-            self.epoch = None
-        self._watch(kept.epoch.ending)  # while the key is deleted, ``own.state`` is an ended object too
+    def remember_held(self) -> None:
+        """Keep the object of the ended epoch that the call is about to leave."""
+        ending = self._call.held_ending
+        assert ending is not None
+        self.watch(ending)
+        if ending.state is not None and ending.deleter is not self._call:  # None stands for an immutable object
+            # A full tuple loses its last item. That is safe: `Holder.check` fails a call with so many.
+            self._earlier = (*self._earlier[:MAX_ENDED], ending)
 
-    def _watch_anew(self, last: Ending | None) -> None:
-        """Choose what a new step watches, among the objects of the step before and the one that was read ``last``."""
+    @property
+    def earlier_count(self) -> int:
+        """How many objects `remember_held` has kept."""
+        return len(self._earlier)
+
+    def begin_step(self) -> None:
+        """Choose what a new step watches, among the objects of the step before and the one that was read last."""
         watched_before = self._watched
         self._watched = ()
         for earlier in watched_before:
-            self._watch(earlier)
-        self._watch(last)
+            self.watch(earlier)
+        self.watch(self._call.held_ending)
 
-    def _watch(self, ending: Ending | None) -> None:
+    def end_step(self) -> None:
+        """If the step has changed a watched object, put that change back, and fail the call."""
+        for ending in self._watched:
+            self.fail_if_changed(ending)
+
+    def watch(self, ending: Ending | None) -> None:
         """Compare an ended object now and at the end of this step, if that is necessary or cheap.
 
         It is necessary while the deleter or ``own.state`` could show a change, which must be put back before then.
@@ -64,23 +71,39 @@ class EndedObjectRule(SteppedCall):
         """
         if ending is None or ending in self._watched:
             return
-        is_necessary = ending.deleter_runs or ending is self.kept.epoch.ending
-        is_cheap = self.kept.feed is None and self.epoch is not None and ending is self.epoch.ending
+        kept = self._call.kept
+        is_necessary = ending.deleter_runs or ending is kept.epoch.ending
+        is_cheap = kept.feed is None and ending is self._call.held_ending
         if is_necessary or is_cheap:
             ending.find_change(by=None)  # a change from before this step is not this step's
-            if ending.deleter is not self:
-                ending.remember_contents(self.kept.owned.dump)
+            if ending.deleter is not self._call:
+                ending.remember_contents(kept.owned.dump)
             # A full tuple loses its oldest item, which the handler is least likely to use.
             self._watched = (*self._watched[-MAX_ENDED:], ending)
 
-    def _fail_if_changed(self, ending: Ending) -> None:
+    def fail_if_changed(self, ending: Ending) -> None:
         """Compare an ended object with its remembered bytes. If they differ, fail the call, and undo its change.
 
         A watched object was compared earlier in this step, so a change is this call's. `Ending.find_change` puts it
         back, unless this call is the deleter. The author of any other change is unknown: the ending then `blames_all`
         calls that have read the object.
         """
-        author = self if self._in_step and ending in self._watched else None
+        author = None
+        if self._call.is_in_step and ending in self._watched:
+            author = self._call
         has_changed = ending.find_change(by=author)
-        if (has_changed or ending.blames_all) and ending.deleter is not self:
-            self.fail(ending.reason)
+        if (has_changed or ending.blames_all) and ending.deleter is not self._call:
+            self._call.fail(ending.reason)
+
+    def fail_if_earlier_changed(self) -> None:
+        """Apply `fail_if_changed` to the objects of all epochs that the call has left."""
+        for ending in self._earlier:
+            self.fail_if_changed(ending)
+
+    def fail_if_contains(self, state: object) -> None:
+        """Fail the call if ``state`` is one of its ended objects, unless the call has deleted that itself."""
+        if state is None:
+            return
+        for ending in (*self._earlier, self._call.held_ending):
+            if ending and ending.state is state and ending.deleter is not self._call:
+                self._call.fail(ending.reason)

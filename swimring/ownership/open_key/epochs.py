@@ -1,16 +1,34 @@
-"""The lives of a key's state, and the read-only objects that they leave.
+"""The lives of a key's state, and the situations that a key and its overlapping calls can be in.
 
 An *epoch* is the life of one state object. A deletion ends it, and so does an undo that has to replace the object.
 The epoch then gets an `Ending`, which keeps the *ended object*, since running calls may still have that in variables.
-Only the *deleter*, the call that has deleted the object, may still change it. `state_holders.py` enforces that.
+Only the *deleter*, the call that has deleted the object, may still change it. Each call has a *holder*, which enforces
+that: see `state_holders.py`.
 
-A call is in one of four situations, by the epoch in which it has last used the state:
+A key is in one of three situations, by `SharedState.epoch`:
+
+    situation   epoch             it becomes
+    unread      `UNREAD`          held, when a call uses the state; deleted, by a deletion
+    held        has no ending     unread, when the last holder ends or the object is replaced; deleted, by a deletion
+    deleted     has an ending     unread, when the next state exists; held, when the deletion is *revoked*, because
+                                  its deleter makes a checkpoint or its commit is undone
+
+A call is in one of four situations, by `Holder.held_epoch`, in which it has last used the state:
 
     its epoch                 the call has             if it changes that object
     None                      not used the state       -
     the key's, no ending      the live state           the change counts
     the key's, with ending    the deleted state        it fails, unless it is the deleter
     another, with ending      an outdated object       the same. Its next use of ``own.state`` takes the key's epoch
+
+Invariant: an epoch that a call holds is never given up without an ending, by which that call notices the loss.
+
+A *transaction* is a handler with ``once=True``, whose change is undone if it raises. Only a transaction has these two:
+
+    a memento   if it begins beside another holder. That is a shallow copy of the state's objects, from which the undo
+                restores them in place. If that succeeds, the epoch goes on
+    riders      if it has the turn. They are the calls that change the key meanwhile. The undo erases their changes
+                and fails them, with or without an ending
 """
 
 from __future__ import annotations
@@ -46,15 +64,18 @@ class Baseline:
                 return show(self._memento.state)
         return object()
 
-    def find_change(self, *, puts_back: bool) -> bool:
-        """Return whether the object has changed since the last look."""
-        if self._read() == self._content:
-            return False
-        if puts_back:
-            self._memento.put_back()
+    def has_changed(self) -> bool:
+        """Return whether the object has other contents."""
+        return self._read() != self._content
+
+    def put_back(self) -> None:
+        """Give the object its contents again, as far as a `Memento` can."""
+        self._memento.put_back()
+
+    def renew(self) -> None:
+        """Take the present contents for those that the object should keep."""
         self._memento = Memento(self._memento.state)
         self._content = self._read()
-        return True
 
 
 class Ending:
@@ -96,10 +117,16 @@ class Ending:
         self.blames_all = False
 
     def find_change(self, *, by: StateUser | None) -> bool:
-        """Return whether the object was changed against the rule. Only ``by`` has run since the last look, if given."""
-        is_allowed = by is not None and by is self.deleter
-        if self._baseline is None or not self._baseline.find_change(puts_back=by is not None and not is_allowed):
+        """Return whether the object was changed against the rule since the last look, and deal with that change.
+
+        If only the call ``by`` has run since then, its change is put back. Without ``by``, the ending `blames_all`.
+        """
+        if self._baseline is None or not self._baseline.has_changed():
             return False
+        is_allowed = by is not None and by is self.deleter
+        if by is not None and not is_allowed:
+            self._baseline.put_back()
+        self._baseline.renew()
         if by is None:  # the change stays, since a task of the deleter may have made it
             self.blames_all = True
         return not is_allowed
@@ -125,8 +152,13 @@ class StateUser:
     """Code that uses the state. Outside of a handler it is unrestricted and counts as ended; a call is a `Holder`."""
 
     kept: object = None
-    epoch: Epoch | None = None
+    held_epoch: Epoch | None = None
     """The epoch in which it has read the state last."""
+
+    @property
+    def held_ending(self) -> Ending | None:
+        """The ending of that epoch, if it has one."""
+        return None
 
     @property
     def is_running(self) -> bool:

@@ -46,22 +46,20 @@ class SteppedCall(StateUser):
     """The state of the call's key. None after `release`."""
     _streams: _Streams | None = None
     """Set when the handler returns a reply with streams."""
-    _failure = ""
-    """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
-    _in_step = True
+    is_in_step = True
     """False while the handler waits. Only a task or thread that it has started can use the state then."""
-
-    def __init__(self, kept: KeptState) -> None:
-        self.kept = kept
+    _before_wait: Callable[[], None] | None = None
+    _after_wait: Callable[[], None] | None = None
 
     @property
     def is_running(self) -> bool:
         """Whether the handler or one of its streams is running."""
         return bool(self.kept) and (self._streams is None or self._streams.running > 0)
 
-    def fail(self, reason: str) -> None:
-        """Mark the call as failed. The handler runs on, but its next write or its answer raises: see `check`."""
-        self._failure = self._failure or reason
+    def call_around_waits(self, before: Callable[[], None], after: Callable[[], None]) -> None:
+        """Call these functions around each wait, so that a transaction can tell its changes from those of others."""
+        self._before_wait = before
+        self._after_wait = after
 
     @types.coroutine
     def run_in_steps(self, running: Awaitable[T]) -> Generator[Any, Any, T]:
@@ -75,14 +73,20 @@ class SteppedCall(StateUser):
         try:
             trap = next(steps)  # a handler's first step needs no `_begin_step`: the call has read nothing yet
             while True:
-                self._suspend()
+                if self._before_wait is not None:
+                    self._before_wait()
+                self._end_step()
+                self.is_in_step = False
                 try:
                     sent = yield trap
                     resume = steps.send
                 except BaseException as error:  # noqa: BLE001 - the handler gets it from its await
                     resume = steps.throw
                     sent = error
+                self.is_in_step = True
                 self._begin_step()
+                if self._after_wait is not None:
+                    self._after_wait()
                 trap = resume(sent)
         except StopIteration as ended:
             value: T = ended.value
@@ -100,6 +104,7 @@ class SteppedCall(StateUser):
         filling = fill()
         self._streams.to_come -= 1
         self._streams.running += 1
+        self.is_in_step = True
         self._begin_step()
         return await self.run_in_steps(filling)
 
@@ -116,28 +121,21 @@ class SteppedCall(StateUser):
             return result
         finally:
             self._end_step()
+            self.is_in_step = False
             has_streams_left = self._streams and (self._streams.running or self._streams.to_come)
             if not has_streams_left:
                 self.release()
 
     def release(self) -> None:
-        """End the call, and stop holding its epoch."""
-        if self.epoch is self.kept.epoch:
-            self.kept.leave_epoch()
-        # A task that the handler has started elsewhere still refers to this holder, and must not keep the key in
-        # memory through it. So each field goes back to the default of its class.
-        self.__dict__.clear()
+        """End the call."""
+        raise NotImplementedError
 
     def _begin_step(self) -> None:
-        """Prepare a step that follows a wait, and set `_in_step`."""
+        """Prepare a step that follows a wait."""
         raise NotImplementedError
 
     def _end_step(self) -> None:
-        """Check what a step has changed, and clear `_in_step`."""
-        raise NotImplementedError
-
-    def _suspend(self) -> None:
-        """End a step after which the handler waits."""
+        """Check what a step has changed."""
         raise NotImplementedError
 
 

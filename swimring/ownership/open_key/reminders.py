@@ -44,8 +44,10 @@ from swimring.state import (
 )
 from swimring.swim import ANSWERS_LEVEL, REMINDER_DATA_LEVEL
 
+from .hand_off import hand_off_reminders
 from .starts import KeyStarts
 from .state_holders import Holder
+from .unique_ids import new_id
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -118,7 +120,7 @@ class KeyReminders:
         service = self._key.owned.service
         setting = f"reminder {new.name}"
         is_message = new.data and not new.id and new.when == 0  # of an outbox
-        id_ = self._key.new_id().hex() if is_message else new.id
+        id_ = new_id(self._key).hex() if is_message else new.id
         others = len(replace_reminder(among + self._key.log.starts, new.name, id_, None))
         if (found := find_earlier_release(context, service, level=ANSWERS_LEVEL)) is not None:
             raise ConfigError(setting, found, "update all nodes of the service first")
@@ -148,7 +150,7 @@ class KeyReminders:
         if reminder is None or reminder.due > began or self._running is not None:
             # It has run, or was set anew, since the copy that made this node run it.
             if self._running is None and key.log.is_pending:
-                await key.commit_reminders()  # the copy still has it, because that checkpoint should have removed it
+                await self._commit()  # the copy still has it, because that checkpoint should have removed it
             return
         # A start is never parked: no handler could set it anew, and a deleted key would end with it.
         if reminder.lost >= MAX_LOST and not reminder.is_parked and not key.log.only_starts((reminder,)):
@@ -191,7 +193,7 @@ class KeyReminders:
             reminder = replace(reminder, lost=1)
         if reminder.data:  # the commit that counts the attempt also stores the defaults that were drawn for it
             reminder = replace(reminder, data=key.owned._with_drawn_fields(reminder.name, reminder.data))  # noqa: SLF001 - no program needs it
-        begun = self._running = reminder.begin(key.new_id()[:CALLER_ID_SIZE], now=self._context.boot_time())
+        begun = self._running = reminder.begin(new_id(key)[:CALLER_ID_SIZE], now=self._context.boot_time())
         self._replace(begun)
         key.lease.runs_reminder = True
         try:
@@ -230,7 +232,7 @@ class KeyReminders:
 
     async def _begin(self, begun: StoredReminder) -> None:
         try:
-            await self._key.commit_reminders()
+            await self._commit()
         except BaseException:
             if self._current(begun) is not None:
                 self._replace(begun.release())  # the handler does not start
@@ -266,7 +268,7 @@ class KeyReminders:
             if cancellation is None and (current := self._current(begun)) is not None:
                 self._fail(current, calls)
                 with suppress(OwnershipLost, Overloaded):  # without this copy, it runs again without a pause
-                    await self._key.commit_reminders()
+                    await self._commit()
             raise
         finally:
             self._calls = None
@@ -349,14 +351,14 @@ class KeyReminders:
         """Store that the current attempt does not end with its node, but because the key moves."""
         if self._running is not None and (current := self._current(self._running)) is not None:
             self._replace(current.release())
-            self._key.hand_off_reminders()
+            hand_off_reminders(self._key)
 
     def fail_running(self) -> None:
         """Store that the current attempt has failed, because a restart of the key is about to cancel it."""
         current = None if self._running is None else self._current(self._running)
         if current is not None and self._calls is not None:
             self._fail(current, self._calls)
-            self._key.hand_off_reminders()
+            hand_off_reminders(self._key)
 
     @property
     def runs_again(self) -> bool:
@@ -366,14 +368,19 @@ class KeyReminders:
 
     async def _park(self, reminder: StoredReminder) -> None:
         now = self._context.boot_time()
-        parked = reminder.park(now=now, chance=int.from_bytes(self._key.new_id()[:2]) / 0xFFFF)
+        parked = reminder.park(now=now, chance=int.from_bytes(new_id(self._key)[:2]) / 0xFFFF)
         outlook = f"It comes back in {parked.due - now:.0f} s" if parked.will_run else "It does not come back by itself"
         outlook += f". To run it at once: swimring state restart {shell_words(*self._key.lease.state_key)} --parked"
         text = "the reminder %r of key %r is parked: %d attempts in a row ended with their node. %s"
         facts = {"event": "reminder.parked"}
         _log.error(text, reminder.name, self._key.key, reminder.lost, outlook, extra=facts)
         self._replace(parked)
-        await self._key.commit_reminders()
+        await self._commit()
+
+    async def _commit(self) -> None:
+        """Commit the reminders with the state of the last write; raises as `KeyState.checkpoint`."""
+        if self._key.log.write_reminders():
+            await self._key.wait_committed()
 
     def _find(self, reminder: StoredReminder) -> StoredReminder | None:
         reminders = self._key.log.reminders

@@ -1,4 +1,4 @@
-"""The rule of a `Holder` for a call whose change is erased by the undo of another call.
+"""Finds a call whose change would be erased by the undo of another call.
 
 A *follower* is a handler that reads ``own.changes()``. It gives its turn back, and so can run during a transaction:
 
@@ -11,29 +11,28 @@ The undo restores the object in place, so no epoch ends, but the 100 are gone. T
 during a transaction makes its call a *rider* of that transaction, and an undo calls `SharedState.fail_riders`.
 
 Only a step that reads ``own.state`` or edits a record is compared. For a change through a variable,
-`KeptState.wait_writable` adds the rider, if the follower begins a write during the transaction.
+`handler_writes.wait_writable` adds the rider, if the follower begins a write during the transaction.
 A rider that answers before the undo cannot fail any more, so only a checkpoint makes its change safe.
 """
 
 from __future__ import annotations
 
-from .handler_steps import SteppedCall
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from .handler_steps import SteppedCall
 
 
-class RiderRule(SteppedCall):
-    """Finds out whether a step changes the key during another call's transaction."""
+class RiderCheck:
+    """Finds out whether one step changes the key during another call's transaction."""
 
-    _fingerprint_at_read: tuple[bytes, int] | None = None
-    """The key as the current step has first read it. Set only during another call's transaction."""
+    def __init__(self, call: SteppedCall) -> None:
+        """Remember the key as it is before the step can change it."""
+        self._call = call
+        self._before = call.kept.fingerprint()
 
-    def _note_read_during_transaction(self) -> None:
-        """Remember the key as it is before this step can change it."""
-        if self._in_step and self._fingerprint_at_read is None:
-            self._fingerprint_at_read = self.kept.fingerprint()
-
-    def _become_rider_if_changed(self) -> None:
-        """Let an undo of the running transaction fail this call, if this step has changed the state or its records."""
-        transaction = self.kept.transaction
-        if transaction is not None and self.kept.fingerprint() != self._fingerprint_at_read:
-            transaction.add_rider(self)
-        self._fingerprint_at_read = None
+    def join_transaction_if_changed(self) -> None:
+        """Let an undo of the running transaction fail the call, if the step has changed the state or its records."""
+        kept = self._call.kept
+        if kept.transaction is not None and kept.fingerprint() != self._before:
+            kept.transaction.add_rider(self._call)

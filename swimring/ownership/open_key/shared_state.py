@@ -1,44 +1,40 @@
 """The key's side of calls that overlap: it counts the holders of the state object, and ends that object's epoch.
 
-`state_holders.py` has the side of the calls, and explains the problem. `epochs.py` has the terms.
-
-A key is in one of three situations, by `SharedState.epoch`:
-
-    situation   epoch             it becomes
-    unread      `UNREAD`          held, when a call uses the state; deleted, by a deletion
-    held        has no ending     unread, when the last holder ends or the object is replaced; deleted, by a deletion
-    deleted     has an ending     unread, when the next state exists; held, when the deletion is *revoked*, because
-                                  its deleter makes a checkpoint or its commit is undone
-
-Invariant: an epoch that a call holds is never given up without an ending, by which that call notices the loss.
-
-An undo need not end the epoch. A transaction that begins beside another holder takes a *memento*: shallow copies of the
-state's objects, from which `go_back_to` restores them in place. Mementos and riders exist only with a transaction.
+`state_holders.py` has the side of the calls, and explains the problem. `epochs.py` lists the situations of both.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+
+import trio
 
 from .epochs import UNDONE, UNREAD, Ending, Epoch, StateUser, current_holder
 from .working_state import WorkingState
 
 if TYPE_CHECKING:
+    from swimring.identity import Key
+    from swimring.service import OwnedKeys
+
     from .memento import Memento
     from .transaction import Transaction
 
 
 class SharedState(WorkingState):
-    """A working state that several running calls may hold. The subclass `KeptState` initializes the fields."""
+    """A working state that several running calls may hold."""
 
-    __slots__ = ("epoch", "is_disturbed", "times_deleted")
+    __slots__ = ("epoch", "is_disturbed", "times_deleted", "transaction")
 
-    epoch: Epoch
-    """The epoch of the working state. It has an ending from a deletion until the next state exists."""
-    times_deleted: int
-    """How often handlers have deleted the key since it was opened."""
-    is_disturbed: bool
-    """Whether a deletion or an undo may have harmed a call, so that holders need checks. It then stays true."""
+    def __init__(self, owned: OwnedKeys[Any], key: Key) -> None:
+        super().__init__(owned, key)
+        self.epoch = UNREAD
+        """The epoch of the working state. It has an ending from a deletion until the next state exists."""
+        self.times_deleted = 0
+        """How often handlers have deleted the key since it was opened."""
+        self.is_disturbed = False
+        """Whether a deletion or an undo may have harmed a call, so that holders need checks. It then stays true."""
+        self.transaction: Transaction | None = None
+        """The handler with ``once=True`` that has the turn. All other writes wait for its end."""
 
     # ---------------------------------------------------------------------------------------------------------- holders
 
@@ -68,7 +64,7 @@ class SharedState(WorkingState):
     def has_holders(self, *, beside: StateUser | None) -> bool:
         """Return whether a running call other than ``beside`` has read the state."""
         others = self.epoch.holders
-        if beside is not None and beside.epoch is self.epoch:
+        if beside is not None and beside.held_epoch is self.epoch:
             others -= 1
         return others > 0
 
@@ -109,21 +105,44 @@ class SharedState(WorkingState):
             return False
         return self.holder is not None and self.holder.survives_deletion
 
-    def _check_revival(self) -> None:
-        """Raise if the current call tries too late to bring back a state that it has deleted: see `revival.py`."""
-        if self.is_disturbed and (holder := self.holder):
-            holder.check_revival()
-
-    def _revoke_deletion(self) -> None:
+    def revoke_deletion(self) -> None:
         """Make the deleted object the live state again, if the key is deleted."""
         if self.epoch.ending is not None:
             self.epoch.ending.revoke()
             self.epoch.ending = None
 
-    def _swap_deleted_object(self, state: object, deleter: StateUser | None) -> None:
+    def begin_next_epoch(self) -> None:
+        """End the deletion of the key, which gets another object. The deleted one stays read-only for its holders."""
+        self.epoch = UNREAD
+
+    def swap_deleted_object(self, state: object, deleter: StateUser | None) -> None:
         """Let ``state`` take the place of the deleted object. The key stays deleted, so others may only read it."""
         self.epoch = Epoch()
         self.epoch.ending = Ending(state, deleter, None)
+
+    # ------------------------------------------------------------------------------------ writes wait for a transaction
+
+    def begin_transaction(self, transaction: Transaction) -> None:
+        """Let other writes wait until ``transaction`` ends: they would commit half of its change."""
+        self.transaction = transaction
+
+    def end_transaction(self, transaction: Transaction) -> None:
+        """Let other writes begin."""
+        self.transaction = None
+        if transaction.waiting is not None:
+            transaction.waiting.unpark_all()
+
+    async def wait_transaction_ended(self) -> None:
+        """Wait until no transaction has the turn."""
+        while self.transaction is not None:  # the next transaction may begin before the woken task runs
+            self.transaction.waiting = self.transaction.waiting or trio.lowlevel.ParkingLot()
+            await self.transaction.waiting.park()
+
+    def encoded_outside_transaction(self) -> bytes:
+        """Return the working state as it was before the running transaction, if any; `NO_STATE` if it is invalid."""
+        if self.transaction is not None:
+            return self.transaction.before
+        return self.try_encoded()
 
     # ------------------------------------------------------------------------------------------------------------- undo
 

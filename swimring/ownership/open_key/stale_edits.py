@@ -1,4 +1,4 @@
-"""The rule of a `Holder` for edits that are based on an object which was deleted or replaced.
+"""Takes back the edits of a failed call that are based on an object which was deleted or replaced.
 
 An *edit* changes the records that are stored beside the state, or starts a workflow. It always reaches the live key:
 
@@ -13,47 +13,52 @@ failed by the end of the step.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING
 
-from .handler_steps import SteppedCall
+from swimring.state import NO_STATE
 
 if TYPE_CHECKING:
     from .epochs import Ending
+    from .handler_steps import SteppedCall
 
 
-class StaleEdits(NamedTuple):
-    """The ended object on which the edits of a step are based, and the live key as it was before them."""
+class StaleEdits:
+    """Notes the stale edits of one call, so that those of its current step can be taken back."""
 
-    based_on: Ending
-    state: bytes
-    record_position: int
-    start_count: int
-
-
-class StaleEditRule(SteppedCall):
-    """Notes the stale edits of a step, so that they can be taken back."""
-
-    _edits_based_on: Ending | None = None
-    """Set by `note_edit` if the last state that the handler has read is an ended one. The next read resets it."""
-    _stale_edits: StaleEdits | None = None
-    """Set from the first stale edit of a step to the end of that step."""
+    def __init__(self, call: SteppedCall) -> None:
+        self._call = call
+        self._last_read: Ending | None = None
+        """The ended object that the handler has read last. An edit takes the key's epoch, so the holder forgets it."""
+        self.basis_of_step: Ending | None = None
+        """The ended object on which edits of the current step are based; None if it has made no stale edit."""
+        # The live key before the first stale edit of the step:
+        self._state = NO_STATE
+        self._record_position = 0
+        self._start_count = 0
 
     def note_edit(self) -> None:
         """Record that the handler is about to make an edit."""
-        if self._edits_based_on is None and self.epoch is not None:
-            self._edits_based_on = self.epoch.ending
-        if self._edits_based_on is not None and self._in_step and self._stale_edits is None:
-            state, position = self.kept.fingerprint()
-            self._stale_edits = StaleEdits(self._edits_based_on, state, position, len(self.kept.log.starts))
+        call = self._call
+        self._last_read = self._last_read or call.held_ending
+        is_first_of_step = call.is_in_step and self.basis_of_step is None
+        if self._last_read and is_first_of_step:
+            self.basis_of_step = self._last_read
+            self._state, self._record_position = call.kept.fingerprint()
+            self._start_count = len(call.kept.log.starts)
 
-    def _base_edits_on_current_state(self) -> None:
+    def note_read(self) -> None:
         """Record a read of ``own.state``: the edits that follow are not based on an earlier object."""
-        self._edits_based_on = None
+        self._last_read = None
 
-    def _undo_edits_if_failed(self, edits: StaleEdits) -> None:
-        """Take back the stale edits of the step that ends, if the call has failed."""
+    def undo_step(self) -> None:
+        """Take back the stale edits of the current step."""
+        kept = self._call.kept
         # If the step has changed the live state too, that change stays, and so must the edits that belong to it.
-        if self._failure and self.kept.try_encoded() == edits.state:
-            self.kept.undo_edits(edits.record_position)
-            self.kept.log.drop_starts(keep=edits.start_count)
-        self._stale_edits = None
+        if kept.try_encoded() == self._state:
+            kept.undo_edits(self._record_position)
+            kept.log.drop_starts(keep=self._start_count)
+
+    def end_step(self) -> None:
+        """Forget the step. Its edits cannot be taken back after this."""
+        self.basis_of_step = None
+        self._state = NO_STATE

@@ -20,6 +20,7 @@ import trio
 
 from swimring._internal.clean_tasks import start_clean
 
+from .handler_writes import commit_starts
 from .working_state import detached
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ class KeyStarts:
         if key.log.starts or key.log.is_pending:
             # Without the turn, this would commit half of the change of the handler that has it.
             async with self._turn() if key.owned.one_at_a_time else nullcontext():
-                await key.commit_starts()
+                await commit_starts(key)
 
     # ------------------------------------------------------------------------------------------------- waiting for runs
 

@@ -1,104 +1,112 @@
 """A `Holder` follows one running call, and fails it if a change that the call has made to its key's state is lost.
 
-Calls overlap in one key with ``one_at_a_time=False``, or after a handler has given its turn back by ``own.changes()``.
-A change can then be lost if a handler keeps the state in a variable while it waits:
+Calls overlap in one key with ``one_at_a_time=False``, or beside a handler that reads ``own.changes()``. A change can
+then be lost if a handler keeps the state in a variable while it waits:
 
-    deposit                        close
-    account = own.state
-    waits                          deletes the key, and pays out its 10
+    deposit                  close                       the holder of ``deposit``
+    account = own.state                                  `hold` notes the *epoch*: the life of this state object
+    waits                    deletes the key, and pays
+                             out its 10
+    goes on                                              `_begin_step` sees that the epoch has an *ending*
     account.cents += 100
+    returns                                              `check` finds that the *ended object* has changed, and raises
 
 No write may store this account, which would bring the 10 back. So ``deposit`` must not report success.
 
 Invariant: **a change reaches the live state, or its call fails** with `OwnershipLost`. The one exception is a
 call that has answered, without a checkpoint, before an undo erases its change: see `riders.py`.
 
-Read the openings of `epochs.py` (*epoch*, *ended object*, *deleter*) and `handler_steps.py` (*step*) first.
-A *transaction* is a handler with ``once=True``, whose change is undone if it raises. The example runs like this:
-
-1. ``deposit`` reads ``own.state``. `hold` notes the key's epoch.
-2. ``close`` ends that epoch. The account is now an ended object.
-3. ``deposit`` goes on. `_begin_step` sees the ending, and watches the account.
-4. `check` runs before each write and before the answer. It finds that the account has changed, and raises.
-   Had the handler waited first, `_end_step` would have found the change, and have marked the call for `check`.
-
-These are the ways to lose a change. Each ends in `fail`, after which every `check` raises. The file in the last column
-explains the loss; this file says when each one is looked for.
-
-    loss                                 fields                  found by                   explained in
-    the call changes an ended object     _earlier, _watched      _fail_if_changed           ended_objects.py
-    another call's undo erases a change  _fingerprint_at_read    _become_rider_if_changed   riders.py
-    a deleter's checkpoint is too late   _revival_guard          _notice_losses             revival.py
-    an invalid state is rolled back      _save_point             _notice_losses             checked_state.py
-    a reminder's key is deleted          _ends_with_key          _notice_losses             reminders.py
-
-The handler of a failed call runs on. `_end_step` takes back what it does to the live key: its changes of the state
-(`_state_to_restore`), and the edits of records that it has based on an ended object (`stale_edits.py`).
-
-Each loss needs a deletion or an undo, which sets the key's `is_disturbed`. Until then, nearly all checks are skipped.
+Each loss needs a deletion or an undo, which sets the key's `is_disturbed`. Until then, a holder only takes notes.
+`epochs.py` lists the situations that a key and its calls can be in.
 """
 
 from __future__ import annotations
 
+from functools import cached_property
 from typing import TYPE_CHECKING, Final, Self
 
 from swimring.errors import OwnershipLost
 
-from .ended_objects import MAX_ENDED, EndedObjectRule
+from .ended_objects import MAX_ENDED, EndedObjects
 from .epochs import DELETED, UNDONE, Baseline
-from .revival import TOO_LATE, RevivalRule
-from .riders import RiderRule
-from .stale_edits import StaleEditRule
+from .handler_steps import SteppedCall
+from .revival import TOO_LATE, RevivalGuard, needs_revival_guard
+from .riders import RiderCheck
+from .stale_edits import StaleEdits
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from .epochs import Ending, Epoch
+    from .kept_state import KeptState
 
 _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were deleted or replaced while it ran"
 
 
-class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
-    """Applies the rules to one call. No rule uses another; they share only their base `SteppedCall`.
+class Holder(SteppedCall):
+    """The holder of one call.
 
-    The inherited fields that this class reads:
-
-        kept                   the key's state; ``kept.epoch`` is the key's current epoch
-        epoch                  the epoch in which this call has last used that state, or None
-        _failure               why the call has failed, if it has
-        _earlier               the endings of the epochs that the call has used before that one
-        _watched               the endings whose objects this step could change
-        _revival_guard         set while the call goes on after its own deletion
-        _stale_edits           set if this step has made edits that are based on an ended object
-        _fingerprint_at_read   set if this step has read the state during another call's transaction
-
-    The inherited methods that change them:
-
-        fail                            sets `_failure`
-        _leave_outdated_epoch           if the key has a later epoch: adds the ending to `_earlier`, and clears `epoch`
-        _watch_anew                     chooses `_watched` for the step that begins
-        _guard_revival                  sets `_revival_guard`; `_expect_no_revival_after_read` clears it
-        _note_read_during_transaction   sets `_fingerprint_at_read`; `_become_rider_if_changed` clears it
+    The base class runs the handler. It calls `_begin_step` and `_end_step` around each *step*, which is the code
+    between two waits, and at last `check` and `release`. The other methods are called when the handler uses ``own``.
     """
 
-    is_transaction = False
+    # The fields have defaults in the class, because nearly all calls keep them, and assigning them would cost time.
+
+    held_epoch: Epoch | None = None
+    """The epoch in which the call has last used the state. The key's current one is ``kept.epoch``."""
+    _failure = ""
+    """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
     _save_point: object = ()
-    """The key's save point when this call last ran. A rollback to that point may lose the call's change."""
+    """Identifies what the key had saved when the call last ran. A rollback to that point may drop the call's change."""
+    _is_transaction = False
+    """Whether the handler has ``once=True``. Its change is written when it returns, and undone if it raises."""
+    _expected_times_deleted: int | None = None
+    """Set by `end_with_key`: the key's `times_deleted`, for as long as no other call deletes it."""
+
+    _revival_guard: RevivalGuard | None = None
+    """Set while the call goes on after its own deletion, and may expect that a checkpoint brings the state back."""
+    _stale_edits: StaleEdits | None = None
+    """Set once the call edits a record or starts a workflow, although the state that it has read has ended."""
+    _rider_check: RiderCheck | None = None
+    """Set for a step that uses the state during another call's transaction, whose undo would erase its change."""
     _state_to_restore: Baseline | None = None
-    """The live state before the step, if the call had failed by then. `_begin_step` sets it."""
-    _ends_with_key = False
-    """Whether the call is a reminder: see `end_with_key`."""
-    _expected_times_deleted = 0
-    """The key's `times_deleted`, for as long as no other call deletes it."""
+    """Set for a step of a call that has failed, but still has the live state in a variable."""
+
+    def __init__(self, kept: KeptState) -> None:
+        self.kept = kept
 
     def end_with_key(self) -> Self:
         """Let the call fail once another call deletes the key. That is for a reminder, which a deletion removes."""
-        self._ends_with_key = True
         self._expected_times_deleted = self.kept.times_deleted
         return self
 
     @property
     def survives_deletion(self) -> bool:
         """Whether the call may go on from a deleted state to the next. A transaction runs again; a reminder ends."""
-        return not (self.is_transaction or self._ends_with_key)
+        ends_with_key = self._expected_times_deleted is not None
+        return not (self._is_transaction or ends_with_key)
+
+    @property
+    def held_ending(self) -> Ending | None:
+        """The deletion or undo that has ended `held_epoch`; None if the call has the live state, or has used none."""
+        if self.held_epoch is None:
+            return None
+        return self.held_epoch.ending
+
+    @cached_property
+    def _ended_objects(self) -> EndedObjects:
+        """The deleted or replaced objects that the handler may have in variables. Only a disturbed key asks for it."""
+        return EndedObjects(self)
+
+    def fail(self, reason: str) -> None:
+        """Mark the call as failed. The handler runs on, but its next write or its answer raises."""
+        self._failure = self._failure or reason
+
+    def release(self) -> None:
+        """End the call, and stop holding its epoch."""
+        if self.held_epoch is self.kept.epoch:
+            self.kept.leave_epoch()
+        # A task that the handler has started elsewhere still refers to this holder, and must not keep the key in
+        # memory through it. So each field goes back to the default of its class.
+        self.__dict__.clear()
 
     # ---------------------------------------------------------------------------------- recording what the handler does
 
@@ -109,27 +117,53 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         """
         kept = self.kept
         if kept.is_disturbed:
-            self._notice_losses()  # first, because it needs the call's epoch, which is left below
-            if self._failure and kept.log.is_usable:  # the log is usable while the key has a live state
-                # A failed call must not get the live state: it could pay out a balance, and not record that.
-                self.check()  # raises that failure
+            self._refuse_live_state_if_failed()
             self._leave_outdated_epoch()
-            if reads:  # from here on, the handler acts on the current state
-                self._base_edits_on_current_state()
-                self._expect_no_revival_after_read()
-        if self.epoch is None:  # the call's first use of the state, or it has just left an outdated epoch
-            self.epoch = kept.enter_epoch()
+            if reads:
+                self._note_current_state_seen()
+        if self.held_epoch is None:
+            self.held_epoch = kept.enter_epoch()
         self._save_point = kept.save_point
-        if kept.transaction is None or self.is_transaction:
-            return
-        # Another call's transaction is running, whose undo would erase what this step changes.
-        if self._state_to_restore is None:  # else the change of this step is taken back anyway
-            self._note_read_during_transaction()
+        if kept.transaction is not None and not self._is_transaction:
+            self._note_use_during_transaction()
+
+    def _refuse_live_state_if_failed(self) -> None:
+        """Keep a failed call from the live state: it could pay out a balance, and not record that."""
+        self._fail_if_overtaken()
+        if self._failure and self.kept.has_live_state:
+            self.check()
+
+    def _leave_outdated_epoch(self) -> None:
+        """Give up `held_epoch` if the key has a later one. The handler may still have the old object in a variable."""
+        if self.held_epoch is not None and self.held_epoch is not self.kept.epoch:
+            self._ended_objects.remember_held()
+            self.held_epoch = None
+        self._ended_objects.watch(self.kept.epoch.ending)  # in a deleted key, ``own.state`` is an ended object too
+
+    def _note_current_state_seen(self) -> None:
+        """Record that what the handler does from here on is not based on an earlier object."""
+        if self._stale_edits:
+            self._stale_edits.note_read()
+        if self._revival_guard and self._revival_guard.ends_with_read:
+            self._revival_guard = None
+
+    def _note_use_during_transaction(self) -> None:
+        """Let `_end_step` find out whether this step changes the key."""
+        is_put_back_anyway = self._state_to_restore is not None
+        if self.is_in_step and not is_put_back_anyway:
+            self._rider_check = self._rider_check or RiderCheck(self)
+
+    def note_edit(self) -> None:
+        """Record that the handler is about to edit a record, or to start a workflow."""
+        if self.held_ending and self._stale_edits is None:
+            self._stale_edits = StaleEdits(self)
+        if self._stale_edits:
+            self._stale_edits.note_edit()
 
     def note_deletion(self) -> None:
         """Record that the handler has deleted the key."""
         self._revival_guard = None  # it was for an earlier deletion; the next step makes a new one
-        if self._ends_with_key:  # a reminder does not fail for its own deletion
+        if self._expected_times_deleted is not None:  # a reminder does not fail for its own deletion
             self._expected_times_deleted += 1
 
     # ------------------------------------------------------------------------------- checks before a write or an answer
@@ -140,19 +174,32 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         Before an item of a stream (``is_item``), only the object that was read last is compared. Otherwise each
         deletion would make all later items cost more.
         """
-        self._notice_losses()
-        if self.epoch is not None and (last := self.epoch.ending) is not None:
-            self._fail_if_changed(last)
-            if self.is_transaction and last.is_undo:
-                # An undo has replaced the object, and the transaction's answer may rest on what was undone.
+        if not self.kept.is_disturbed:
+            return
+        self._fail_if_overtaken()
+        if ending := self.held_ending:
+            self._ended_objects.fail_if_changed(ending)
+            if self._is_transaction and ending.is_undo:  # its answer may rest on what was undone
                 self.fail(UNDONE)
         if not is_item:
-            for ending in self._earlier:
-                self._fail_if_changed(ending)
-            if len(self._earlier) > MAX_ENDED:  # the tuple is full, and may lack objects that the call has changed
+            self._ended_objects.fail_if_earlier_changed()
+            if self._ended_objects.earlier_count > MAX_ENDED:  # further ones are not kept, and may have changed
                 self.fail(_TOO_MANY)
         if self._failure:
             raise OwnershipLost(self._failure, key=self.kept.key) from None
+
+    def _fail_if_overtaken(self) -> None:
+        """Fail the call if another one has made its work void."""
+        # Another call has deleted the key of this reminder.
+        if self._expected_times_deleted not in (None, self.kept.times_deleted):
+            self.fail(DELETED)
+        # Another call has given the key a new state, so this one cannot bring back the object that it has deleted.
+        if self._revival_guard and self._revival_guard.has_lost_change():
+            self.fail(TOO_LATE)
+        # A state that could not be stored was rolled back, to a point since which this call has run.
+        ending = self.held_ending
+        if ending and ending.drops_changes_since(self._save_point):
+            self.fail(UNDONE)
 
     def check_write(self, *, overwrites: bool = False) -> None:
         """Raise as `check`, and also if a write would build on a state that another call has deleted.
@@ -161,106 +208,74 @@ class Holder(EndedObjectRule, RiderRule, RevivalRule, StaleEditRule):
         that `survives_deletion` may make it: two logouts that both delete one session must both succeed. Two payouts
         of one balance look the same, and need ``once=True``.
         """
-        ending = self.kept.epoch.ending
-        if self.is_transaction and self.epoch is not None:
-            # A transaction builds on the state that it has read, even if the key has its next state by now.
-            ending = self.epoch.ending
+        if self._is_transaction and self.held_epoch is not None:
+            ending = self.held_epoch.ending  # it builds on what it has read, even if the key has its next state by now
+        else:
+            ending = self.kept.epoch.ending
         may_go_on = overwrites and self.survives_deletion
-        if ending is not None and ending.deleter is not self and not may_go_on:
+        if ending and ending.deleter is not self and not may_go_on:
             self.fail(ending.reason)
         self.check()
 
     def check_assignment(self, state: object) -> None:
         """Raise as `check_write`, and also if ``own.state = state`` would bring an ended object back."""
-        endings = self._earlier
-        if self.epoch is not None and self.epoch.ending is not None:
-            endings += (self.epoch.ending,)
-        for ending in endings:
-            is_ended_object = state is not None and state is ending.state
-            if is_ended_object and ending.deleter is not self:
-                self.fail(ending.reason)
+        self._ended_objects.fail_if_contains(state)
         self.check_write(overwrites=True)
         if self._revival_guard and state is not self.kept.state_object:
             self._revival_guard.note_assignment()
 
-    def _notice_losses(self) -> None:
-        """Fail the call for each of the last three losses in the table at the top."""
-        # The call is a reminder, and another call has deleted its key.
-        if self._ends_with_key and self._expected_times_deleted != self.kept.times_deleted:
-            self.fail(DELETED)
-        # The call is a deleter, and has changed an object that it cannot bring back any more.
-        if self._revival_guard and self._revival_guard.find_lost_change():
-            self.fail(TOO_LATE)
-        # An invalid state was rolled back. The call has run since the last save point, so it may have lost a change.
-        if self.epoch is not None and self.epoch.ending and self.epoch.ending.drops_changes_since(self._save_point):
-            self.fail(UNDONE)
+    def check_revival(self) -> None:
+        """Raise as `check` before a checkpoint that comes too late to bring back the state that this call deleted."""
+        if self._revival_guard and self._revival_guard.is_too_late:
+            self._revival_guard.note_late_checkpoint()
+            self.check()
 
     # ------------------------------------------------------------------------------------------------- around each step
 
     def _begin_step(self) -> None:
-        """Notice what other calls have done while the handler waited, and choose what `_end_step` has to check."""
-        self._in_step = True
-        if self.epoch is None:  # the call has not used the state, so it has nothing to lose
-            return
+        """Notice what other calls have done while the handler waited."""
         kept = self.kept
-        if self.epoch is kept.epoch:  # the step may change the state through a variable, without calling `hold`
+        if self.held_epoch is kept.epoch:  # the step may change the state through a variable, without calling `hold`
             self._save_point = kept.save_point
-        if not kept.is_disturbed:
-            return
-        ending = self.epoch.ending  # None if the call's object is still the live state
-        if ending and ending.deleter is self:
-            self._guard_revival(ending)
-        self._notice_losses()
-        if ending or self._watched:
-            self._watch_anew(ending)
-        if self._failure and ending is None:
-            # The call has failed, but still has the live object. The next write of any call would store what it
-            # changes there, so `_end_step` puts that back.
-            self._state_to_restore = Baseline(kept.state_object, kept.owned.dump)
+        if kept.is_disturbed and self.held_epoch is not None:
+            self._begin_disturbed_step()
 
     def _end_step(self) -> None:
         """Check what the step has changed, before any other call can see it."""
-        if self.epoch is not None and self.kept.is_disturbed:
-            # 1. If the step has changed an ended object, put that change back, and fail the call.
-            for ending in self._watched:
-                self._fail_if_changed(ending)
-            # 2. Edits that are based on an ended object stay only if the call has not failed, so look for each loss.
-            if self._stale_edits is not None:
-                self._notice_losses()
-                self._fail_if_changed(self._stale_edits.based_on)
-                self._undo_edits_if_failed(self._stale_edits)
-            # 3. If the call had failed before this step, put back what it has changed in the live state.
-            if self._state_to_restore is not None:
-                self._state_to_restore.find_change(puts_back=True)
-                self._state_to_restore = None
-        # 4. A change during another call's transaction shares the fate of that transaction.
-        if self._fingerprint_at_read is not None:
-            self._become_rider_if_changed()
-        self._in_step = False
+        if self.kept.is_disturbed and self.held_epoch is not None:
+            self._end_disturbed_step()
+        if self._rider_check is not None:
+            self._rider_check.join_transaction_if_changed()
+            self._rider_check = None
         self.kept.note_wait()
 
-    _suspend = _end_step
-    """Ends a step after which the handler waits. It has its own name so that `TransactionHolder` can add to it."""
+    def _begin_disturbed_step(self) -> None:
+        """Remember the objects that the step must not change."""
+        ending = self.held_ending
+        if ending and ending.deleter is self and needs_revival_guard(self):
+            self._revival_guard = self._revival_guard or RevivalGuard(self, ending)
+            self._revival_guard.begin_step()
+        self._fail_if_overtaken()
+        self._ended_objects.begin_step()
+        if self._failure and ending is None:  # the next write of any call would store what this step changes
+            self._state_to_restore = Baseline(self.kept.state_object, self.kept.owned.dump)
+
+    def _end_disturbed_step(self) -> None:
+        """Fail the call if it has changed an ended object, and take back what a failed call has done to the key."""
+        self._ended_objects.end_step()
+        if self._stale_edits and (based_on := self._stale_edits.basis_of_step):
+            # The edits must not outlast the step if the call fails, so this cannot wait for the next `check`.
+            self._fail_if_overtaken()
+            self._ended_objects.fail_if_changed(based_on)
+            if self._failure:
+                self._stale_edits.undo_step()
+            self._stale_edits.end_step()
+        if self._state_to_restore and self._state_to_restore.has_changed():
+            self._state_to_restore.put_back()
+        self._state_to_restore = None
 
 
 class TransactionHolder(Holder):
     """The holder of a handler with ``once=True``."""
 
-    is_transaction = True
-    _before_wait: Callable[[], None] | None = None
-    _after_wait: Callable[[], None] | None = None
-
-    def call_around_waits(self, before: Callable[[], None], after: Callable[[], None]) -> None:
-        """Call these functions around each wait, so that the transaction can tell its changes from those of others."""
-        self._before_wait = before
-        self._after_wait = after
-
-    def _suspend(self) -> None:
-        if self._before_wait:
-            self._before_wait()
-        self._end_step()
-
-    def _begin_step(self) -> None:
-        super()._begin_step()
-        if self._after_wait:
-            self._after_wait()
+    _is_transaction = True

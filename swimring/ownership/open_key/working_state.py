@@ -86,8 +86,12 @@ class WorkingState:
     view_state = get_state
 
     def set_state(self, state: Any) -> None:
-        """Replace the working state: see `KeyState.state`."""
+        """Replace the working state, without any check. An assignment by a handler goes through `assign_state`."""
         self._state = state
+
+    def drop_unknown_fields(self) -> None:
+        """Forget the fields of a newer program, because the state that they belong to has ended."""
+        self._unknown_fields = ()
 
     def encoded_size(self) -> int:
         """Return the length of `encoded`. It raises the same, but no later call goes back to a checkpoint for that."""

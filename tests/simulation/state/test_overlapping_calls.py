@@ -13,10 +13,9 @@ import trio
 from swimring import CallError, Overloaded, OwnershipLost, Request, Service
 from swimring.ownership.open_key import memento
 from swimring.ownership.open_key.activation import Activation
-from swimring.ownership.open_key.ended_objects import MAX_ENDED
+from swimring.ownership.open_key.ended_objects import MAX_ENDED, EndedObjects
 from swimring.ownership.open_key.epochs import Ending
 from swimring.ownership.open_key.kept_state import KeptState
-from swimring.ownership.open_key.state_holders import Holder
 from tests.support.suite.planted_source import plant
 
 LOST = "OwnershipLost"
@@ -207,8 +206,8 @@ RACES = {
 BUGS = {
     "an undo leaves a global alone": (memento.Memento.__init__, "layout.leads_outside(attributes)", "False"),
     "a change is put back": (Ending.find_change, "by is not None and not is_allowed", "False"),
-    "an earlier object is read-only": (Holder.check, "in self._earlier:", "in ():"),
-    "turn() loads the next state": (Activation._load_next_state, "self.kept.begin_with(state)", "pass"),
+    "an earlier object is read-only": (EndedObjects.fail_if_earlier_changed, "in self._earlier:", "in ():"),
+    "turn() loads the next state": (Activation._load_next_state, "set_first_state(self.kept, state)", "pass"),
     "the deleter may change its object": (Ending.find_change, "if by is None:", "if by is None or is_allowed:"),
     "a follower with nothing unsaved goes on": (KeptState.look_whether_saved, "+= 1", "+= 0"),
 }

@@ -5,6 +5,8 @@ from functools import cache
 import pytest
 
 from swimring.ownership.key_calls.once_calls import Change, ReminderChange
+from swimring.ownership.open_key.ended_objects import EndedObjects
+from swimring.ownership.open_key.handler_writes import wait_writable
 from swimring.ownership.open_key.kept_state import KeptState
 from swimring.ownership.open_key.memento import Memento
 from swimring.ownership.open_key.reminders import KeyReminders
@@ -106,9 +108,13 @@ def test_that_minute_has_every_step_fault_and_option():
 
 BUGS = {
     "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
-    "a change of a deleted object is acknowledged": (Holder._fail_if_changed, "self.fail(ending.reason)", "pass"),
+    "a change of a deleted object is acknowledged": (
+        EndedObjects.fail_if_changed,
+        "self._call.fail(ending.reason)",
+        "pass",
+    ),
     "a removed reminder begins": (KeyReminders._attempt, "if self._current(begun) is None:", "if False:"),
-    "the reminder of a deleted key is stored": (Holder._notice_losses, "self.fail(DELETED)", "pass"),
+    "the reminder of a deleted key is stored": (Holder._fail_if_overtaken, "self.fail(DELETED)", "pass"),
     "a reminder that was set anew deletes its key": (ReminderChange._write, "not self._is_set()", "False"),
     "each reminder that was set anew is undone": (ReminderChange._write, "None in self._edits and ", ""),
     "a deleted key hands off no changes": (
@@ -161,12 +167,8 @@ def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
 RACE_BUGS = {
     "no memento": (KeptState.go_back_to, "memento is not None", "False"),
     "a memento of the root only": (Memento.__init__, "for one in found:", "for one in [state]:"),
-    "earlier deleted objects are not checked": (Holder.check, "in self._earlier:", "in ():"),
-    "an undo erases the checkpoint of a follower": (
-        KeptState.wait_writable,
-        "self.transaction.add_rider(holder)",
-        "pass",
-    ),
+    "earlier deleted objects are not checked": (EndedObjects.fail_if_earlier_changed, "in self._earlier:", "in ():"),
+    "an undo erases the checkpoint of a follower": (wait_writable, "kept.transaction.add_rider(holder)", "pass"),
 }
 
 
