@@ -60,7 +60,7 @@ def repeatable_modules(seed: int) -> Iterator[None]:
         seed_generators(spec.name, module)
         return module
 
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         seed_generators(name, module)
     importer._load_unlocked = load_isolated
     try:
