@@ -20,8 +20,8 @@ that meets the refusal makes the next attempt, and the others wait for it.
 from __future__ import annotations
 
 import logging
+import weakref
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
-from weakref import WeakMethod
 
 from swimring.errors import CallError, HandlerFailed, StreamReset, Unreachable
 from swimring.mux import ITEMS, is_redirection
@@ -70,7 +70,7 @@ class MovableCall:
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
             kept = None if mover is None else SentBytes(self._is_answered)
-            self.streams[name] = CallStream(stream, WeakMethod(self._recover), kept)
+            self.streams[name] = CallStream(stream, weakref.ref(self), kept)
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:
