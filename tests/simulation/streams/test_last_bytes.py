@@ -7,12 +7,18 @@ from swimring import Reply, Request, Service
 from swimring.testing.clusters.resource_report import connections_of
 
 DATA = bytes(range(256)) * 1600
+PART = DATA[:3000]
 app = Service("files")
 
 
 @app.on("download")
 async def download(request: Request) -> Reply[None]:
     return Reply(None, {"file": DATA})
+
+
+@app.on("download_parts")
+async def download_parts(request: Request) -> Reply[None]:
+    return Reply(None, {f"part{number}": PART for number in range(15)})
 
 
 @pytest.mark.parametrize("ending", ["drain", "duplicate"])
@@ -38,3 +44,30 @@ async def test_a_download_arrives_whole_before_its_sender_closes_the_connection(
     assert received == DATA
     with trio.fail_after(1):
         await connection.ended.wait()
+
+
+async def test_many_small_downloads_arrive_before_a_drain_closes_the_connection(cluster):
+    cluster.network.stream_buffer = 1 << 20
+    [server] = await cluster.start(1, app)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    with cluster.bandwidth(30_000):
+        async with caller.node.open(download_parts, "k") as call, trio.open_nursery() as nursery:
+            streams = (await call.result()).streams
+            [connection] = [one for one in connections_of(server.node)[0].connections if one.peer_name == caller.name]
+            nursery.start_soon(server.drain)
+            for stream in streams.values():
+                assert not connection.ended.is_set()
+                assert b"".join([piece async for piece in stream]) == PART
+
+
+async def test_a_reader_that_does_not_confirm_delays_a_drain_only_by_its_limit(cluster):
+    [server] = await cluster.start(1, app)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    async with caller.node.open(download, "k") as call:
+        stream = (await call.result()).streams["file"]
+        assert b"".join([piece async for piece in stream]) == DATA
+    caller.pause()
+    with trio.fail_after(5):  # keep-alive would end the connection only after 15 s
+        await server.drain()
