@@ -31,7 +31,7 @@ MAY_WAIT: Final = 0.5
 """The part of its time that a call may wait while overload is proven. Tasks that call in a loop, and wait for less,
 recover from a stall without a refusal."""
 PROOF_LASTS: Final = 10.0
-"""Seconds. The refusals of a line do not prolong its proof, so they end unless another call is late."""
+"""Seconds. Nothing prolongs a proof. A call that is late after its end begins a new one."""
 SIMILAR: Final = 2.0
 """A proof holds for calls with at most this multiple of the time of the late call. Late calls of 1 s prove nothing
 about a batch in the same line."""

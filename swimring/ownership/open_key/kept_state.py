@@ -44,7 +44,11 @@ if TYPE_CHECKING:
 
 
 class KeptState(CheckedState):
-    """Commits the state of one open key. The base class has the working state, which it encodes and restores."""
+    """Commits the state of one open key.
+
+    The bases have the working state: `WorkingState` encodes it, `SharedState` knows the calls that use it, and
+    `CheckedState` refuses one that cannot be stored.
+    """
 
     __slots__ = ("_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "feed")
 
@@ -134,7 +138,7 @@ class KeptState(CheckedState):
     def _pass_lead(self) -> None:
         """End this task's lead. If other writers wait, one of them makes the next commit."""
         self._is_committing = False
-        if self._waiting_writes:
+        if self._waiting_writes:  # an empty one is false
             self._waiting_writes.wake_leader()
         else:
             self._waiting_writes = None
@@ -149,7 +153,7 @@ class KeptState(CheckedState):
         return self.prepare_content(state)
 
     def prepare_content(self, state: bytes) -> Content:
-        """Return all that the backend stores together: ``state``, the answers of calls, and the reminders."""
+        """Number the next copy, and return what it contains: ``state``, the answers of calls, and the reminders."""
         if self._before_storing is not None:
             self._before_storing(state)
         # The backend numbers its copy `lease.sequence + 1`. One commit can contain several writes, and

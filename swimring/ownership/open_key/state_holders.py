@@ -17,6 +17,18 @@ Invariant: **a change reaches the live state, or its call fails** with `Ownershi
 call that has answered, without a checkpoint, before an undo erases its change: see `riders.py`.
 
 Each loss needs a deletion or an undo, which sets the key's `is_disturbed`. Until then, a holder only takes notes.
+The rules are independent of each other. Each notes something, and looks at it later:
+
+    the loss                                   noted in                  found in               example in
+    the call changes an ended object           `_begin_disturbed_step`   `_end_step`, `check`   ended_objects.py
+    another call's undo erases its change      `hold`                    `_end_step`            riders.py
+    its key is deleted, and it is a reminder   `end_with_key`            `_fail_if_overtaken`   -
+    it is too late to revoke its deletion      `_begin_disturbed_step`   `_fail_if_overtaken`   revival.py
+    the undo of an invalid state drops it      `hold`, `_begin_step`     `_fail_if_overtaken`   checked_state.py
+
+A new rule calls `fail`: in `_fail_if_overtaken` if it is about what other calls have done, and at the beginning of
+`_end_disturbed_step` if it is about what this handler has done. The rest follows from `fail`: `check` raises, and
+`_end_disturbed_step` takes back the call's further changes. `test_overlapping_calls.py` has such races as tests.
 `epochs.py` lists the situations that a key and its calls can be in.
 """
 
@@ -55,7 +67,11 @@ class Holder(SteppedCall):
     _failure = ""
     """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
     _save_point: object = ()
-    """Identifies what the key had saved when the call last ran. A rollback to that point may drop the call's change."""
+    """The token `CheckedState.save_point`, as it was when the call last ran. A write of another state renews the key's.
+
+    A state that cannot be stored is undone to the last write. If the two tokens are still equal then, no write has
+    saved what this call did, so it fails.
+    """
     _is_transaction = False
     """Whether the handler has ``once=True``. Its change is written when it returns, and undone if it raises."""
     _expected_times_deleted: int | None = None
@@ -154,7 +170,10 @@ class Holder(SteppedCall):
             self._rider_check = self._rider_check or RiderCheck(self)
 
     def note_edit(self) -> None:
-        """Record that the handler is about to edit a record, or to start a workflow."""
+        """Record that the handler is about to edit a record, or to start a workflow: see `stale_edits.py`.
+
+        Call it before `hold`, which gives up the ended epoch that the edit is based on.
+        """
         if self.held_ending and self._stale_edits is None:
             self._stale_edits = StaleEdits(self)
         if self._stale_edits:
@@ -189,14 +208,17 @@ class Holder(SteppedCall):
             raise OwnershipLost(self._failure, key=self.kept.key) from None
 
     def _fail_if_overtaken(self) -> None:
-        """Fail the call if another one has made its work void."""
+        """Fail the call if another one has made its work void.
+
+        Other calls do not tell this holder what they do. So call this before each decision that reads `_failure`.
+        """
         # Another call has deleted the key of this reminder.
         if self._expected_times_deleted not in (None, self.kept.times_deleted):
             self.fail(DELETED)
         # Another call has given the key a new state, so this one cannot bring back the object that it has deleted.
         if self._revival_guard and self._revival_guard.has_lost_change():
             self.fail(TOO_LATE)
-        # A state that could not be stored was rolled back, to a point since which this call has run.
+        # A state that could not be stored was undone to the last write, and this call has run since that write.
         ending = self.held_ending
         if ending and ending.drops_changes_since(self._save_point):
             self.fail(UNDONE)
@@ -204,9 +226,15 @@ class Holder(SteppedCall):
     def check_write(self, *, overwrites: bool = False) -> None:
         """Raise as `check`, and also if a write would build on a state that another call has deleted.
 
-        A write that ``overwrites`` is a deletion or an assignment. It does not build on the deleted state, so a call
-        that `survives_deletion` may make it: two logouts that both delete one session must both succeed. Two payouts
-        of one balance look the same, and need ``once=True``.
+        A write that ``overwrites`` is a deletion or an assignment. In a deleted key:
+
+            the writer                     a checkpoint   a write that overwrites
+            has deleted the key itself     passes         passes
+            a transaction or a reminder    fails          fails
+            any other call                 fails          passes
+
+        Two logouts that both delete one session must both succeed. Two payouts of one balance look the same, and need
+        ``once=True``.
         """
         if self._is_transaction and self.held_epoch is not None:
             ending = self.held_epoch.ending  # it builds on what it has read, even if the key has its next state by now

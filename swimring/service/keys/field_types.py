@@ -53,7 +53,7 @@ def _read_day_or_moment(text: str) -> date | datetime:
 
 _READERS: Final[Mapping[type, Callable[[str], object]]] = {
     bool: lambda text: {"true": True, "false": False}[text.lower()],
-    int: Decimal,
+    int: Decimal,  # it reads each number exactly
     float: Decimal,
     Decimal: Decimal,
     timedelta: Decimal,  # in seconds
