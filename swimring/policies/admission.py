@@ -60,7 +60,7 @@ class OverloadProof:
             return True
         if is_patient:  # it has waited longer than the callers that leave, so their patience does not apply
             return False
-        return waited > MAY_WAIT * self._callers.patience(time, now=now)
+        return waited > MAY_WAIT * self._callers.patience(time, now=now)  # infinite until one is learnt
 
     def _prove_overload(self, time: float, now: float) -> None:
         """Record that a call with that ``time`` was late."""

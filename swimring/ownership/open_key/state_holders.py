@@ -17,7 +17,7 @@ Invariant: **a change reaches the live state, or its call fails** with `Ownershi
 call that has answered, without a checkpoint, before an undo erases its change: see `riders.py`.
 
 Each loss needs a deletion or an undo, which sets the key's `is_disturbed`. Until then, a holder only takes notes.
-The rules are independent of each other. Each notes something, and looks at it later:
+Five rules find a loss. Each notes something, and looks at it later:
 
     the loss                                   noted in                  found in               example in
     the call changes an ended object           `_begin_disturbed_step`   `_end_step`, `check`   ended_objects.py
@@ -26,9 +26,17 @@ The rules are independent of each other. Each notes something, and looks at it l
     it is too late to revoke its deletion      `_begin_disturbed_step`   `_fail_if_overtaken`   revival.py
     the undo of an invalid state drops it      `hold`, `_begin_step`     `_fail_if_overtaken`   checked_state.py
 
-A new rule calls `fail`: in `_fail_if_overtaken` if it is about what other calls have done, and at the beginning of
-`_end_disturbed_step` if it is about what this handler has done. The rest follows from `fail`: `check` raises, and
-`_end_disturbed_step` takes back the call's further changes. `test_overlapping_calls.py` has such races as tests.
+A rule only calls `fail`. The handler runs on, and these keep it from doing harm:
+
+    the failed call                    what happens                       in
+    writes or answers                  that raises                        `check`
+    reads the live state               that raises                        `_refuse_live_state_if_failed`
+    changes it through a variable      the change is put back             `_end_disturbed_step`
+    edits records by an ended object   the edits of that step are undone  `_settle_stale_edits`
+
+In each method the rules come first, and their consequences after them. So a new rule goes into `_fail_if_overtaken` if
+it is about what other calls have done, and at the top of `_end_disturbed_step` if it is about this handler's step.
+`test_overlapping_calls.py` has such races as tests.
 `epochs.py` lists the situations that a key and its calls can be in.
 """
 
@@ -67,10 +75,10 @@ class Holder(SteppedCall):
     _failure = ""
     """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
     _save_point: object = ()
-    """The token `CheckedState.save_point`, as it was when the call last ran. A write of another state renews the key's.
+    """Which write was the key's last when this call last ran: a copy of the token `CheckedState.save_point`.
 
-    A state that cannot be stored is undone to the last write. If the two tokens are still equal then, no write has
-    saved what this call did, so it fails.
+    Suppose that this call adds 1 and waits. Another one then leaves a state that cannot be stored, so the key goes back
+    to its last write. If that is still the same write, the 1 is lost. A later write has saved it.
     """
     _is_transaction = False
     """Whether the handler has ``once=True``. Its change is written when it returns, and undone if it raises."""
@@ -144,7 +152,10 @@ class Holder(SteppedCall):
             self._note_use_during_transaction()
 
     def _refuse_live_state_if_failed(self) -> None:
-        """Keep a failed call from the live state: it could pay out a balance, and not record that."""
+        """Keep a failed call from the live state: it could pay out a balance, and not record that.
+
+        In a deleted key it gets only the ended object, of which no change can be stored.
+        """
         self._fail_if_overtaken()
         if self._failure and self.kept.has_live_state:
             self.check()
@@ -193,8 +204,12 @@ class Holder(SteppedCall):
         Before an item of a stream (``is_item``), only the object that was read last is compared. Otherwise each
         deletion would make all later items cost more.
         """
-        if not self.kept.is_disturbed:
-            return
+        if self.kept.is_disturbed:
+            self._look_for_losses(is_item=is_item)
+        if self._failure:
+            raise OwnershipLost(self._failure, key=self.kept.key) from None
+
+    def _look_for_losses(self, *, is_item: bool) -> None:
         self._fail_if_overtaken()
         if ending := self.held_ending:
             self._ended_objects.fail_if_changed(ending)
@@ -204,8 +219,6 @@ class Holder(SteppedCall):
             self._ended_objects.fail_if_earlier_changed()
             if self._ended_objects.earlier_count > MAX_ENDED:  # further ones are not kept, and may have changed
                 self.fail(_TOO_MANY)
-        if self._failure:
-            raise OwnershipLost(self._failure, key=self.kept.key) from None
 
     def _fail_if_overtaken(self) -> None:
         """Fail the call if another one has made its work void.
@@ -234,7 +247,7 @@ class Holder(SteppedCall):
             any other call                 fails          passes
 
         Two logouts that both delete one session must both succeed. Two payouts of one balance look the same, and need
-        ``once=True``.
+        ``once=True``. A transaction also fails if an undo has replaced the object that it has read.
         """
         if self._is_transaction and self.held_epoch is not None:
             ending = self.held_epoch.ending  # it builds on what it has read, even if the key has its next state by now
@@ -275,7 +288,7 @@ class Holder(SteppedCall):
         if self._rider_check is not None:
             self._rider_check.join_transaction_if_changed()
             self._rider_check = None
-        self.kept.note_wait()
+        self.kept.note_wait()  # tells `CheckedState.look_whether_saved` that there may be unsaved changes
 
     def _begin_disturbed_step(self) -> None:
         """Remember the objects that the step must not change."""
@@ -291,16 +304,24 @@ class Holder(SteppedCall):
     def _end_disturbed_step(self) -> None:
         """Fail the call if it has changed an ended object, and take back what a failed call has done to the key."""
         self._ended_objects.end_step()
-        if self._stale_edits and (based_on := self._stale_edits.basis_of_step):
-            # The edits must not outlast the step if the call fails, so this cannot wait for the next `check`.
-            self._fail_if_overtaken()
-            self._ended_objects.fail_if_changed(based_on)
-            if self._failure:
-                self._stale_edits.undo_step()
-            self._stale_edits.end_step()
+        if self._stale_edits:
+            self._settle_stale_edits(self._stale_edits)
         if self._state_to_restore and self._state_to_restore.has_changed():
             self._state_to_restore.put_back()
         self._state_to_restore = None
+
+    def _settle_stale_edits(self, edits: StaleEdits) -> None:
+        """Keep or undo the edits that this step has based on an ended object, such as a payout of a deleted account.
+
+        After the step, any other call could commit them. So whether this call fails cannot wait for its next `check`.
+        """
+        if edits.basis_of_step is None:
+            return
+        self._fail_if_overtaken()
+        self._ended_objects.fail_if_changed(edits.basis_of_step)
+        if self._failure:
+            edits.undo_step()
+        edits.end_step()
 
 
 class TransactionHolder(Holder):
