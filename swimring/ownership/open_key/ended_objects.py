@@ -60,7 +60,7 @@ class EndedObjects:
     def end_step(self) -> None:
         """If the step has changed a watched object, put that change back, and fail the call."""
         for ending in self._watched:
-            self.fail_if_changed(ending)
+            self.reject_change(ending)
 
     def watch(self, ending: Ending | None) -> None:
         """Compare an ended object now and at the end of this step, if that is necessary or cheap.
@@ -81,7 +81,7 @@ class EndedObjects:
             # A full tuple loses its oldest item, which the handler is least likely to use.
             self._watched = (*self._watched[-MAX_ENDED:], ending)
 
-    def fail_if_changed(self, ending: Ending) -> None:
+    def reject_change(self, ending: Ending) -> None:
         """Compare an ended object with its remembered bytes. If they differ, fail the call, and undo its change.
 
         A watched object was compared earlier in this step, so a change is this call's. `Ending.find_change` puts it
@@ -95,10 +95,10 @@ class EndedObjects:
         if (has_changed or ending.blames_all) and ending.deleter is not self._call:
             self._call.fail(ending.reason)
 
-    def fail_if_earlier_changed(self) -> None:
-        """Apply `fail_if_changed` to the objects of all epochs that the call has left."""
+    def reject_earlier_changes(self) -> None:
+        """Apply `reject_change` to the objects of all epochs that the call has left."""
         for ending in self._earlier:
-            self.fail_if_changed(ending)
+            self.reject_change(ending)
 
     def fail_if_contains(self, state: object) -> None:
         """Fail the call if ``state`` is one of its ended objects, unless the call has deleted that itself."""

@@ -1,5 +1,7 @@
 """A `Holder` follows one running call, and fails it if a change that the call has made to its key's state is lost.
 
+Read the opening of `epochs.py` first. It lists the situations that a key and its calls can be in.
+
 Calls overlap in one key with ``one_at_a_time=False``, or beside a handler that reads ``own.changes()``. A change can
 then be lost if a handler keeps the state in a variable while it waits:
 
@@ -21,23 +23,23 @@ Five rules find a loss. Each notes something, and looks at it later:
 
     the loss                                   noted in                  found in               example in
     the call changes an ended object           `_begin_disturbed_step`   `_end_step`, `check`   ended_objects.py
-    another call's undo erases its change      `hold`                    `_end_step`            riders.py
+    another call's undo erases its change      `hold`, `_end_step`       that undo              riders.py
     its key is deleted, and it is a reminder   `end_with_key`            `_fail_if_overtaken`   -
     it is too late to revoke its deletion      `_begin_disturbed_step`   `_fail_if_overtaken`   revival.py
     the undo of an invalid state drops it      `hold`, `_begin_step`     `_fail_if_overtaken`   checked_state.py
 
-A rule only calls `fail`. The handler runs on, and these keep it from doing harm:
+Each ends in `fail`. The handler runs on, and these keep it from doing harm:
 
     the failed call                    what happens                       in
     writes or answers                  that raises                        `check`
     reads the live state               that raises                        `_refuse_live_state_if_failed`
     changes it through a variable      the change is put back             `_end_disturbed_step`
+    changes an ended object            the change is put back             `EndedObjects.reject_change`
     edits records by an ended object   the edits of that step are undone  `_settle_stale_edits`
 
 In each method the rules come first, and their consequences after them. So a new rule goes into `_fail_if_overtaken` if
 it is about what other calls have done, and at the top of `_end_disturbed_step` if it is about this handler's step.
 `test_overlapping_calls.py` has such races as tests.
-`epochs.py` lists the situations that a key and its calls can be in.
 """
 
 from __future__ import annotations
@@ -58,6 +60,7 @@ if TYPE_CHECKING:
     from .epochs import Ending, Epoch
     from .kept_state import KeptState
 
+_NO_SAVE_POINT: Final = object()
 _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were deleted or replaced while it ran"
 
 
@@ -74,7 +77,7 @@ class Holder(SteppedCall):
     """The epoch in which the call has last used the state. The key's current one is ``kept.epoch``."""
     _failure = ""
     """Why the call may store nothing more; empty while it may. Only `fail` sets it, and for good."""
-    _save_point: object = ()
+    _save_point: object = _NO_SAVE_POINT
     """Which write was the key's last when this call last ran: a copy of the token `CheckedState.save_point`.
 
     Suppose that this call adds 1 and waits. Another one then leaves a state that cannot be stored, so the key goes back
@@ -141,6 +144,7 @@ class Holder(SteppedCall):
         """
         kept = self.kept
         if kept.is_disturbed:
+            # This comes first, because the other two give up what it looks at: the held epoch and the revival guard.
             self._refuse_live_state_if_failed()
             self._leave_outdated_epoch()
             if reads:
@@ -212,18 +216,18 @@ class Holder(SteppedCall):
     def _look_for_losses(self, *, is_item: bool) -> None:
         self._fail_if_overtaken()
         if ending := self.held_ending:
-            self._ended_objects.fail_if_changed(ending)
+            self._ended_objects.reject_change(ending)
             if self._is_transaction and ending.is_undo:  # its answer may rest on what was undone
                 self.fail(UNDONE)
         if not is_item:
-            self._ended_objects.fail_if_earlier_changed()
+            self._ended_objects.reject_earlier_changes()
             if self._ended_objects.earlier_count > MAX_ENDED:  # further ones are not kept, and may have changed
                 self.fail(_TOO_MANY)
 
     def _fail_if_overtaken(self) -> None:
         """Fail the call if another one has made its work void.
 
-        Other calls do not tell this holder what they do. So call this before each decision that reads `_failure`.
+        Nothing reports these three events to the holder. So call this before each decision that reads `_failure`.
         """
         # Another call has deleted the key of this reminder.
         if self._expected_times_deleted not in (None, self.kept.times_deleted):
@@ -253,10 +257,16 @@ class Holder(SteppedCall):
             ending = self.held_epoch.ending  # it builds on what it has read, even if the key has its next state by now
         else:
             ending = self.kept.epoch.ending
-        may_go_on = overwrites and self.survives_deletion
-        if ending and ending.deleter is not self and not may_go_on:
+        if ending and not self._may_write_after(ending, overwrites=overwrites):
             self.fail(ending.reason)
         self.check()
+
+    def _may_write_after(self, ending: Ending, *, overwrites: bool) -> bool:
+        if ending.deleter is self:
+            return True
+        if self.survives_deletion:
+            return overwrites
+        return False
 
     def check_assignment(self, state: object) -> None:
         """Raise as `check_write`, and also if ``own.state = state`` would bring an ended object back."""
@@ -285,7 +295,7 @@ class Holder(SteppedCall):
         """Check what the step has changed, before any other call can see it."""
         if self.kept.is_disturbed and self.held_epoch is not None:
             self._end_disturbed_step()
-        if self._rider_check is not None:
+        if self._rider_check is not None:  # second, since a change that was put back makes no rider
             self._rider_check.join_transaction_if_changed()
             self._rider_check = None
         self.kept.note_wait()  # tells `CheckedState.look_whether_saved` that there may be unsaved changes
@@ -298,13 +308,14 @@ class Holder(SteppedCall):
             self._revival_guard.begin_step()
         self._fail_if_overtaken()
         self._ended_objects.begin_step()
-        if self._failure and ending is None:  # the next write of any call would store what this step changes
+        # This comes last, since it needs `_failure`. The next write of any call would store what the step changes.
+        if self._failure and ending is None:
             self._state_to_restore = Baseline(self.kept.state_object, self.kept.owned.dump)
 
     def _end_disturbed_step(self) -> None:
         """Fail the call if it has changed an ended object, and take back what a failed call has done to the key."""
         self._ended_objects.end_step()
-        if self._stale_edits:
+        if self._stale_edits:  # before the live state is put back, since it looks whether that has changed
             self._settle_stale_edits(self._stale_edits)
         if self._state_to_restore and self._state_to_restore.has_changed():
             self._state_to_restore.put_back()
@@ -318,7 +329,7 @@ class Holder(SteppedCall):
         if edits.basis_of_step is None:
             return
         self._fail_if_overtaken()
-        self._ended_objects.fail_if_changed(edits.basis_of_step)
+        self._ended_objects.reject_change(edits.basis_of_step)
         if self._failure:
             edits.undo_step()
         edits.end_step()

@@ -206,7 +206,7 @@ RACES = {
 BUGS = {
     "an undo leaves a global alone": (memento.Memento.__init__, "layout.leads_outside(attributes)", "False"),
     "a change is put back": (Ending.find_change, "by is not None and not is_allowed", "False"),
-    "an earlier object is read-only": (EndedObjects.fail_if_earlier_changed, "in self._earlier:", "in ():"),
+    "an earlier object is read-only": (EndedObjects.reject_earlier_changes, "in self._earlier:", "in ():"),
     "turn() loads the next state": (Activation._load_next_state, "set_first_state(self.kept, state)", "pass"),
     "the deleter may change its object": (Ending.find_change, "if by is None:", "if by is None or is_allowed:"),
     "a follower with nothing unsaved goes on": (KeptState.look_whether_saved, "+= 1", "+= 0"),

@@ -109,7 +109,7 @@ def test_that_minute_has_every_step_fault_and_option():
 BUGS = {
     "each undo replaces the object": (KeptState.go_back_to, "self.try_encoded() != raw", "True"),
     "a change of a deleted object is acknowledged": (
-        EndedObjects.fail_if_changed,
+        EndedObjects.reject_change,
         "self._call.fail(ending.reason)",
         "pass",
     ),
@@ -167,7 +167,7 @@ def test_a_failure_is_reduced_to_a_few_calls_that_can_be_pasted(monkeypatch):
 RACE_BUGS = {
     "no memento": (KeptState.go_back_to, "memento is not None", "False"),
     "a memento of the root only": (Memento.__init__, "for one in found:", "for one in [state]:"),
-    "earlier deleted objects are not checked": (EndedObjects.fail_if_earlier_changed, "in self._earlier:", "in ():"),
+    "earlier deleted objects are not checked": (EndedObjects.reject_earlier_changes, "in self._earlier:", "in ():"),
     "an undo erases the checkpoint of a follower": (wait_writable, "kept.transaction.add_rider(holder)", "pass"),
 }
 
