@@ -54,3 +54,31 @@ def test_a_forked_child_keeps_a_descriptor_that_had_the_number_of_a_closed_conne
             return status
 
     assert anyio.run(fork, backend="asyncio", backend_options={"use_uvloop": True}) == 0
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_a_cancelled_dial_leaves_no_socket_open(backend, monkeypatch):
+    class KeptSocket(socket.socket):
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            sockets.append(self)
+
+    async def dial(address):
+        await anyio.aclose_forcefully(await open_stream(address, None))
+        connected.append(address)
+
+    async def cancel_after_each_step(address):
+        for steps in range(30):
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(dial, address)
+                for _ in range(steps):
+                    await anyio.lowlevel.checkpoint()
+                tasks.cancel_scope.cancel()
+
+    sockets = []
+    connected = []
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        monkeypatch.setattr(socket, "socket", KeptSocket)
+        anyio.run(cancel_after_each_step, Address(*server.getsockname()), backend=backend)
+    assert 0 < len(connected) < 30
+    assert [one for one in sockets if one.fileno() != -1] == []
