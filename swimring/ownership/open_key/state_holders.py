@@ -15,30 +15,37 @@ then be lost if a handler keeps the state in a variable while it waits:
 
 No write may store this account, which would bring the 10 back. So ``deposit`` must not report success.
 
-Invariant: **a change reaches the live state, or its call fails** with `OwnershipLost`. The one exception is a
-call that has answered, without a checkpoint, before an undo erases its change: see `riders.py`.
+Invariant: **a change reaches the live state, or its call fails** with `OwnershipLost`. One kind of change can be
+erased by an undo unnoticed: that of a call outside its turn, if no checkpoint follows at once. See `riders.py`.
 
 Each loss needs a deletion or an undo, which sets the key's `is_disturbed`. Until then, a holder only takes notes.
-Five rules find a loss. Each notes something, and looks at it later:
+These are all the reasons for which a call fails:
 
-    the loss                                   noted in                  found in               example in
-    the call changes an ended object           `_begin_disturbed_step`   `_end_step`, `check`   ended_objects.py
-    another call's undo erases its change      `hold`, `_end_step`       that undo              riders.py
-    its key is deleted, and it is a reminder   `end_with_key`            `_fail_if_overtaken`   -
-    it is too late to revoke its deletion      `_begin_disturbed_step`   `_fail_if_overtaken`   revival.py
-    the undo of an invalid state drops it      `hold`, `_begin_step`     `_fail_if_overtaken`   checked_state.py
+    the reason                                          found in               example in
+    it changes an ended object                          `_end_step`, `check`   ended_objects.py
+    it has read too many ended objects to compare them  `check`                -
+    it writes after another call's deletion             `check_write`          that method
+    it assigns an ended object to ``own.state``         `check_assignment`     -
+    it is a transaction, and has read what is undone    `check`                -
+    another call's undo erases its change               that undo              riders.py
+    it is a reminder, and its key is deleted            `_fail_if_overtaken`   -
+    it is too late to revoke its own deletion           `_fail_if_overtaken`   revival.py
+    the undo of an invalid state drops its change       `_fail_if_overtaken`   checked_state.py
 
-Each ends in `fail`. The handler runs on, and these keep it from doing harm:
+Each ends in `fail`, which only sets a mark: the handler runs on, and has to be kept from doing harm. A *step* is the
+handler's code between two waits, so no other call runs during it. In a disturbed key, a step goes like this:
 
-    the failed call                    what happens                       in
-    writes or answers                  that raises                        `check`
-    reads the live state               that raises                        `_refuse_live_state_if_failed`
-    changes it through a variable      the change is put back             `_end_disturbed_step`
-    changes an ended object            the change is put back             `EndedObjects.reject_change`
-    edits records by an ended object   the edits of that step are undone  `_settle_stale_edits`
+    `_begin_step`   1. find out whether other calls have made this one fail
+                    2. remember the ended objects, and also the live state if the call has failed
+    `hold`          3. the handler uses ``own.state``, and takes the key's epoch: a failed call gets no live state
+    `check`         4. the handler writes, or yields an item: a failed call raises
+    `_end_step`     5. compare the ended objects: a change is put back, and fails the call
+                    6. if the call has failed, undo the record edits that the step has based on an ended object
+                    7. put back the live state, if 2 has remembered it
+                    8. if 3 came during another call's transaction, and a change remains, become its rider
 
-In each method the rules come first, and their consequences after them. So a new rule goes into `_fail_if_overtaken` if
-it is about what other calls have done, and at the top of `_end_disturbed_step` if it is about this handler's step.
+3 and 4 happen any number of times, and `check` runs once more before the answer. A new reason goes into
+`_fail_if_overtaken` if it is about what other calls have done, and beside 5 if it is about this handler's step.
 `test_overlapping_calls.py` has such races as tests.
 """
 
@@ -67,8 +74,8 @@ _TOO_MANY: Final = f"the handler has read more than {MAX_ENDED} states that were
 class Holder(SteppedCall):
     """The holder of one call.
 
-    The base class runs the handler. It calls `_begin_step` and `_end_step` around each *step*, which is the code
-    between two waits, and at last `check` and `release`. The other methods are called when the handler uses ``own``.
+    The base class runs the handler. It calls `_begin_step` and `_end_step` around each step, and at last `check` and
+    `release`. The other methods are called when the handler uses ``own``.
     """
 
     # The fields have defaults in the class, because nearly all calls keep them, and assigning them would cost time.
@@ -89,7 +96,11 @@ class Holder(SteppedCall):
     """Set by `end_with_key`: the key's `times_deleted`, for as long as no other call deletes it."""
 
     _revival_guard: RevivalGuard | None = None
-    """Set while the call goes on after its own deletion, and may expect that a checkpoint brings the state back."""
+    """Set while the call goes on after its own deletion, and may expect that a checkpoint brings the state back.
+
+    `_guard_own_deletion` makes it, `check_assignment` and `check_revival` tell it what the handler does, and
+    `_fail_if_overtaken` asks it. It ends when the handler reads the key's next state, or deletes the key again.
+    """
     _stale_edits: StaleEdits | None = None
     """Set once the call edits a record or starts a workflow, although the state that it has read has ended."""
     _rider_check: RiderCheck | None = None
@@ -138,7 +149,7 @@ class Holder(SteppedCall):
     # ---------------------------------------------------------------------------------- recording what the handler does
 
     def hold(self, *, reads: bool = True) -> None:
-        """Record that the handler uses the key's current state; raises as `check` if the call has failed.
+        """Record that the handler uses the key's current state; raises as `check` if a failed call could change it.
 
         ``reads`` is False for the edit of a record, which does not show the state object to the handler.
         """
@@ -160,8 +171,7 @@ class Holder(SteppedCall):
 
         In a deleted key it gets only the ended object, of which no change can be stored.
         """
-        self._fail_if_overtaken()
-        if self._failure and self.kept.has_live_state:
+        if self._has_failed() and self.kept.has_live_state:
             self.check()
 
     def _leave_outdated_epoch(self) -> None:
@@ -224,11 +234,13 @@ class Holder(SteppedCall):
             if self._ended_objects.earlier_count > MAX_ENDED:  # further ones are not kept, and may have changed
                 self.fail(_TOO_MANY)
 
-    def _fail_if_overtaken(self) -> None:
-        """Fail the call if another one has made its work void.
+    def _has_failed(self) -> bool:
+        """Return whether the call has failed, also by what other calls have done since the holder last looked."""
+        self._fail_if_overtaken()
+        return bool(self._failure)
 
-        Nothing reports these three events to the holder. So call this before each decision that reads `_failure`.
-        """
+    def _fail_if_overtaken(self) -> None:
+        """Fail the call if another one has made its work void. Nothing reports these three events to the holder."""
         # Another call has deleted the key of this reminder.
         if self._expected_times_deleted not in (None, self.kept.times_deleted):
             self.fail(DELETED)
@@ -302,15 +314,19 @@ class Holder(SteppedCall):
 
     def _begin_disturbed_step(self) -> None:
         """Remember the objects that the step must not change."""
+        self._guard_own_deletion()
+        has_failed = self._has_failed()
+        self._ended_objects.begin_step()
+        holds_live_state = self.held_ending is None
+        if has_failed and holds_live_state:  # the next write of any call would store what this step changes
+            self._state_to_restore = Baseline(self.kept.state_object, self.kept.owned.dump)
+
+    def _guard_own_deletion(self) -> None:
+        """If the call goes on after its own deletion, note whether it could still revoke that: see `revival.py`."""
         ending = self.held_ending
         if ending and ending.deleter is self and needs_revival_guard(self):
             self._revival_guard = self._revival_guard or RevivalGuard(self, ending)
             self._revival_guard.begin_step()
-        self._fail_if_overtaken()
-        self._ended_objects.begin_step()
-        # This comes last, since it needs `_failure`. The next write of any call would store what the step changes.
-        if self._failure and ending is None:
-            self._state_to_restore = Baseline(self.kept.state_object, self.kept.owned.dump)
 
     def _end_disturbed_step(self) -> None:
         """Fail the call if it has changed an ended object, and take back what a failed call has done to the key."""
@@ -328,9 +344,8 @@ class Holder(SteppedCall):
         """
         if edits.basis_of_step is None:
             return
-        self._fail_if_overtaken()
         self._ended_objects.reject_change(edits.basis_of_step)
-        if self._failure:
+        if self._has_failed():
             edits.undo_step()
         edits.end_step()
 

@@ -79,7 +79,7 @@ _OF_PYDANTIC: Final[Mapping[str, type]] = {"Datetime": datetime, "Date": date, "
 
 
 class FieldType:
-    """The annotation of one attribute or property. Without one, or with ``Any``, each value is taken as it is."""
+    """The annotation of one attribute or property. Without one, or with ``Any``, any value fits."""
 
     def __init__(self, state_class: Any, name: str) -> None:
         """Read the annotation of ``name`` in ``state_class``, which may be a generic class with its arguments."""
