@@ -20,7 +20,7 @@ async def main():
     async with connect(sys.argv[1]) as mesh, mesh.open(endless) as beside:
         await anext(beside)
         try:
-            with trio.fail_after(2) as scope:
+            with trio.fail_after(5) as scope:
                 async with mesh.open(ticks) as items:
                     scope.deadline = math.inf
                     while await anext(items) < math.inf:

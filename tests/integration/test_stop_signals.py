@@ -59,6 +59,30 @@ async def main():
 if __name__ == "__main__":
     trio.run(main)
 """
+AWAITS_ITS_ECHO = """
+from contextlib import asynccontextmanager
+import trio
+from kept import app
+from swimring._internal import signals
+
+signals.ECHO_WITHIN = 300  # the test causes the echo, and may be slow
+is_echo = signals.SignalEchoes.is_echo
+received = []
+
+def count(self, number, *, now):
+    received.append(number)
+    return is_echo(self, number, now=now)
+
+signals.SignalEchoes.is_echo = count
+
+@app.resource
+@asynccontextmanager
+async def echo(node):
+    yield
+    while len(received) < 2:
+        await trio.sleep(0.01)
+    print("has got its echo", flush=True)
+"""
 CHILDREN = str([signal.SIGTERM.value, signal.SIGHUP.value, signal.SIGUSR2.value])
 UV = ("uv", "run", "--no-project", "--offline", "--no-cache", "--python", sys.executable)
 
@@ -66,6 +90,7 @@ UV = ("uv", "run", "--no-project", "--offline", "--no-cache", "--python", sys.ex
 @pytest.fixture(autouse=True)
 def program(tmp_path, monkeypatch):
     (tmp_path / "kept.py").write_text(PROGRAM)
+    (tmp_path / "echoed.py").write_text(AWAITS_ITS_ECHO)
     monkeypatch.chdir(tmp_path)
 
 
@@ -76,10 +101,10 @@ async def call(address, *words):
 
 
 @asynccontextmanager
-async def nodes(*options, workers, prefix=()):
+async def nodes(*options, workers, prefix=(), target="kept:app"):
     """Yield the command, and the address of each of its nodes by the id of its process."""
     options = (*options, "--listen", "127.0.0.1:0", "--admin", "off", "--workers", str(workers))
-    async with started("run", "kept:app", *options, prefix=prefix) as command:
+    async with started("run", target, *options, prefix=prefix) as command:
         while len(found := re.findall(r" at (\S+), process (\d+)", command.said)) < workers:
             await command.wait_more()
         try:
@@ -100,14 +125,16 @@ async def test_no_key_is_lost_when_each_process_gets_one_signal(cluster, prefix,
     with trio.fail_after(2 * HANGS):
         async with running("kept:app", "--cluster", cluster, "--join", "127.0.0.1:1") as staying:
             via = await staying.wait_address()
+            options = "--cluster", cluster, "--join", via
             for number in numbers:
-                async with nodes("--cluster", cluster, "--join", via, workers=workers, prefix=prefix) as (parent, pids):
+                async with nodes(*options, workers=workers, prefix=prefix, target="echoed:app") as (parent, pids):
                     before = int(await call(via, "add_all", f"nodes={workers + 1}"))
                     for pid in pids:
                         os.kill(pid, number)
                     await parent.wait_said(" leaves")  # the kernel would merge two signals that arrive together
                     parent.signal(number)
                     assert await parent.wait_ended() == 0, parent.said
+                    assert parent.said.count("has got its echo") == workers
                 assert int(await call(via, "add_all", "nodes=1")) == before + 100
 
 
