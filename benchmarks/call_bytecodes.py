@@ -1,4 +1,4 @@
-"""Count the bytecodes of calls and items, on both sides, beside release 0.7: ``python -m benchmarks.call_bytecodes``.
+"""Count the bytecodes of calls and items, on both sides, beside release 0.8: ``python -m benchmarks.call_bytecodes``.
 
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
 machine. Both versions use the codec in Python, or the one in C would hide a part of the work. The counts
@@ -23,7 +23,7 @@ import trio
 from swimring import Channel, Request, Service, open_node
 from swimring.testing import open_sim_cluster, run_simulation
 
-RELEASE = "d8daa3a5"
+RELEASE = "3b4de153"
 CALLS = 30
 
 app = Service("echo")
@@ -164,7 +164,7 @@ def main() -> None:
             sys.exit(problem)
         before, today = counts_of(release), counts_of(ROOT)
     for name, found in today.items():
-        print(f"{name}: {before[name]} with 0.7, {found} today, {found / before[name] - 1:+.1%}")
+        print(f"{name}: {before[name]} with 0.8, {found} today, {found / before[name] - 1:+.1%}")
 
 
 if __name__ == "__main__":

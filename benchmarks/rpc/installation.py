@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "d8daa3a5"
-"""The commit of release 0.7."""
+LAST_RELEASE = "3b4de153"
+"""The commit of release 0.8."""
 
 
 def default_folder() -> Path:

@@ -23,7 +23,7 @@ TITLES = {
     "swimring": "swimring, with `trio.fail_after`",
     "swimring, within, Python": "swimring, codec in Python",
     CLIENT: "swimring, client on asyncio",
-    RELEASED: "swimring 0.7",
+    RELEASED: "swimring 0.8",
     "tentacoli": "tentacoli",
     "casty": "casty",
     "rpyc": "rpyc",

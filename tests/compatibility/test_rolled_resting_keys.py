@@ -9,7 +9,10 @@ from swimring.client import connect
 from tests.compatibility.test_rolling_upgrade import ROOT, Load, roll, start
 from tests.support.suite.hanging import HANGS
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908", "d8daa3a5"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize("each_release", ["51d47908", "d8daa3a5", "3b4de153"], indirect=True),
+]
 
 PROGRAM = """
 import re

@@ -22,7 +22,7 @@ async def wait_for_progress(callers):
         assert await caller.stdout.receive_some() == b"!"
 
 
-@pytest.mark.parametrize("each_release", RELEASES[-1:], indirect=True)
+@pytest.mark.parametrize("each_release", RELEASES[6:], indirect=True)
 async def test_each_follower_gets_each_state_unchanged_in_a_roll_and_back(each_release):
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(4 * HANGS))
