@@ -103,3 +103,12 @@ def look_ups() -> LookUps:
         created = LookUps()
         _of_this_run.set(created)
         return created
+
+
+async def resolve_as_trio(host: str, port: int) -> _Answer:
+    """Return what `trio.socket.getaddrinfo` returns for streams, without waiting for a thread of the program."""
+    custom = trio.socket.set_custom_hostname_resolver(None)  # Trio has no function that only reads it
+    trio.socket.set_custom_hostname_resolver(custom)
+    if custom is None and host.isascii():  # the standard library lacks IDNA 2008
+        return await look_ups().resolve(host, port)
+    return list(await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))

@@ -49,11 +49,12 @@ async def bind_unix(path: str) -> UnixListener:
     """
     await _check_free(path)
     place = Path(path)
-    listening = trio.socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    plain = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    listening = trio.socket.from_stdlib_socket(plain)
     try:
         with suppress(FileNotFoundError):
             place.unlink()  # noqa: ASYNC240 - brief, and only when a node starts
-        await listening.bind(path)
+        plain.bind(path)  # Trio's `bind` would wait for one of the program's threads
         place.chmod(_ONLY_THIS_USER)  # noqa: ASYNC240 - the same; no connection is accepted before the next line
         listening.listen(_BACKLOG)
         return UnixListener(listening, place, remote=lambda _where: Address.unix(path))

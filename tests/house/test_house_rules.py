@@ -108,3 +108,40 @@ def test_recipes_look_up_only_members_of_pythons_own_objects_by_name() -> None:
         and not re.fullmatch(r"'(__\w+__|cr_await)'", ast.unparse(call.args[1]))
     ]
     assert by_name == []
+
+
+TAKES_DEFAULT_THREAD = re.compile(
+    r"(trio|anyio)\.(to_thread\.run_sync|Path|open_file|wrap_file|(socket\.)?get(addr|name)info|connect_tcp"
+    r"|open_(ssl_over_)?tcp_\w+|(lowlevel\.)?(run|open)_process)|asyncio\.to_thread"
+)
+MAY_TAKE_DEFAULT_THREAD = {
+    "swimring/admin/http/server.py: trio.open_tcp_listeners": "the host is numeric",
+    "swimring/client/dial.py: anyio.connect_tcp": "the host is numeric",
+    "swimring/client/loop_thread.py: anyio.to_thread.run_sync": "the event loop is the client's own",
+    "swimring/client/threads.py: anyio.getaddrinfo": "for a resolver of the program",
+    "swimring/net/look_ups.py: trio.socket.getaddrinfo": "for a resolver of the program",
+    "swimring/node/node_process.py: trio.lowlevel.open_process": "a supervisor has no handlers",
+}
+
+
+def uses_of_default_threads(source: str) -> set[str]:
+    if not TAKES_DEFAULT_THREAD.search(source):
+        return set()
+    nodes = list(ast.walk(ast.parse(source)))
+    calls = [node for node in nodes if isinstance(node, ast.Call)]
+    limited = [call for call in calls if any(keyword.arg == "limiter" for keyword in call.keywords)]
+    exempt = {part for call in limited for part in (call.func, *call.args)}
+    names = {ast.unparse(node) for node in nodes if isinstance(node, ast.Attribute) and node not in exempt}
+    return set(filter(TAKES_DEFAULT_THREAD.fullmatch, names))
+
+
+def test_no_node_or_client_takes_a_thread_of_the_default_limiter() -> None:
+    """Handlers may fill it. Pass ``limiter=threads_for(...)``."""
+    assert uses_of_default_threads("partial(trio.to_thread.run_sync, work)") == {"trio.to_thread.run_sync"}
+    found = {
+        f"{relative(path)}: {name}"
+        for path in MODULES
+        if path.relative_to(ROOT).parts[1] not in ("cli", "testing")
+        for name in uses_of_default_threads(path.read_text())
+    }
+    assert found - set(MAY_TAKE_DEFAULT_THREAD) == set()

@@ -20,6 +20,7 @@ import trio
 
 from swimring.errors import MissingExtra
 from swimring.net import SystemHost, close_in_forked_children
+from swimring.net.look_ups import resolve_as_trio
 from swimring.node import unwrap_single_error
 
 from .http_types import HttpRequest, HttpResponse, error_response
@@ -309,7 +310,7 @@ async def _open_listeners(host: str, port: int) -> list[trio.SocketListener]:
     """
     listeners: list[trio.SocketListener] = []
     missing: OSError | None = None
-    for *_, address in await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM):
+    for *_, address in await resolve_as_trio(host, port):
         try:
             listeners += await trio.open_tcp_listeners(port, host=str(address[0]))
         except OSError as error:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring.errors import ConfigError, InvalidRequest
+from swimring.net.threads import threads_for
 from swimring.security import NEW_KEY, Opener, SealRefused, read_secret_file
 
 if TYPE_CHECKING:
@@ -49,7 +50,8 @@ class Keys:
         if self._file is None:
             raise ConfigError("secret_file", None, "the keys of this node did not come from a file")
         before = set(self._keyring.ids)
-        self._keyring.replace(await trio.to_thread.run_sync(read_secret_file, self._file))
+        keys = await trio.to_thread.run_sync(read_secret_file, self._file, limiter=threads_for("keyring"))
+        self._keyring.replace(keys)
         _log.info("keys loaded from %s: %s", self._file, ", ".join(self.ids()), extra={"event": "secret.reloaded"})
         if not before.issubset(self._keyring.ids):
             self.on_removal(self._keyring.ids)

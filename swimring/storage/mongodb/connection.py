@@ -17,6 +17,7 @@ import trio
 from pymongo.errors import PyMongoError
 
 from swimring.errors import ConfigError, StorageError
+from swimring.net.threads import threads_for
 from swimring.storage.builtin import DUE_WITHIN
 
 from .database import REPLACED, Database, boot_time, explain, explaining
@@ -198,7 +199,8 @@ class Connection:
         if (old := self._database) is None:
             return
         try:
-            url, fingerprint = await trio.to_thread.run_sync(read_files, abandon_on_cancel=True)
+            limiter = threads_for("storage connections")
+            url, fingerprint = await trio.to_thread.run_sync(read_files, abandon_on_cancel=True, limiter=limiter)
             if url.place != old.url.place:
                 raise ConfigError("storage_file", url.name, "other hosts or another database need a restart")
             if fingerprint != old.fingerprint:
@@ -238,7 +240,7 @@ async def _connect(url: MongoUrl, *, creates: bool) -> tuple[Database, ShardMap,
             on_failure.pop_all()
         return database, shard_map, weakness
 
-    return await trio.to_thread.run_sync(connect, abandon_on_cancel=True)
+    return await trio.to_thread.run_sync(connect, abandon_on_cancel=True, limiter=threads_for("storage connections"))
 
 
 async def _close(database: Database, *, after: float = 0.0) -> None:
@@ -250,4 +252,4 @@ async def _close(database: Database, *, after: float = 0.0) -> None:
         await trio.sleep(after)
     finally:
         with trio.move_on_after(2 * _CLOSE_WITHIN, shield=True):
-            await trio.to_thread.run_sync(close, abandon_on_cancel=True)
+            await trio.to_thread.run_sync(close, abandon_on_cancel=True, limiter=threads_for("storage clean-up"))

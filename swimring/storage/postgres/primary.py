@@ -20,13 +20,13 @@ import math
 import random
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
-from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final, TypeVar
 
 import psycopg
 import trio
 
 from swimring.errors import ConfigError, StorageError
+from swimring.net.threads import threads_for
 
 from .connection import LOCK_NOT_AVAILABLE, Connection, StatementFailed
 from .options import address_of, is_refusal, split_by_address
@@ -179,9 +179,7 @@ class Primary:
     def start_beside(self, work: Callable[[Options], None]) -> None:
         """Start ``work`` in a thread, with the options for a connection of its own; not without a server."""
         if self._server is not None:
-            self._nursery.start_soon(
-                partial(trio.to_thread.run_sync, abandon_on_cancel=True), work, self._server.options
-            )
+            self._nursery.start_soon(_in_thread, work, self._server.options)
 
     # ------------------------------------------------------------------------------------------------------ statements
 
@@ -383,9 +381,9 @@ class Primary:
         would otherwise delay each later connection by ``connect_timeout``.
         """
         failures: dict[str, StorageError] = {}
-        for options in await trio.to_thread.run_sync(self._options.candidates, abandon_on_cancel=True):
+        for options in await _in_thread(self._options.candidates):
             try:
-                attempts = await trio.to_thread.run_sync(split_by_address, options, abandon_on_cancel=True)
+                attempts = await _in_thread(split_by_address, options)
             except psycopg.Error as error:
                 raise self._explain_connecting(error) from None
             for attempt in sorted(attempts, key=lambda one: self._lost.get(address_of(one), (False, -math.inf))):
@@ -434,7 +432,7 @@ class Primary:
             return connection
 
         try:
-            return Connection(await trio.to_thread.run_sync(dial, abandon_on_cancel=True))
+            return Connection(await _in_thread(dial))
         except psycopg.errors.ConnectionTimeout:
             self._note_lost(address_of(options), is_silent=True)
             raise StorageError(self._name, f"no answer from {address_of(options)}") from None
@@ -489,9 +487,16 @@ class Guarded:
         return await self._primary.write(statement, values, **options)
 
 
+async def _in_thread(work: Callable[..., T], *args: object) -> T:
+    return await trio.to_thread.run_sync(
+        work, *args, abandon_on_cancel=True, limiter=threads_for("storage connections")
+    )
+
+
 async def _cancel_and_close(connection: Connection) -> None:
     # A server that waits for a lock does not notice that its client has gone. Without the cancellation, each attempt
     # would leave one more process there, until the server accepts no connection.
     # Before libpq 17, the request has no time limit of its own. It needs a descriptor and a thread, and may get none.
     with trio.move_on_after(2.0, shield=True), suppress(OSError, RuntimeError):
-        await trio.to_thread.run_sync(connection.cancel_and_close, abandon_on_cancel=True)
+        limiter = threads_for("storage clean-up")
+        await trio.to_thread.run_sync(connection.cancel_and_close, abandon_on_cancel=True, limiter=limiter)

@@ -1,0 +1,56 @@
+"""The blocking work of a client: it reads files and looks up names.
+
+The default threads of the event loop belong to the program, which may keep all of them busy. So each of the two has a
+limiter of its own.
+"""
+
+from __future__ import annotations
+
+import socket
+import sys
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, Literal
+
+import anyio.to_thread
+from anyio.lowlevel import RunVar
+
+from swimring.calls.stream_sources import ThreadedFile
+
+if TYPE_CHECKING:
+    from os import PathLike
+
+_THREADS: Final = 40
+_for_files: Final = RunVar[anyio.CapacityLimiter]("swimring_file_threads")
+_for_names: Final = RunVar[anyio.CapacityLimiter]("swimring_name_threads")
+
+
+def _limiter(variable: RunVar[anyio.CapacityLimiter]) -> anyio.CapacityLimiter:
+    if variable.get(None) is None:
+        variable.set(anyio.CapacityLimiter(_THREADS))
+    return variable.get()
+
+
+async def open_file(file: PathLike[str], _mode: Literal["rb"], /) -> ThreadedFile:
+    """Return the file, to be read in an async with block."""
+    return ThreadedFile(file, partial(anyio.to_thread.run_sync, limiter=_limiter(_for_files)))
+
+
+async def look_up(host: str, port: int) -> list[Any]:
+    """Return what `socket.getaddrinfo` returns for streams, and raise what it raises."""
+    if _has_custom_resolver() or not host.isascii():  # the standard library lacks IDNA 2008
+        return await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    ask = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+    try:
+        return await anyio.to_thread.run_sync(ask, abandon_on_cancel=True, limiter=_limiter(_for_names))
+    except RuntimeError:  # from 3.12 on, Python starts no thread while the program ends
+        return ask()
+
+
+def _has_custom_resolver() -> bool:
+    """Return whether this is a task of Trio, and the program or a simulation has replaced Trio's resolver."""
+    trio = sys.modules.get("trio")
+    if trio is None or not trio.lowlevel.in_trio_task():
+        return False
+    resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no function that only reads it
+    trio.socket.set_custom_hostname_resolver(resolver)
+    return resolver is not None
