@@ -23,7 +23,7 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
 
 import trio
 
@@ -276,6 +276,13 @@ class RequestHandler:
                 raise InvalidRequest(f"{bound.endpoint} takes effect once, so it needs a key with state", key=key)
             return invoke(incoming, bound, request, None)
         endpoint = bound.endpoint
+        access: Literal["turn", "shared", "once", "pure"]
+        if endpoint.once:  # it commits its answer with its state; a pure one passes its turn on before that commit
+            access = "pure" if endpoint.pure else "once"
+        elif endpoint.shared or incoming.cmd in owned._shared_commands:  # noqa: SLF001 - no program needs it
+            access = "shared"  # it takes no turn, and reads only the committed state
+        else:
+            access = "turn"
         return self._ownership.run(
             owned,
             key,
@@ -283,9 +290,7 @@ class RequestHandler:
             streams=streams.values() if streams else (),
             turns=incoming.turns,
             idempotent=endpoint.idempotent,
-            # A `once` call commits its answer with its state; a `pure` one also passes its turn on before that commit.
-            # A `shared` call takes no turn, and reads only the committed state.
-            access=("pure" if endpoint.pure else "once") if endpoint.once else "shared" if endpoint.shared else "turn",
+            access=access,
             confirmed=endpoint.confirmed,
             call_id=incoming.once,
             errors=endpoint.errors,

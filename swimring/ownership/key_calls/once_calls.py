@@ -347,6 +347,10 @@ class Change(Transaction):
         """See `KeyState.turn`."""
         return self._key.turn()
 
+    async def wait_moving(self) -> None:
+        """See `KeyState.wait_moving`."""
+        await self._key.wait_moving()
+
 
 class ReminderChange(Change):
     """What the handler of a reminder with ``once=True`` changes. `KeyReminders` writes it, with the reminder's end."""

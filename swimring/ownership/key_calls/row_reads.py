@@ -77,7 +77,9 @@ class _RowReader(WorkingState):
         self._has_asked_for_more = True
         raise LocalProtocolError("the key is open at another node, so this handler runs again when it is open here")
 
-    checkpoint = delete = remind = forget_reminder = run_reminder = changes = turn = open_records = _refuse
+    checkpoint = delete = remind = forget_reminder = run_reminder = changes = turn = open_records = wait_moving = (
+        _refuse
+    )
 
 
 async def read_row(

@@ -1,4 +1,4 @@
-"""Calls of an open key that take no turn: handlers that are registered with ``shared=True``.
+"""Calls of an open key that take no turn: handlers and reminders that are registered with ``shared=True``.
 
 Such a handler sees the state that was the last committed one when it began, and never the object that other handlers
 change. If it changes what it sees, that change is lost. `ReaderCheck` reports this mistake where time is cheap.
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
     from swimring.ownership.open_key.activation import Activation
-    from swimring.service import KeyState, OwnedKeys, RecordKeeper
+    from swimring.service import KeyState, OwnedKeys, RecordKeeper, Reminder
 
 T = TypeVar("T")
 
@@ -107,10 +107,26 @@ class _Reader:
         """Iterate over the committed states. A turn that a caller of this handler has stays with the caller."""
         return self._key.follow()
 
+    async def wait_moving(self) -> None:
+        """See `KeyState.wait_moving`."""
+        await self._key.wait_moving()
+
+    async def run_reminder(self, name: str, handle: Callable[..., Awaitable[object]]) -> None:
+        """Run the shared reminders ``name`` that are due. Each sees the last checkpoint before its own beginning."""
+
+        async def read_anew(reminder: Reminder) -> None:
+            self._view = _view_of(self._key)
+            self._state = _UNREAD
+            await handle(reminder)
+
+        if not self._key.owned._is_shared(name):  # noqa: SLF001 - no program needs it
+            self._refuse()
+        await self._key.run_shared_reminder(name, read_anew)
+
     def _refuse(self, *_arguments: object) -> NoReturn:
         raise LocalProtocolError("a handler with shared=True cannot write or take a turn: use another handler")
 
-    set_state = checkpoint = delete = remind = forget_reminder = run_reminder = turn = _refuse
+    set_state = checkpoint = delete = remind = forget_reminder = turn = _refuse
 
 
 class _CheckedReader(_Reader):

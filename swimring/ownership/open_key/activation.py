@@ -141,9 +141,9 @@ class Activation:
     """
 
     __slots__ = (
-        "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns", "backend", "callers",
-        "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log", "opening",
-        "owned", "owned_in", "state_key", "streams", "used_at", "view",
+        "_moving", "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns",
+        "backend", "callers", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log",
+        "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
 
     lease: Lease
@@ -176,6 +176,8 @@ class Activation:
         """By call, its task, and whether it may finish within the budget when the key moves."""
         self._offered: tuple[float, ...] = ()
         """For each stream of a reply that has not begun yet, the time until which it is expected."""
+        self._moving: trio.Event | None = None
+        """Set when the key begins to leave this node. It exists once a handler has waited for that."""
         self._pinned = 0
         """The last write in the state that followers cannot skip: see `OwnedKeys.is_window_full`."""
         self._pipelined = 0
@@ -717,6 +719,14 @@ class Activation:
         """See `KeyState.checkpoints`."""
         return self.kept.count_checkpoints()
 
+    async def wait_moving(self) -> None:
+        """See `KeyState.wait_moving`."""
+        if self._moving is None:
+            self._moving = trio.Event()
+        if self.lease.end_cause is not None:
+            self._moving.set()
+        await self._moving.wait()
+
     def get_call_id(self) -> None:
         """Return no id: only a call that takes effect once has one."""
 
@@ -766,6 +776,14 @@ class Activation:
     async def run_reminder(self, name: str, handle: Callable[..., Awaitable[object]]) -> None:
         """Run the reminders that are due: see `KeyState.run_reminder`."""
         await self.reminder_runs.run(name, handle)
+
+    async def run_shared_reminder(self, name: str, handle: Callable[..., Awaitable[object]]) -> None:
+        """Run shared reminders behind the calls that have arrived, so that they see all of the call that set them."""
+        if self.owned.one_at_a_time:
+            turn = await self._take_turn(REMINDER_COMMAND + name, waits_for_pipelined=False)
+            self.end_turn(turn)
+        if await self._wait_open():  # else the next owner runs them
+            await self.reminder_runs.run(name, handle)
 
     @property
     def reminder_runs(self) -> KeyReminders:
@@ -830,7 +848,9 @@ class Activation:
             end_by(trio.current_time(), self._cut_off())
 
     def _end_waiting(self) -> None:
-        """End what waits for something that will not come here: a turn, the first state, or a change."""
+        """End what waits for the move, or for what will not come here: a turn, the first state, or a change."""
+        if self._moving is not None:
+            self._moving.set()
         self._dismiss_queue()
         if self._load is not None:
             self._load.cancel()

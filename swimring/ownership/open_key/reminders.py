@@ -6,6 +6,7 @@ that it leaves and removes the reminder, unless the handler has set it anew.
 
 A reminder with ``once=True`` is a transaction: that checkpoint is its only write, and an error undoes its changes. A
 *start* of a workflow run changes nothing in its key, which may be deleted, so its end never writes the working state.
+Nor does that of a reminder with ``shared=True``: it has no turn, so that state may hold half of another call's change.
 
 Without turns, other calls run during an attempt. A handler begins only while its reminder is set, and stores nothing
 after another call has deleted its key: see `Holder`.
@@ -186,7 +187,7 @@ class KeyReminders:
         """Make one attempt; return whether the write that ends it has begun."""
         key = self._key
         late = self._context.boot_time() - reminder.due
-        is_counted_later = not reminder.attempt and self._checkpoints_first()
+        is_counted_later = not reminder.attempt and not self._is_shared(reminder) and self._checkpoints_first()
         if is_counted_later and key.lease.restored is not None and reminder in key.lease.restored.reminders:
             # An earlier owner has set it, and may have died of an attempt that no checkpoint has counted.
             is_counted_later = False
@@ -216,6 +217,8 @@ class KeyReminders:
             key.log.set_reminders(replace_reminder(key.log.reminders, begun.name, begun.id, None))
         if key.log.only_starts((begun,)):
             return key.log.write_reminders()
+        if self._is_shared(begun):
+            return is_over and key.log.write_reminders()
         if raw is None or (not is_over and not self._is_once(begun) and key.is_kept(raw)):
             return False
         key.log.write(raw)
@@ -223,6 +226,9 @@ class KeyReminders:
 
     def _is_once(self, reminder: StoredReminder) -> bool:
         return self._key.owned._is_once(reminder.name)  # noqa: SLF001 - no program needs it
+
+    def _is_shared(self, reminder: StoredReminder) -> bool:
+        return self._key.owned._is_shared(reminder.name)  # noqa: SLF001 - no program needs it
 
     def _checkpoints_first(self) -> bool:
         """Return whether the handler's own checkpoint can count its attempt: see `OwnedKeys.checkpoints_first`."""
@@ -248,14 +254,18 @@ class KeyReminders:
         calls = self._calls_of(begun)
         is_once = self._is_once(begun)
         is_start = key.log.only_starts((begun,))
+        is_shared = self._is_shared(begun)
         self._calls = calls
         self._has_changed = False
-        if not (is_once or is_start):
+        if not (is_once or is_start or is_shared):
             self._watch_changes()
         try:
             data = key.owned.load_reminder_data(begun.name, begun.data)
             given = Reminder(name=begun.name, id=begun.id, data=data, call_id=call_id, attempt=begun.attempt, late=late)
             with calls:
+                if is_shared:
+                    await handle(given)
+                    return None
                 if is_once:
                     return await self._handle_once(begun, partial(handle, given), call_id)
                 await (Holder(key) if is_start else Holder(key).end_with_key()).run_in_steps(handle(given))

@@ -27,7 +27,7 @@ from .first_states import constant_first_state
 from .indexes import Indexes
 from .lost_assignments import AssignmentCheck, fields_of
 from .records import RecordKeeper, Records
-from .reminders import REMINDERS_AT_ONCE, NewReminder, ReminderEndpoint, read_id, read_time
+from .reminders import REMINDER_COMMAND, REMINDERS_AT_ONCE, NewReminder, ReminderEndpoint, read_id, read_time
 from .state_form import StateForm
 
 if TYPE_CHECKING:
@@ -481,6 +481,19 @@ class KeyState(Generic[S]):
         """
         return nullcontext() if self._keeper is None else self._keeper.turn()
 
+    async def wait_moving(self) -> None:
+        """Wait until this key begins to leave this node, in a drain or because another node has joined.
+
+        It returns at once if the move has begun, and in a unit test. A stream then has the ``budget`` of
+        `Service.own_keys` to end in good order, or 0.1 s without one. A crash or a long pause leaves no such time.
+
+        The handler keeps its turn while it waits, so give it ``shared=True``. `changes` raises `OwnershipLost` at the
+        same moment: a handler that follows its key catches that error instead.
+        """
+        # `StateKeeper` lacks the method, so that a keeper which a program has written for its tests still fits.
+        if (wait := getattr(self._keeper, "wait_moving", None)) is not None:
+            await wait()
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class KeyedRequest:
@@ -583,6 +596,8 @@ class OwnedKeys(Generic[S]):
         self.reminders_at_once: Final = reminders_at_once
         self.limits: Final = limits or KeyLimits(service)
         self._reminder_handlers: dict[str, ReminderEndpoint] = {}
+        self._shared_commands: set[str] = set()
+        """The commands that run reminders with ``shared=True``."""
         self._is_unknown_reminder_logged = False
         self._starts: set[str] = set()
         """The names of the reminders that start workflow runs."""
@@ -631,7 +646,7 @@ class OwnedKeys(Generic[S]):
         declared = self.record_kinds[name] = Records(name, kind, service=self.service, own_of=self.of)
         return declared
 
-    def on_reminder(self, name: str, *, once: bool = False) -> Callable[[H], H]:
+    def on_reminder(self, name: str, *, once: bool = False, shared: bool = False) -> Callable[[H], H]:
         """Register the decorated function for the reminder ``name`` of these keys: see `KeyState.remind`.
 
         ``@links.on_reminder("renew") async def renew(request: Request, reminder: Reminder) -> None``. It runs like any
@@ -642,8 +657,12 @@ class OwnedKeys(Generic[S]):
         With ``once``, the handler is a transaction, as that of a call with ``once=True``: all its changes of the key
         are committed with the end of the reminder, and an error undoes them.
 
+        With ``shared``, the handler holds no turn, sees the last checkpoint, and cannot write. Use that to call other
+        keys: no call waits for it, and it may call its own key. Each attempt reads a newer checkpoint, so the ids,
+        times and amounts of its calls belong in ``data``. The reminders of a key still run one after the other.
+
         Raises:
-            ConfigError: the reminder has a handler already, or the function has other parameters.
+            ConfigError: the reminder has a handler already, the function has other parameters, or both options are set.
         """
         if not isinstance(name, str):
             raise ConfigError(
@@ -651,10 +670,12 @@ class OwnedKeys(Generic[S]):
             )
 
         def register(handler: H) -> H:
-            endpoint = ReminderEndpoint(name, handler, once=once)
+            endpoint = ReminderEndpoint(name, handler, once=once, shared=shared)
             if name in self._reminder_handlers:
                 raise ConfigError(f"on_reminder {name!r}", handler.__qualname__, "a reminder has one handler")
             self._reminder_handlers[name] = endpoint
+            if shared:
+                self._shared_commands.add(REMINDER_COMMAND + name)
             if self.states is not None:
                 self.states.on_change()
             return handler
@@ -674,6 +695,10 @@ class OwnedKeys(Generic[S]):
     def _is_once(self, name: str) -> bool:
         """Return whether the handler of the reminder ``name`` is a transaction."""
         return name in self._reminder_handlers and self._reminder_handlers[name].once
+
+    def _is_shared(self, name: str) -> bool:
+        """Return whether the handler of the reminder ``name`` runs beside the turns."""
+        return REMINDER_COMMAND + name in self._shared_commands
 
     def _with_drawn_fields(self, name: str, raw: bytes) -> bytes:
         """Return the data of a reminder as all its attempts are to get it: see `ReminderEndpoint.with_drawn_fields`."""

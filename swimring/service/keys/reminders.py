@@ -78,16 +78,21 @@ class NewReminder:
 class ReminderEndpoint:
     """The handler of the reminders of one name, with the type of their data."""
 
-    def __init__(self, name: str, handler: ReminderHandler, *, once: bool = False) -> None:
+    def __init__(self, name: str, handler: ReminderHandler, *, once: bool = False, shared: bool = False) -> None:
         """Check the function that is registered for ``name``.
 
         Raises:
             ConfigError: it is not async, does not take a request and a reminder, or its type of data is not supported.
-                Or ``once`` is no bool.
+                Or an option is no bool, or both are set.
         """
         setting = f"on_reminder {name!r}"
         if not isinstance(once, bool):
             raise ConfigError(f"{setting}: once", once, "True or False")
+        if not isinstance(shared, bool):
+            raise ConfigError(f"{setting}: shared", shared, "True or False")
+        if once and shared:
+            allowed = "one of them: a shared reminder cannot write, but it can call a once=True handler of its own key"
+            raise ConfigError(setting, "once=True and shared=True", allowed)
         parameters = signature_of(handler).parameters.values()
         required = [one for one in parameters if one.default is one.empty and one.kind not in _REST]
         refuse_plain_wrapper(handler, setting)
