@@ -692,6 +692,17 @@ def test_a_report_tells_a_further_call_from_another_answer(found, usual, text):
     assert [*reports._calls(record(usual), record(found), since=0)][1:] == [f"    add: {text}"]
 
 
+def test_a_report_compares_long_answers_whole_and_shows_their_first_difference():
+    async def pads_its_answer(*arguments):
+        return f"{'a' * 200} {await names_its_error(*arguments)} {'z' * 200}"
+
+    async def check(act, stored):
+        assert " 1 " in await act("a")
+
+    summary = summary_of(with_shop(pads_its_answer, check), only="refuse")
+    assert f": ...{'a' * 39} Unreachable {'z' * 28}... instead of ...{'a' * 39} 1 {'z' * 38}...\n" in summary
+
+
 def test_a_report_lists_at_most_eight_calls():
     async def check(act, stored):
         assert [await act(key) for key in "abcdef"] == [1, 2, 3, 4, 5, 6]
