@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
 import pytest
@@ -162,3 +163,54 @@ async def test_a_call_is_void_if_its_node_is_killed_before_its_task_begins(clust
         nursery.start_soon(load.call, node, 0)  # as the load does; on a real clock, a fault may be due with it
         node.crash()
     assert [record.outcome for record in load.records] == [Outcome.VOID]
+
+
+async def _impatient_load(**options):
+    """Return a load of calls that take a second, and the time that each handler had left at its beginning."""
+    app, times_left = Service("slow"), []
+
+    @app.on("work")
+    async def work(request: Request) -> None:
+        times_left.append(trio.current_effective_deadline() - trio.current_time())
+        await trio.sleep(1)
+
+    async with open_sim_cluster() as cluster:
+        await cluster.start(1, app)
+        async with cluster.load(lambda node, number: node.call(work, number), rate=100, **options) as load:
+            await trio.sleep(1)
+    return load, times_left
+
+
+def _abandoned(load):
+    return {record.number: record.latency for record in load.records if record.outcome is Outcome.ABANDONED}
+
+
+def test_a_share_of_the_callers_gives_up_without_a_deadline_and_without_failing(seed):
+    load, times_left = run_simulation(partial(_impatient_load, give_up=0.25, give_up_within=0.5), seed=seed)
+    abandoned = _abandoned(load)
+    assert 0.1 < len(abandoned) / len(load.records) < 0.45
+    assert 0.05 < max(abandoned.values()) < 0.51
+    assert (load.failed, load.acknowledged) == (0, len(load.records) - len(abandoned))
+    assert min(times_left) > 59
+
+
+def test_a_caller_gives_up_at_the_same_moment_when_other_calls_are_left_out():
+    whole, _ = run_simulation(partial(_impatient_load, give_up=0.5), seed=0)
+    number, latency = max(_abandoned(whole).items())
+    reduced, _ = run_simulation(partial(_impatient_load, give_up=0.5, only=[number]), seed=0)
+    assert _abandoned(reduced) == {number: pytest.approx(latency)}
+
+
+async def test_a_call_that_ends_before_its_caller_gives_up_keeps_its_outcome(cluster):
+    register = Register()
+    await cluster.start(1, register.service)
+    async with cluster.load(register.write, rate=20, give_up=1, give_up_within=10**9) as load:
+        await trio.sleep(1)
+    assert set(load.outcomes) == {Outcome.ACKNOWLEDGED, Outcome.FAILED}
+
+
+@pytest.mark.parametrize(("name", "value"), [("give_up", -0.1), ("give_up", 20), ("give_up_within", 0)])
+async def test_a_wrong_option_for_giving_up_is_refused(cluster, name, value):
+    with pytest.raises(ConfigError, match=name):
+        async with cluster.load(Register().write, rate=1, **{name: value}):
+            pass

@@ -246,3 +246,17 @@ def test_a_node_can_be_killed_while_it_drains(end: Callable[[SimNode], None]) ->
         await cluster.settled()
 
     simulate(rule)
+
+
+@pytest.mark.parametrize("end", ["drain", "crash", "freeze"])
+async def test_new_nodes_join_after_the_first_three_are_gone(cluster, end):
+    await cluster.start(3)
+    for _ in range(6):
+        oldest = cluster.running[0]
+        if end == "drain":
+            await oldest.drain()
+        else:
+            getattr(oldest, end)()
+        await cluster.start(1)
+        await cluster.settled()
+    assert {one.name for one in cluster.running[-1].node.members if one.status.active} >= {"n7", "n8", "n9"}

@@ -83,6 +83,8 @@ class Cluster(Protocol):
         check: Check[T] | None = None,
         patience: Duration = 60.0,
         only: Iterable[int] | None = None,
+        give_up: float = 0.0,
+        give_up_within: Duration = 0.05,
     ) -> AbstractAsyncContextManager[Load[T]]:
         """Make calls at random moments while the block runs."""
         ...
