@@ -25,8 +25,9 @@ Customer = Annotated[str, Depends(signed_in)]
 web = FastAPI(title="shop", lifespan=asgi.lifespan(*services, config=True), separate_input_output_schemas=False)
 PUBLIC = {"purchase", "purchase.result", "confirmed", "status", "watch"}
 of_orders = [one for one in orders.public_endpoints if one.cmd in PUBLIC]
+web.include_router(asgi.routes(seat_map), prefix="/api")  # for every visitor
 # Only the customer who has started an order can confirm it, or see its status and result.
-web.include_router(asgi.routes(seat_map, *of_orders, given={"customer": signed_in}), prefix="/api")
+web.include_router(asgi.routes(*of_orders, given={"customer": signed_in}), prefix="/api")
 
 
 @web.post("/login")

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from fastapi.requests import HTTPConnection
     from starlette.types import Message, Receive, Scope, Send
 
+    from .open_routes import OpenRoutes
     from .result_route import ResultRoute
 
 _NO_JSON: Final = "the body is JSON: send Content-Type: application/json, as curl --json does"
@@ -72,6 +73,7 @@ class CallRoute(APIRoute):
     """Refuses what must not reach FastAPI, and answers the errors that it would answer badly."""
 
     origins: frozenset[str]
+    open_routes: OpenRoutes
 
     @cached_property
     def _call(self) -> ResultRoute:
@@ -85,6 +87,7 @@ class CallRoute(APIRoute):
 
     async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Answer a request, by the plan if that is possible."""
+        self.open_routes.warn_once(scope.get("app"))
         plan = plan_for(self, scope) if scope["method"] == "POST" and self.methods == {"POST"} else None
         request = ExactRequest(scope, receive)
         if plan is None or not self._announces_small_json(request):
