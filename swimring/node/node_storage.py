@@ -43,6 +43,7 @@ class NodeStorage:
                 ``find_by`` need. Programs without them go on, as they did with earlier releases.
             StorageError: the database does not answer.
         """
+        is_first = self.opened is None
         if self.opened is None:
             storage: Storage = await self._nursery.start(self._hold, name="swimring storage")
             self.opened = storage
@@ -57,7 +58,27 @@ class NodeStorage:
         # A storage that the program has opened has a cluster name of its own.
         if isinstance(self.opened, BuiltinStorage) and self.opened is not self._settings.storage:
             await self._find_other_names(self.opened, dict.fromkeys(owned.service for owned in durable))
+        if is_first:
+            await self._warn_of_grants(self.opened.name)
         return self.opened
+
+    async def open_grants(self) -> dict[str, str]:
+        """Return `BuiltinStorage.open_grants`, as they are at this moment. Raises `StorageError`."""
+        return await self.opened.open_grants() if isinstance(self.opened, BuiltinStorage) else {}
+
+    async def _warn_of_grants(self, name: str) -> None:
+        try:
+            grants = await self.open_grants()
+        except StorageError as error:  # the node can work without a right to read the catalogue
+            text = "cannot check which roles have rights to the tables: %s"
+            _log.warning(text, error, extra={"event": "storage.granted"})
+            return
+        if grants:
+            text = (
+                "storage %s: default privileges or PUBLIC open the stored states to %s, and row-level security does "
+                "not cover the view swimring_fields. Unless you want that, run: %s"
+            )
+            _log.warning(text, name, ", ".join(grants), " ".join(grants.values()), extra={"event": "storage.granted"})
 
     async def _find_other_names(self, storage: BuiltinStorage, services: Collection[str]) -> None:
         found = {service: await storage.clusters_with_rows(service) for service in services}

@@ -47,6 +47,10 @@ class BuiltinStorage(ABC):
         """Return what an administrator has to change so that one server cannot stop all keys; None if nothing."""
         return None
 
+    async def open_grants(self) -> dict[str, str]:
+        """Return the roles that have rights to the data without a grant by name, each with a statement to end that."""
+        return {}
+
     async def correct_cut_times(
         self, service: str, after: bytes | None, due_of: Callable[[bytes], float | None]  # noqa: ARG002 - for subclasses
     ) -> bytes | None:  # fmt: skip

@@ -119,7 +119,7 @@ class Production:
 
 @pytest.mark.skipif(NGINX is None, reason="nginx is not installed")
 async def test_the_project_is_shipped_changed_without_a_failed_call_and_restored(machines, postgres, tmp_path):  # noqa: F811
-    create_database, replace_database = blocks("sql")
+    create_database, _own_schema, replace_database = blocks("sql")
     with trio.fail_after(HANGS):
         async with trio.open_nursery() as nursery:
             site = Production(machines, postgres, nursery)

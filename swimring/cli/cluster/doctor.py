@@ -27,6 +27,7 @@ from .doctor_checks import (
     Finding,
     access_findings,
     clock_finding,
+    grant_findings,
     mtu_findings,
     reach_findings,
     storage_findings,
@@ -62,7 +63,7 @@ def doctor(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -
     else:
         for one in findings:
             print_text(f"{one.verdict:4} {one.check:7} {one.subject}: {one.found}")
-            if one.verdict == BAD:
+            if one.verdict != GOOD:
                 print_text(f"     it means: {one.means}\n     do: {one.do}")
     return 1 if any(one.verdict == BAD for one in findings) else 0
 
@@ -174,6 +175,7 @@ class _ClusterChecks:
         await ask_each(self._mesh, self._members, self._check_member, at_once=_CHECKED_AT_ONCE)
         findings = [one for member in self._members for one in self._findings[member.name]]
         findings += storage_findings(self._storages, {one.name: one.metadata.services for one in self._members})
+        findings += grant_findings(self._storages)
         answering = {name for name, pings in self._pings.items() if pings.small}
         return findings + reach_findings(
             {name: view for name, view in self._views.items() if name in answering},
@@ -212,7 +214,7 @@ class _ClusterChecks:
         if access is not None and access["has_secret"]:
             self._sealed.add(member.name)
         # In a second call, whose duration would blur the comparison of the clocks.
-        report = await direct.call(builtin_api.statistics, about=["ownership"])
+        report = await direct.call(builtin_api.statistics, about=["ownership"], of={"grants": True})
         if storage := (report.get("ownership") or {}).get("storage"):
             self._storages[member.name] = storage
         if self._encryption is not Encryption.OFF:

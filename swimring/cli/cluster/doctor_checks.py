@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
 GOOD: Final = "good"
+WARN: Final = "warn"
 BAD: Final = "bad"
 CLOCKS_MAY_DIFFER: Final = 5.0
 """Seconds between two clocks that are reported. Encrypted gossip is rejected from some minutes on."""
@@ -27,9 +28,9 @@ class Finding:
     """Result of one check.
 
     Attributes:
-        check: dns, tcp, cluster, secret, node, tls, access, udp, mtu, clock, reach, storage or codec.
+        check: dns, tcp, cluster, secret, node, tls, access, udp, mtu, clock, reach, storage, grants or codec.
         subject: the address or member that was checked.
-        verdict: good or bad.
+        verdict: good, bad, or warn for a risk that may be intended.
         found: the observation.
         means: its consequence; empty if it is good.
         do: the remedy; empty if it is good.
@@ -85,6 +86,19 @@ def storage_findings(
     awaited = sorted({(one, status) for own in storages.values() for one, status in own.get("waits_for", {}).items()})
     statuses = dict(awaited) | {name: status for name, status in awaited if status == "dead"}
     return findings + [_roll_finding(name, status) for name, status in statuses.items()]
+
+
+def grant_findings(storages: Mapping[str, Mapping[str, Any]]) -> list[Finding]:
+    """Name each role to which default privileges or PUBLIC open a database, once for all members that report it."""
+    found = {(own["name"], *grant) for own in storages.values() for grant in (own.get("grants") or {}).items()}
+    return [
+        Finding(
+            check="grants", subject=database, verdict=WARN, found=f"{role} has rights to swimring's tables or its view",
+            means="default privileges or PUBLIC open the stored states, and row-level security does not cover the view",
+            do=f"unless you want that, run: {revoke}",
+        )
+        for database, role, revoke in sorted(found)
+    ]  # fmt: skip
 
 
 def _roll_finding(name: str, status: str) -> Finding:

@@ -7,12 +7,15 @@ from them; the command line shows the same to people.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, cast
+
+import trio
 
 from swimring._internal.commands import BUSIEST_KEYS
 from swimring.builtin import NAMESPACE, describe
 from swimring.codec.values.unknown_fields import ExtendedDict, attach_unknown
-from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, Unreachable
+from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, StorageError, Unreachable
 from swimring.node.node import wiring_of
 from swimring.service import InternalService, Request, Service, builtin_api
 
@@ -25,6 +28,8 @@ if TYPE_CHECKING:
 
 _PUBLIC_PARTS: Final = frozenset({"traffic", "callers", "trips", "resident_bytes", "schema"})
 """The optional parts of a report that name no key. With an access file, other identities get only these."""
+_GRANTS_WITHIN: Final = 0.5
+"""Seconds that a report waits for the database. It is needed most while the database is silent."""
 _MEMBERS_PER_ITEM: Final = 128  # about 128 KiB at most: a small part of a message, and of the window of a stream
 
 
@@ -52,20 +57,15 @@ def builtin_service(facts: Node, keys: Keys | None = None, operations: Node | No
         request: Request, *, about: list[str] | None = None, of: dict[str, Any] | None = None
     ) -> builtin_api.NodeReport:
         """Return the current state of this node; ``about`` names optional parts, and ``of`` has details for them."""
-        access = wiring_of(facts).access
         parts = about or []
-        if access is None:
-            return _to_answer(facts.report(parts, of or {}), parts)
-        closed = set() if access.trusts(request.caller) else set(parts) - _PUBLIC_PARTS
-        if access.file.enforce:  # without a log line: a dashboard asks each node for all parts, and expects gaps
-            report = facts.report([part for part in parts if part not in closed], of or {})
-        else:
-            report = facts.report(parts, of or {})
-            caller = request.caller or "a peer without an identity"
-            for part in sorted(closed & report.keys()):  # invented names must not use up the logged reasons
-                access.refuse(f"{caller} may not read the part {part} of {NAMESPACE}/statistics")
-        status = {"enforced": access.file.enforce, "unusable": access.is_unusable, "has_secret": keys is not None}
-        return _to_answer(report | {"access": status}, parts)
+        details = of or {}
+        report = _permitted_report(facts, request, parts, details)
+        if details.get("grants"):
+            await _add_grants(facts, report)
+        if (access := wiring_of(facts).access) is not None:
+            status = {"enforced": access.file.enforce, "unusable": access.is_unusable, "has_secret": keys is not None}
+            report["access"] = status
+        return _to_answer(report, parts)
 
     @service.on("top_keys", idempotent=True)
     async def top_keys(request: Request, service: str) -> builtin_api.TopKeys:
@@ -87,6 +87,31 @@ def builtin_service(facts: Node, keys: Keys | None = None, operations: Node | No
         return 0.0 if operations is None else wiring_of(operations).place_held_for(name)
 
     return service
+
+
+def _permitted_report(facts: Node, request: Request, parts: list[str], of: dict[str, Any]) -> dict[str, Any]:
+    """Return the report with those of the ``parts`` that the caller may read."""
+    access = wiring_of(facts).access
+    if access is None:
+        return facts.report(parts, of)
+    closed = set() if access.trusts(request.caller) else set(parts) - _PUBLIC_PARTS
+    if access.file.enforce:  # without a log line: a dashboard asks each node for all parts, and expects gaps
+        return facts.report([part for part in parts if part not in closed], of)
+    report = facts.report(parts, of)
+    caller = request.caller or "a peer without an identity"
+    for part in sorted(closed & report.keys()):  # invented names must not use up the logged reasons
+        access.refuse(f"{caller} may not read the part {part} of {NAMESPACE}/statistics")
+    return report
+
+
+async def _add_grants(facts: Node, report: dict[str, Any]) -> None:
+    """Add the open grants to a report that describes the storage. They are None if the database does not answer."""
+    described = (report.get("ownership") or {}).get("storage")
+    storage = wiring_of(facts).storage
+    if described and storage is not None:
+        described["grants"] = None
+        with trio.move_on_after(_GRANTS_WITHIN), suppress(StorageError):
+            described["grants"] = await storage.open_grants()
 
 
 def _to_answer(report: dict[str, Any], parts: list[str]) -> builtin_api.NodeReport:

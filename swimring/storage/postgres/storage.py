@@ -22,6 +22,7 @@ from swimring.storage.sql import DELETED_INDEX, DUE_INDEX, SCHEMA_VERSION, check
 
 from .connection import ROW_SECURITY_REMEDY, StatementFailed
 from .cut_times import correct_page
+from .grants import OPEN_GRANTS
 from .indexes import build_index, missing_steps
 from .options import ConnectionOptions
 from .primary import Guarded, LockTimeout, Primary, Refused
@@ -257,6 +258,10 @@ class PostgresStorage(PostgresRecords):
         if not await self._has_index(DUE_INDEX):
             return None
         return await correct_page(self._primary, self._cluster, service, after, due_of)
+
+    async def open_grants(self) -> dict[str, str]:
+        """See `BuiltinStorage.open_grants`."""
+        return {row[0]: row[1] for row in await self._primary.read(OPEN_GRANTS, {})}
 
     def read_only(self) -> Self:
         """See `BuiltinStorage.read_only`."""
