@@ -97,5 +97,7 @@ def _time_limit(call: OutgoingCall, event_loop: EventLoop) -> Iterator[None]:
             if call.own_deadline - event_loop.now() <= _CLOCK_ERROR * max(1.0, call.within):
                 raise event_loop.too_slow from error
             raise
+        finally:
+            event_loop._take_over(scope)  # noqa: SLF001 - of this package
     if scope.cancelled_caught:
         raise event_loop.too_slow
