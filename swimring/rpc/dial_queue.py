@@ -5,15 +5,19 @@ most other members at the same moment. If all those handshakes shared the proces
 limit, and the acks of probes would wait behind them. Healthy members would be declared dead, and their keys would
 need further dials.
 
-Invariant: a dial begins only while fewer than `AT_ONCE` others count, or none if the event loop is late. Its time
-limits begin then, too.
+Invariant: a dial begins while fewer than `AT_ONCE` others count, or none if the event loop was late recently. Further
+dials begin only when a measurement shows that the processor has time to spare. Time limits begin with the dial.
 
-A dial to a silent peer costs nothing, and must not hold up the others. So each dial counts only for a while: briefly
-until the peer's kernel has answered, which it does under any load, and longer during the handshake.
+A dial to a silent peer costs nothing, and must not hold up the others on a busy node either. So each dial counts only
+for a while: briefly until the peer's kernel has answered, which it does under any load, and longer during the
+handshake.
 """
 
 from __future__ import annotations
 
+import heapq
+import math
+from collections import deque
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
@@ -32,6 +36,46 @@ CONNECT_COUNTS_FOR: Final = 0.25
 HANDSHAKE_COUNTS_FOR: Final = 2.0
 _SHUFFLED_WITHIN: Final = 0.1
 """Dials that arrive within so many seconds of each other begin in random order."""
+_TICK: Final = 0.02
+_TICK_WHILE_SHORT: Final = 0.1
+"""Seconds between two measurements while the processor is short, since measuring needs it too."""
+_TICK_LATE_FROM: Final = 0.04
+_PUNCTUAL_TICKS: Final = 5
+_SHORT_FOR: Final = 2.0
+
+
+class _SpareTime:
+    """Measures by the ticks of a timer how many further dials the processor has time for.
+
+    After five punctual ticks in a row it allows `AT_ONCE` dials, and twice as many after each further one, like the
+    slow start of TCP. So an idle node begins a thousand dials within 0.25 s. A late tick ends the row.
+
+    A crowded machine also wakes a process on time, as long as that process does no work. But each step of a handshake
+    makes a tick late there. So the processor counts as short while two of the ticks of the last 2 s were late.
+    """
+
+    def __init__(self) -> None:
+        self._punctual = 0
+        self._late_at = deque([-math.inf, -math.inf], maxlen=2)
+
+    def restart(self) -> None:
+        """End the row of punctual ticks."""
+        self._punctual = 0
+
+    async def measure(self) -> int:
+        """Wait for the next tick, and return how many further dials may begin."""
+        is_short = trio.current_time() < self._late_at[0] + _SHORT_FOR
+        due = trio.current_time() + (_TICK_WHILE_SHORT if is_short else _TICK)
+        await trio.sleep_until(due)
+        is_late = trio.current_time() - due >= _TICK_LATE_FROM
+        if is_late:
+            self._late_at.append(trio.current_time())
+        if is_late or is_short:
+            self.restart()
+            return 0
+        self._punctual += 1
+        doublings = self._punctual - _PUNCTUAL_TICKS
+        return 0 if doublings < 0 else AT_ONCE << doublings
 
 
 class _Waiter(NamedTuple):
@@ -49,21 +93,22 @@ class DialQueue:
         self._rng = rng
         self._counts_until: dict[str, float] = {}  # by peer, for each dial that has begun and not ended
         self._waiting: dict[str, _Waiter] = {}
-        self._sleep: trio.CancelScope | None = None  # None while no task runs `_admit_waiters`
+        self._spare_time = _SpareTime()
+        self._measuring: trio.CancelScope | None = None  # None while no dial waits
 
     def enter(self, peer: str) -> trio.Event:
         """Queue the dial to ``peer``; return an event that is set when it may begin. The caller must call `leave`."""
         admitted = trio.Event()
-        if not self._waiting and len(self._counted()) < self._capacity():
+        if not self._waiting and self._free_places() > 0:
             self._admit(peer, admitted)
             return admitted
         # The latest dial goes first, so that a lone call does not wait behind a question to all members. Those of one
         # question are shuffled, or all nodes would dial the same few members at the same time.
         rank = trio.current_time() + self._rng.uniform(0, _SHUFFLED_WITHIN)
         self._waiting[peer] = _Waiter(rank, admitted)
-        if self._sleep is None:
-            self._sleep = trio.CancelScope()
-            start_clean(self._nursery, self._admit_waiters, name="swimring dial queue")
+        if self._measuring is None:
+            self._measuring = trio.CancelScope()
+            start_clean(self._nursery, self._measure, self._measuring, name="swimring dial queue")
         return admitted
 
     def begin_handshake(self, peer: str) -> None:
@@ -75,18 +120,13 @@ class DialQueue:
         """Forget the dial to ``peer``, whether it has begun or not."""
         self._waiting.pop(peer, None)
         self._counts_until.pop(peer, None)
-        if self._sleep is not None:
-            self._sleep.cancel()
+        if self._measuring is not None:
+            self._admit_waiters(self._free_places())
 
-    def _capacity(self) -> int:
-        if self._recent_lag() >= LATE_FROM:
-            return 1
-        return AT_ONCE
-
-    def _counted(self) -> list[float]:
-        """Return for each dial that counts when it stops counting."""
+    def _free_places(self) -> int:
         now = trio.current_time()
-        return [until for until in self._counts_until.values() if until > now]
+        places = 1 if self._recent_lag() >= LATE_FROM else AT_ONCE
+        return places - sum(until > now for until in self._counts_until.values())
 
     def _admit(self, peer: str, admitted: trio.Event) -> None:
         # A late loop also sees the kernel's answer late.
@@ -94,13 +134,16 @@ class DialQueue:
         self._counts_until[peer] = trio.current_time() + counts_for
         admitted.set()
 
-    async def _admit_waiters(self) -> None:
-        while self._waiting:
-            counted = self._counted()
-            if len(counted) < self._capacity():
-                peer = max(self._waiting, key=lambda name: self._waiting[name].rank)
-                self._admit(peer, self._waiting.pop(peer).admitted)
-            else:
-                with trio.CancelScope(deadline=min(counted)) as self._sleep:
-                    await trio.sleep_forever()
-        self._sleep = None
+    def _admit_waiters(self, count: int) -> None:
+        for peer in heapq.nlargest(count, self._waiting, key=lambda name: self._waiting[name].rank):
+            self._admit(peer, self._waiting.pop(peer).admitted)
+        if not self._waiting and self._measuring is not None:
+            self._measuring.cancel()
+            self._measuring = None
+
+    async def _measure(self, while_dials_wait: trio.CancelScope) -> None:
+        self._spare_time.restart()
+        with while_dials_wait:
+            while True:
+                further = await self._spare_time.measure()
+                self._admit_waiters(max(further, self._free_places()))
