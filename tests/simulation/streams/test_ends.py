@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from swimring import StreamLost, StreamReset
+from swimring.calls import SessionStream
 from tests.support.calls.stream_pairs import WINDOW, expect, logged, read_all, with_pairs
 
 
@@ -126,3 +127,29 @@ async def test_a_call_that_has_ended_is_freed_without_the_garbage_collector(pair
     finally:
         if was_enabled:
             gc.enable()
+
+
+@pytest.mark.parametrize("is_own_call", [False, True])
+@pytest.mark.parametrize(("reads", "longest"), [(0, 3.5), (1, 11.5)])
+@with_pairs
+async def test_a_drain_gives_up_on_a_function_that_leaves_its_input_unread(pairs, caplog, reads, longest, is_own_call):
+    async def stop_reading(stream):
+        for _ in range(reads):
+            await stream.receive(1)
+        await trio.sleep_forever()
+
+    pairs.source = stop_reading
+    caller = pairs.server.node if is_own_call else pairs.caller
+    async with caller.open(pairs.reply) as call:
+        await (await call.result()).streams["pipe"].send(b"unread")
+    with trio.fail_after(longest):
+        await pairs.server.drain()
+    [warning] = logged(caplog, "reply.unread")
+    assert "pipe" in warning
+
+
+@with_pairs
+async def test_both_ends_of_a_stream_are_session_streams(pairs):
+    near, far = await pairs.stream()
+    assert isinstance(near, SessionStream)
+    assert isinstance(far, SessionStream)

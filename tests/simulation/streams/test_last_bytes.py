@@ -21,13 +21,16 @@ async def download_parts(request: Request) -> Reply[None]:
     return Reply(None, {f"part{number}": PART for number in range(15)})
 
 
+@pytest.mark.parametrize(("bandwidth", "drain_within", "profile"), [(300_000, 2, "lan"), (50_000, 60, "wan")])
 @pytest.mark.parametrize("ending", ["drain", "duplicate"])
-async def test_a_download_arrives_whole_before_its_sender_closes_the_connection(cluster, ending):
+async def test_a_download_arrives_whole_before_its_sender_closes_the_connection(
+    cluster, ending, bandwidth, drain_within, profile
+):
     cluster.network.stream_buffer = 1 << 20
-    [server] = await cluster.start(1, app)
-    [caller] = await cluster.start(1)
+    [server] = await cluster.start(1, app, drain_within=drain_within, profile=profile)
+    [caller] = await cluster.start(1, profile=profile)
     await cluster.settled()
-    with cluster.bandwidth(300_000):
+    with cluster.bandwidth(bandwidth):
         async with caller.node.open(download, "k") as call, trio.open_nursery() as nursery:
             stream = (await call.result()).streams["file"]
             [connection] = [one for one in connections_of(server.node)[0].connections if one.peer_name == caller.name]
@@ -61,8 +64,9 @@ async def test_many_small_downloads_arrive_before_a_drain_closes_the_connection(
                 assert b"".join([piece async for piece in stream]) == PART
 
 
-async def test_a_reader_that_does_not_confirm_delays_a_drain_only_by_its_limit(cluster):
-    [server] = await cluster.start(1, app)
+@pytest.mark.parametrize("drain_within", [2, 60])
+async def test_a_reader_that_does_not_confirm_delays_a_drain_only_by_its_limit(cluster, drain_within):
+    [server] = await cluster.start(1, app, drain_within=drain_within)
     [caller] = await cluster.start(1)
     await cluster.settled()
     async with caller.node.open(download, "k") as call:
