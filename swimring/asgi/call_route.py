@@ -16,6 +16,7 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.routing import APIRoute
 from starlette.routing import Match
 
+from swimring._internal.fallbacks import note_fallback
 from swimring.codec import read_json
 from swimring.errors import CallError, ConfigError, NodeClosed
 
@@ -101,6 +102,7 @@ class CallRoute(APIRoute):
         if _KEEPS_BODY:
             request._body = first["body"]  # noqa: SLF001 - it spares a second request and its reading
         else:
+            note_fallback("starlette", "generated routes are slower")
             request = ExactRequest(scope, _beginning_with(first, receive))
             await request.body()
         try:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import math
 from typing import TYPE_CHECKING, Any
 
+from swimring._internal.fallbacks import note_fallback
+
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
@@ -24,6 +26,7 @@ def scopes_around(task: Any) -> list[Any]:
             scopes.append(status._scope)  # noqa: SLF001 - the same
             status = status._parent  # noqa: SLF001 - the same
     except AttributeError:
+        note_fallback("trio", "a call keeps the deadline with which it began")
         return []
     return scopes
 

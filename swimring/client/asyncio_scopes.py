@@ -21,6 +21,8 @@ import math
 import sys
 from typing import Any, Final
 
+from swimring._internal.fallbacks import note_fallback
+
 _PRIVATE_NAMES: Final = (
     "_active",
     "_child_scopes",
@@ -43,6 +45,7 @@ def take_over(scope: Any) -> None:
         return
     scope.deadline = math.inf  # stops its timer
     if not (states and all(hasattr(scope, name) for name in _PRIVATE_NAMES)):
+        note_fallback("anyio", "only the task that has entered a block of a client can leave it")
         return
 
     # The first task moves up, with the scopes that it has entered since. The tasks of a group stay inside.

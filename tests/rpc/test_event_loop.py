@@ -8,7 +8,12 @@ import math
 import pytest
 import trio
 
-from swimring.rpc.event_loop import TRIO
+from swimring.rpc.event_loop import SHORT_CUTS, TRIO
+
+
+@pytest.fixture(autouse=True)
+async def short_cuts() -> None:
+    SHORT_CUTS.take_if_sound()
 
 
 class Call:

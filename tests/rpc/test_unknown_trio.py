@@ -1,10 +1,18 @@
-"""Users get the public ways of `swimring.rpc.event_loop` with the next version of Trio, so the tests run them too."""
+"""The behaviour of Trio decides on the short cuts of `swimring.rpc.event_loop`. The tests run the public ways too."""
 
 import subprocess
 import sys
+from dataclasses import replace
+from operator import attrgetter
 
 import pytest
+import trio
 
+from swimring import open_node
+from swimring._internal import fallbacks
+from swimring.admin.options.client_options import ClientOptions
+from swimring.cli.cluster.doctor import _check_all
+from swimring.rpc import event_loop
 from tests.support.system.processes import environment
 
 TESTS = "tests/rpc", "tests/node", "tests/simulation/calls/test_isolation.py", "tests/simulation/calls/test_contexts.py"
@@ -20,3 +28,58 @@ def test_the_quick_tests_of_calls_pass_without_the_short_cuts_through_trio(pytes
         command, cwd=pytestconfig.rootpath, env=environment(), capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+@pytest.fixture
+def short_cuts(monkeypatch):
+    """Those of a new process, whose Trio has a later number."""
+    monkeypatch.setattr(trio, "__version__", "99.0.0")
+    monkeypatch.setattr(fallbacks, "_taken", {})
+    monkeypatch.setattr(event_loop, "TRIO", replace(event_loop.TRIO, park=event_loop._park_publicly))
+    return event_loop._ShortCuts()
+
+
+async def test_a_renumbered_trio_keeps_the_short_cuts(short_cuts, caplog):
+    short_cuts.take_if_sound()
+    assert short_cuts.innermost_scope is not None
+    assert event_loop.TRIO.park is event_loop._park
+    assert not caplog.records
+
+
+def set_only_another_deadline(scope, deadline, set_deadline=trio.CancelScope.deadline.fset):
+    if deadline != scope.deadline:
+        set_deadline(scope, deadline)
+
+
+async def wait_twice(abort):
+    await trio.lowlevel.wait_task_rescheduled(abort)
+    await trio.lowlevel.cancel_shielded_checkpoint()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        (event_loop, "_was_cancelled", attrgetter("_renamed")),
+        (event_loop, "wait_task_rescheduled", wait_twice),
+        (trio.CancelScope, "deadline", trio.CancelScope.deadline.setter(set_only_another_deadline)),
+    ],
+)
+async def test_a_trio_that_behaves_differently_gets_the_public_ways_and_one_warning(short_cuts, caplog, change):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(*change)
+        short_cuts.take_if_sound()
+        event_loop._ShortCuts().take_if_sound()
+    assert short_cuts.innermost_scope is None
+    assert event_loop.TRIO.park is event_loop._park_publicly
+    [warning] = caplog.messages
+    assert warning.startswith("trio 99.0.0 has changed")
+
+
+async def test_doctor_shows_the_fallbacks_of_a_node(monkeypatch):
+    monkeypatch.setattr(fallbacks, "_taken", {})
+    fallbacks.note_fallback("trio", "calls are slower")
+    async with open_node(name="a", cluster="c") as node:
+        findings = await _check_all(ClientOptions(join=(str(node.me.address),)))
+    [finding] = [one for one in findings if one.check == "library"]
+    assert finding.subject == "a"
+    assert finding.found.endswith("calls are slower")

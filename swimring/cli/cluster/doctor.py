@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
+from swimring._internal.fallbacks import fallbacks_taken
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import ask_each, open_client
 from swimring.cli.common.output import print_json, print_text
@@ -18,6 +19,7 @@ from swimring.derived_certificates import Encryption, read_encryption
 from swimring.errors import CallError, ConfigError, NotJoined
 from swimring.identity import Address
 from swimring.mux import FRAME_CODEC, WHY_PYTHON
+from swimring.rpc.event_loop import SHORT_CUTS
 from swimring.service import builtin_api
 
 from .doctor_checks import (
@@ -28,6 +30,7 @@ from .doctor_checks import (
     access_findings,
     clock_finding,
     grant_findings,
+    library_findings,
     mtu_findings,
     reach_findings,
     storage_findings,
@@ -57,6 +60,7 @@ def doctor(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -
     findings = [
         *anyio.run(_check_all, client),
         Finding(check="codec", subject="this installation", verdict=GOOD, found=codec),
+        *library_findings("this installation", anyio.run(_try_libraries, backend="trio")),
     ]
     if as_json:
         print_json([asdict(one) for one in findings])
@@ -66,6 +70,11 @@ def doctor(*, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -
             if one.verdict != GOOD:
                 print_text(f"     it means: {one.means}\n     do: {one.do}")
     return 1 if any(one.verdict == BAD for one in findings) else 0
+
+
+async def _try_libraries() -> list[str]:
+    SHORT_CUTS.take_if_sound()
+    return fallbacks_taken()
 
 
 async def _check_all(client: ClientOptions) -> list[Finding]:
@@ -214,7 +223,10 @@ class _ClusterChecks:
         if access is not None and access["has_secret"]:
             self._sealed.add(member.name)
         # In a second call, whose duration would blur the comparison of the clocks.
-        report = await direct.call(builtin_api.statistics, about=["ownership"], of={"grants": True})
+        report = await direct.call(
+            builtin_api.statistics, about=["ownership", "library_fallbacks"], of={"grants": True}
+        )
+        findings += library_findings(member.name, report.get("library_fallbacks"))
         if storage := (report.get("ownership") or {}).get("storage"):
             self._storages[member.name] = storage
         if self._encryption is not Encryption.OFF:

@@ -28,7 +28,7 @@ class Finding:
     """Result of one check.
 
     Attributes:
-        check: dns, tcp, cluster, secret, node, tls, access, udp, mtu, clock, reach, storage, grants or codec.
+        check: dns, tcp, cluster, secret, node, tls, access, udp, mtu, clock, reach, storage, grants, codec or library.
         subject: the address or member that was checked.
         verdict: good, bad, or warn for a risk that may be intended.
         found: the observation.
@@ -42,6 +42,13 @@ class Finding:
     found: str
     means: str = ""
     do: str = ""
+
+
+def library_findings(subject: str, fallbacks: object) -> list[Finding]:
+    """Show the fallbacks from private names that a process reports. The process works, so none of them is bad."""
+    if not isinstance(fallbacks, list):  # releases up to 0.8 report none
+        return []
+    return [Finding(check="library", subject=subject, verdict=GOOD, found=str(text)) for text in fallbacks]
 
 
 def storage_findings(

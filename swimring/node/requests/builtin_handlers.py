@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from swimring.node.operations.keyring_admin import Keys
     from swimring.swim import Member
 
-_PUBLIC_PARTS: Final = frozenset({"traffic", "callers", "trips", "resident_bytes", "schema"})
+_PUBLIC_PARTS: Final = frozenset({"traffic", "callers", "trips", "resident_bytes", "schema", "library_fallbacks"})
 """The optional parts of a report that name no key. With an access file, other identities get only these."""
 _GRANTS_WITHIN: Final = 0.5
 """Seconds that a report waits for the database. It is needed most while the database is silent."""

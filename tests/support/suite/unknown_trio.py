@@ -1,10 +1,6 @@
-"""``pytest -p tests.support.suite.unknown_trio`` runs nodes as with a version of Trio that swimring does not list."""
+"""``pytest -p tests.support.suite.unknown_trio`` runs nodes as with a Trio whose private parts have changed."""
 
-import importlib
+from swimring.rpc.event_loop import SHORT_CUTS
 
-import pytest
-import trio
-
-with pytest.MonkeyPatch.context() as patch:
-    patch.setattr(trio, "__version__", "99.0.0")
-    assert not importlib.import_module("swimring.rpc.event_loop")._KNOWN, "it was imported before this plugin"
+assert not SHORT_CUTS.is_checked, "a node has started before this plugin"
+SHORT_CUTS.is_checked = True
