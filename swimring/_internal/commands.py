@@ -92,6 +92,7 @@ COMMANDS: Final = {
     "touched": Command("0.2", Right.OWN, Bound("uses", 1_024)),
     # Between the nodes whose keys call each other
     "probe_turns": Command("0.6", Right.RUNNERS, Bound("probes", 32)),
+    "probe_reminders": Command("0.9", Right.RUNNERS, Bound("probes", 128)),
     # Between the nodes that share a storage
     "see_proof": Command("0.4", Right.RUNNERS),
     "vouch": Command("0.4", Right.OWN),

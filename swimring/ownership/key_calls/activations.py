@@ -123,6 +123,7 @@ class Activations(KeyTable):
         self._states = states
         self.next_turn = itertools.count(first_turn(context.me, rng)).__next__
         self.deadlocks = DeadlockDetector(context, lambda: self._reminder_turns(crowding_keys()))
+        self.note_turn = self.deadlocks.reminder_cycles.follow
         self.reader_check: Final = ReaderCheck() if context.finds_mistakes else None
         self.assignment_check = AssignmentCheck() if context.finds_mistakes else None
         self._warm_up = WarmUpHints(context)
@@ -274,9 +275,11 @@ class Activations(KeyTable):
         """See `KeyTable.transact`."""
         return await ReminderChange(key, call_id, is_set).run(handle)
 
-    async def wait_holding(self, key: Activation, held: tuple[int, ...], wait: Callable[[], Awaitable[T]]) -> T:
+    async def wait_holding(
+        self, key: Activation, held: tuple[int, ...], wait: Callable[[], Awaitable[T]], deadline: float
+    ) -> T:
         """See `KeyTable.wait_holding`."""
-        return await self.deadlocks.wait(key, held, wait)
+        return await self.deadlocks.wait(key, held, wait, deadline)
 
     def forget(self, activation: Activation) -> None:
         """Remove an activation that is closed."""

@@ -11,8 +11,11 @@ turn that keeps such calls waiting sends a *probe* to those turns, which pass it
 
 Only turns with a lower number pass a probe on, so a cycle has one victim. A lost probe is sent again a second later.
 
-Invariant: a victim has waited for `HUNG_AFTER` seconds, and has not run. So it is safe to refuse one needlessly, as
-happens if another call of the cycle leaves while a probe travels.
+Invariant: a victim has not run. So it is safe to refuse one needlessly, as happens if another call of the cycle leaves
+while a probe travels.
+
+A victim has waited for `HUNG_AFTER` seconds: its caller gets an error, and the program may yet end the cycle itself.
+But a reminder has no caller, and runs again. So `ReminderCycles` ends a cycle with a reminder in it at once.
 
 A turn that hangs without a cycle does harm, too: reminders that wait for it could take all of `reminders_at_once`. So
 the answer to its probe names the turns of reminders that keep others from running, and their calls are refused.
@@ -21,7 +24,9 @@ Each refusal makes a reminder run again, so a key that is only slow must not cou
 
 from __future__ import annotations
 
+import itertools
 import logging
+import math
 import zlib
 from collections import defaultdict
 from contextlib import suppress
@@ -35,10 +40,11 @@ from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.errors import CallError, InvalidRequest
 from swimring.ownership.open_key.turns import NO_TURN
 from swimring.service import Request  # noqa: TC001 - the annotations of a handler are read
+from swimring.swim.serving_state import EARLY_PROBES_LEVEL
 
 if TYPE_CHECKING:
     import random
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
 
     from swimring.identity import Key
     from swimring.ownership.leases.context import Context
@@ -48,6 +54,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 PROBE_INTERVAL: Final = 1.0
+FIRST_PROBE: Final = 0.01
+"""Seconds until the first probe of a reminder's turn. The intervals then double up to `PROBE_INTERVAL`."""
 HUNG_AFTER: Final = 10.0
 """Seconds that a call waits before it may be refused. A shorter time limit of the program ends a cycle by itself."""
 LEAST_PATIENCE: Final = 60.0
@@ -58,6 +66,10 @@ _TAG_SHIFT: Final = 46
 _MOST_TARGETS: Final = 128
 _MOST_NAMED: Final = 32
 """Keys that a probe names. It finds longer cycles, too."""
+_MOST_PASSED: Final = 1_024
+"""Reminders whose last probe a turn remembers. At the bound it forgets them, and may pass a probe on twice."""
+_LOG_INTERVAL: Final = 60.0
+_ADVICE: Final = "Call other keys from a reminder with shared=True, which holds no turn"
 
 Path: TypeAlias = list[tuple[str, str]]
 """Services with printed keys, of which each waits for the one before it. A key is empty if it must not be shown."""
@@ -75,6 +87,17 @@ class Probe(NamedTuple):
     """Whether it comes directly from ``first``, which counts as hung."""
 
 
+class EarlyProbe(NamedTuple):
+    """The message that the turn ``target`` waits for the turn ``first``, which a reminder has."""
+
+    first: int
+    round: int
+    """Rises with each probe that ``first`` sends."""
+    handler: str
+    """The service and the command of that reminder."""
+    target: int
+
+
 def first_turn(node: str, rng: random.Random) -> int:
     """Return the number of the first turn of a process. Its high bits say where to send a probe."""
     start = rng.getrandbits(62) % (1 << (_TAG_SHIFT - 1))  # the other half is for counting
@@ -88,15 +111,21 @@ def _tag(node: str) -> int:
 class _Wait:
     """A call that waits for a key while it holds the turns of others."""
 
-    def __init__(self, held: tuple[int, ...]) -> None:
+    def __init__(self, held: tuple[int, ...], deadline: float) -> None:
         self.held: Final = held
         self.scope: Final = trio.CancelScope()
         self.reason = ""
         self._since = trio.current_time()
+        self._has_short_limit = deadline <= self._since + HUNG_AFTER
 
-    def refuse(self, reason: str) -> bool:
-        """End the wait, unless it is too short or has been ended; return whether this has ended it."""
-        if self.reason or trio.current_time() < self._since + HUNG_AFTER:
+    @property
+    def ends_soon(self) -> bool:
+        """Whether it ends any cycle that it is part of, because it was refused or has a short time limit."""
+        return bool(self.reason) or self._has_short_limit
+
+    def refuse(self, reason: str, *, after: float = HUNG_AFTER) -> bool:
+        """End the wait, unless it is shorter than ``after`` or has been ended; return whether this has ended it."""
+        if self.reason or trio.current_time() < self._since + after:
             return False
         self.reason = reason
         self.scope.cancel()
@@ -106,6 +135,9 @@ class _Wait:
 class LoadTurn:
     """The turn of a cache's load. The calls of its key take no turns, but they all wait for that one load."""
 
+    reminder_has_turn: Final = False
+    turn_holder: Final = "load"
+
     def __init__(self, detector: DeadlockDetector, owned: OwnedKeys[Any], key: Key, number: int) -> None:
         self._detector = detector
         self.owned: Final = owned
@@ -114,7 +146,10 @@ class LoadTurn:
 
     async def wait(self, held: tuple[int, ...], wait_for_load: Callable[[], Awaitable[object]]) -> None:
         """See `recipe_interface.Turn.wait`."""
-        await (self._detector.wait(self, held, wait_for_load) if held else wait_for_load())
+        if held:
+            await self._detector.wait(self, held, wait_for_load, trio.current_effective_deadline())
+        else:
+            await wait_for_load()
 
 
 _Awaited: TypeAlias = "Activation | LoadTurn"
@@ -135,17 +170,23 @@ class DeadlockDetector:
         self._passed: set[tuple[int, int]] = set()
         """The probes of this round: their first turn, and the turn that has passed them on."""
         self._is_running = False
+        self.reminder_cycles: Final = ReminderCycles(context, self._waits)
         self.names_keys = False
         """Whether probes may show keys to any node, which an access file forbids."""
 
-    async def wait(self, key: _Awaited, held: tuple[int, ...], wait_for_key: Callable[[], Awaitable[T]]) -> T:
+    async def wait(
+        self, key: _Awaited, held: tuple[int, ...], wait_for_key: Callable[[], Awaitable[T]], deadline: float
+    ) -> T:
         """Await ``wait_for_key``, which cannot end before the current turn of ``key``, whichever that is.
+
+        ``deadline`` is when the call ends by its own time limit.
 
         Raises:
             InvalidRequest: the call is a victim. `Overloaded` would invite a repetition while ``held`` are still held.
         """
-        wait = _Wait(held)
+        wait = _Wait(held, deadline)
         self._waits.setdefault(key, {})[wait] = None
+        self.reminder_cycles.follow(key)
         if not self._is_running:
             self._is_running = True
             start_clean(self._context.nursery, self._run, name="swimring deadlocks")
@@ -156,6 +197,7 @@ class DeadlockDetector:
             del self._waits[key][wait]
             if not self._waits[key]:
                 del self._waits[key]
+                self.reminder_cycles.forget(key)
         text = f"{wait.reason}. A handler's call was refused: let this error end that handler, which frees its key"
         raise with_code(ErrorCode.DEADLOCK, InvalidRequest(text, owner=self._context.me))
 
@@ -230,7 +272,106 @@ class DeadlockDetector:
             reason = f"a reminder waits for a key of {key.owned.service} that hangs, and keeps others from running"
             if count := sum(wait.refuse(reason) for wait in waits):
                 text = "%s %r hangs, so %d calls of reminders are refused: other reminders wait for reminders_at_once"
-                _log.warning(text, key.owned.service, key.key, count, extra={"event": "turn.deadlock"})
+                facts = {"event": "turn.deadlock", "handler": key.owned.service}
+                _log.warning(text, key.owned.service, key.key, count, extra=facts)
+
+
+class _AwaitedTurn:
+    """A turn that keeps calls waiting which hold other turns."""
+
+    def __init__(self, key: _Awaited) -> None:
+        self.key: Final = key
+        self.number: Final = key.current_turn
+        self._passed: dict[int, int] = {}
+        """By the first turn of a probe, the last round that this turn has passed on."""
+
+    def accept(self, probe: EarlyProbe) -> bool:
+        """Return whether this turn passes ``probe`` on, which it does once in each round."""
+        has_ended = self.key.current_turn != self.number
+        loses_itself = self.key.reminder_has_turn and self.number > probe.first
+        if has_ended or loses_itself or self._passed.get(probe.first, 0) >= probe.round:
+            return False
+        if len(self._passed) >= _MOST_PASSED:
+            self._passed.clear()
+        self._passed[probe.first] = probe.round
+        return True
+
+
+class ReminderCycles:
+    """Ends the cycles that contain the turn of a reminder, by refusing the call of that reminder.
+
+    Only such turns send early probes. The turn of a handler passes on all of them, and that of a reminder only those of
+    higher turns. So of several reminders in a cycle, the highest loses. A cycle through a node that lacks the command
+    is left to `DeadlockDetector`.
+    """
+
+    def __init__(self, context: Context, waits: Mapping[_Awaited, Iterable[_Wait]]) -> None:
+        """``waits`` is the table of the `DeadlockDetector`."""
+        self._context = context
+        self._waits = waits
+        self._by_key: dict[_Awaited, _AwaitedTurn] = {}
+        self._by_number: dict[int, _AwaitedTurn] = {}
+        self._rounds = itertools.count(1)
+        self._quiet_until = -math.inf
+
+    def follow(self, key: _Awaited) -> None:
+        """Note that a call begins to wait for ``key``, or that another turn of it has begun."""
+        if key not in self._waits or key.current_turn <= NO_TURN or key.current_turn in self._by_number:
+            return
+        self.forget(key)
+        turn = _AwaitedTurn(key)
+        self._by_key[key] = turn
+        self._by_number[turn.number] = turn
+        if key.reminder_has_turn:
+            start_clean(self._context.nursery, self._probe, turn, name="swimring deadlocks")
+
+    def forget(self, key: _Awaited) -> None:
+        """Note that the last known turn of ``key`` keeps no call waiting any more."""
+        if (turn := self._by_key.pop(key, None)) is not None:
+            del self._by_number[turn.number]
+
+    async def _probe(self, turn: _AwaitedTurn) -> None:
+        """Send the probes of a reminder's turn for as long as it keeps calls waiting."""
+        handler = f"{turn.key.owned.service} {turn.key.turn_holder}"
+        interval = FIRST_PROBE
+        while self._by_key.get(turn.key) is turn:
+            await trio.sleep(interval)
+            self._pass_on([EarlyProbe(turn.number, next(self._rounds), handler, turn.number)])
+            interval = min(2 * interval, PROBE_INTERVAL)
+
+    async def probe_reminders(self, _request: Request, probes: list[EarlyProbe]) -> None:
+        """Pass early probes on."""
+        self._pass_on(probes)
+
+    def _pass_on(self, probes: list[EarlyProbe]) -> None:
+        outgoing: dict[int, list[EarlyProbe]] = defaultdict(list)
+        for probe in probes:
+            turn = self._by_number.get(probe.target)
+            if turn is None or not turn.accept(probe):
+                continue
+            waits = [wait for wait in self._waits[turn.key] if not wait.ends_soon]
+            for wait in waits:
+                if probe.first in wait.held:
+                    self._refuse(wait, turn.key, probe.handler)
+            for tag, targets in _targets_by_tag(wait for wait in waits if not wait.reason).items():
+                outgoing[tag] += [probe._replace(target=target) for target in targets]
+        for name, member in self._context.rings.snapshot.members.items() if outgoing else ():
+            its_probes = outgoing.get(_tag(name))
+            if its_probes and member.metadata.serving_state.level >= EARLY_PROBES_LEVEL:
+                start_clean(self._context.nursery, self._send, name, its_probes, name="swimring deadlock probes")
+
+    async def _send(self, name: str, probes: list[EarlyProbe]) -> None:
+        with suppress(CallError), trio.move_on_after(PROBE_INTERVAL):  # the next round repeats them
+            for some in _split(probes, max_items("probe_reminders")):
+                await self._context.peers.request(name, "probe_reminders", {"probes": list(map(list, some))})
+
+    def _refuse(self, wait: _Wait, key: _Awaited, handler: str) -> None:
+        wait.refuse(f"deadlock: a reminder and a key of {key.owned.service} wait for each other", after=0)
+        if trio.current_time() >= self._quiet_until:
+            self._quiet_until = trio.current_time() + _LOG_INTERVAL
+            text = "deadlock: %r calls key %r of %s, which waits for the key of that reminder. The call is refused. %s"
+            facts = {"event": "turn.deadlock", "handler": handler}
+            _log.warning(text, handler, key.key, key.owned.service, _ADVICE, extra=facts)
 
 
 def _end_cycle(wait: _Wait, key: _Awaited, path: Path) -> None:
@@ -240,8 +381,9 @@ def _end_cycle(wait: _Wait, key: _Awaited, path: Path) -> None:
         names = [f"{service} {shown}" if shown else f"a key of {service}" for service, shown in [path[0], *path[::-1]]]
         if len(path) == _MOST_NAMED:
             names.insert(2, "...")
-        text = "deadlock: %s. A call of key %r is refused"
-        _log.warning(text, " waits for ".join(names), key.key, extra={"event": "turn.deadlock"})
+        text = "deadlock: %s. A call of key %r is refused. %s"
+        facts = {"event": "turn.deadlock", "handler": key.owned.service}
+        _log.warning(text, " waits for ".join(names), key.key, _ADVICE, extra=facts)
 
 
 def _targets_by_tag(waits: Iterable[_Wait]) -> dict[int, list[int]]:

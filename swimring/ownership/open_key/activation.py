@@ -47,6 +47,7 @@ from swimring.service import REMINDER_COMMAND, KeyState, Reply
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
 from .assignments import assign_state, set_first_state
+from .cast_line import CastLine
 from .change_feed import Changes
 from .epochs import current_holder
 from .hand_off import hand_off_changes
@@ -100,6 +101,11 @@ _DELETION = Pending.DELETION
 _log = logging.getLogger("swimring.ownership")
 
 
+def _deadline_of(call: IncomingCall | None) -> float:
+    """Return when the current task gives up. A call that has not waited yet may lack the scope of its deadline."""
+    return min(trio.current_effective_deadline(), math.inf if call is None else call.deadline)
+
+
 class KeyTable(ABC):
     """The parts of `Activations` that each of its keys uses."""
 
@@ -111,11 +117,15 @@ class KeyTable(ABC):
     """None unless the node looks for mistakes of its program."""
     next_turn: Callable[[], int]
     """Returns a number that no other turn of the cluster has."""
+    note_turn: Callable[[Activation], None]
+    """Reports to the search for deadlocks that a turn has begun for which calls may be waiting already."""
     enter_service: Callable[[str], NodeView | None]
     """Marks the current context as code of a service, and returns the node for it."""
 
     @abstractmethod
-    async def wait_holding(self, key: Activation, held: tuple[int, ...], wait: Callable[[], Awaitable[T]]) -> T:
+    async def wait_holding(
+        self, key: Activation, held: tuple[int, ...], wait: Callable[[], Awaitable[T]], deadline: float
+    ) -> T:
         """Wait for ``key`` in a call that holds turns: see `DeadlockDetector.wait`."""
 
     @abstractmethod
@@ -141,7 +151,7 @@ class Activation:
     """
 
     __slots__ = (
-        "_moving", "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns",
+        "_casts", "_moving", "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns",
         "backend", "callers", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log",
         "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
@@ -163,6 +173,8 @@ class Activation:
         self.has_lease = False
         self.opening: Opening | None = Opening()
         """Ended and dropped when the key is open, or could not be opened."""
+        self._casts: CastLine | None = None
+        """The casts that have met the opening, and those behind them; None without any."""
         self.failure: tuple[Exception, TracebackType | None] | None = None
         """Why it could not be opened. Each raise adds to the traceback, and a thousand calls may raise it."""
         self.owned_in: int | None = None
@@ -223,6 +235,7 @@ class Activation:
         turn = await turns.take("initial")  # after a deletion, a handler may still run
         if turn == NO_TURN:  # the key moves
             return
+        self._table.note_turn(self)
         try:
             if self.log.has_state or not opening.waiting:  # that handler has written again, or the callers have left
                 return
@@ -317,9 +330,8 @@ class Activation:
         """
         if held:
             self._refuse_cycle(held, access)
-        if self.opening is not None:
-            opened = partial(self.opening.wait, held, needs_state=not self._runs_start(name))
-            await (self._table.wait_holding(self, held, opened) if held else opened())
+        if self.opening is not None or self._casts is not None:
+            await self._wait_opened(held, name, call)
         if self.failure is not None:
             error, trace = self.failure
             raise error.with_traceback(trace)
@@ -344,6 +356,25 @@ class Activation:
             return await self._wait_turn(access, name, call)
         self._turns = Turns(self._table.next_turn)
         return self._turns.begin(name)
+
+    async def _wait_opened(self, held: tuple[int, ...], name: str, call: IncomingCall | None) -> None:
+        """Wait for the end of the opening, and until the casts that have arrived before this call have gone on."""
+        is_cast = call is not None and call.cast
+        if is_cast and self._casts is None:
+            self._casts = CastLine()
+        line = self._casts
+        ticket = 0 if line is None else line.enter(is_cast=is_cast)
+        try:
+            if self.opening is not None:
+                opened = partial(self.opening.wait, held, needs_state=not self._runs_start(name))
+                await (self._table.wait_holding(self, held, opened, _deadline_of(call)) if held else opened())
+            if line is not None:
+                await line.wait_first(ticket)
+        finally:
+            if line is not None and is_cast:
+                line.leave(ticket)
+                if line.is_empty:
+                    self._casts = None
 
     def _runs_start(self, name: str) -> bool:
         """Return whether the handler ``name`` is that of a start, which neither reads nor changes the state."""
@@ -422,9 +453,10 @@ class Activation:
         if is_call and not turns.is_free:
             self._table.turn_watch.watch(turns, self.owned.service, self.key)
             if held := held_turns() if call is None else call.turns:
-                take = partial(self._table.wait_holding, self, held, take)
+                take = partial(self._table.wait_holding, self, held, take, _deadline_of(call))
         # Load control sees only calls that have to queue, and refuses those that would be too late.
         turn = await (take() if call is None or turns.is_free else call.wait_in_line(turns, take, "key"))
+        self._table.note_turn(self)
         if turn != NO_TURN and waits_for_pipelined and self._pipelined:
             try:
                 await turns.pause()  # in the turn, so that no further write gets ahead
@@ -471,9 +503,14 @@ class Activation:
         return NO_TURN if self._turns is None else self._turns.number
 
     @property
+    def turn_holder(self) -> str:
+        """The name of the handler that has the current turn; empty without one."""
+        return "" if self._turns is None else self._turns.holder
+
+    @property
     def reminder_has_turn(self) -> bool:
         """Whether the current turn is that of a reminder."""
-        return self._turns is not None and self._turns.holder.startswith(REMINDER_COMMAND)
+        return self.turn_holder.startswith(REMINDER_COMMAND)
 
     def has_turn(self, turn: int) -> bool:
         """Return whether ``turn`` is the current one."""

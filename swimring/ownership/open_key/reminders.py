@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swimring._internal.error_codes import ErrorCode, with_code
+from swimring._internal.error_codes import ErrorCode, is_deadlock, with_code
 from swimring._internal.key_lines import shell_words
 from swimring.errors import ConfigError, LocalProtocolError, Overloaded, OwnershipLost, failure_in
 from swimring.identity import CALLER_ID_SIZE
@@ -276,7 +276,8 @@ class KeyReminders:
             _, cancellation = failure_in(error, trio.Cancelled)
             self._look_for_change()  # one without a checkpoint stays as well, or is handed off
             if cancellation is None and (current := self._current(begun)) is not None:
-                self._fail(current, calls)
+                # With equal pauses, the victims of deadlocks would meet again.
+                self._fail(current, calls, stretch=1 + self._chance() / 2 if is_deadlock(error) else 1.0)
                 with suppress(OwnershipLost, Overloaded):  # without this copy, it runs again without a pause
                     await self._commit()
             raise
@@ -284,11 +285,15 @@ class KeyReminders:
             self._calls = None
             self._unchanged = ()
 
-    def _fail(self, current: StoredReminder, calls: ReminderCalls) -> None:
+    def _fail(self, current: StoredReminder, calls: ReminderCalls, *, stretch: float = 1.0) -> None:
         """Count a failure, together with the notes of its calls: the next attempt takes all other calls for new."""
         others = sum(len(one.notes) for one in self._key.log.reminders if one is not current)
         notes = calls.notes(limit=min(MAX_NOTES_BYTES, _NOTES_OF_A_KEY - others))
-        self._replace(replace(current.fail(now=self._context.boot_time()), notes=notes))
+        self._replace(replace(current.fail(now=self._context.boot_time(), stretch=stretch), notes=notes))
+
+    def _chance(self) -> float:
+        """Return a random number from 0 to 1."""
+        return int.from_bytes(new_id(self._key)[:2]) / 0xFFFF
 
     async def _handle_once(
         self, begun: StoredReminder, handle: Callable[..., Awaitable[object]], call_id: str
@@ -378,7 +383,7 @@ class KeyReminders:
 
     async def _park(self, reminder: StoredReminder) -> None:
         now = self._context.boot_time()
-        parked = reminder.park(now=now, chance=int.from_bytes(new_id(self._key)[:2]) / 0xFFFF)
+        parked = reminder.park(now=now, chance=self._chance())
         outlook = f"It comes back in {parked.due - now:.0f} s" if parked.will_run else "It does not come back by itself"
         outlook += f". To run it at once: swimring state restart {shell_words(*self._key.lease.state_key)} --parked"
         text = "the reminder %r of key %r is parked: %d attempts in a row ended with their node. %s"

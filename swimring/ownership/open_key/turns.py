@@ -31,8 +31,9 @@ _LOOK_EVERY: Final = 0.5
 _LOG_EVERY: Final = 60.0
 _OF_HANDLER: Final = "Give shared=True to the waiting handlers that only read"
 _OF_REMINDER: Final = (
-    "A reminder has the turn of its key while it waits. One of swimring's own, such as the start of a run, waits for "
-    "another service or for the storage: check that these answer"
+    "A reminder has the turn of its key while it waits: give shared=True to one that only calls others. One of "
+    "swimring's own, such as the start of a run, waits for another service or for the storage: check that these "
+    "answer"
 )
 
 _log = logging.getLogger("swimring.ownership")

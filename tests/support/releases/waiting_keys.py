@@ -17,6 +17,25 @@ async def pass_on(request: Request, to: list[str]) -> None:
         await request.node.call(pass_on, to[0], to[1:])
 
 
+@app.on("send")
+async def send(request: Request, to: str) -> None:
+    await keys.of(request).remind("deliver", data=to, after=0)
+
+
+@keys.on_reminder("deliver")
+async def deliver(request: Request, reminder: Reminder[str]) -> None:
+    if reminder.attempt == 1:
+        await trio.sleep(2)  # until the opposite reminder has its key
+    await request.node.call(add, reminder.data, 1)
+    logging.getLogger(__name__).warning("has delivered to %s.", reminder.data)
+
+
+@app.on("add", once=True)
+async def add(request: Request, count: int) -> int:
+    keys.of(request).state += count
+    return keys.of(request).state
+
+
 @app.on("plan")
 async def plan(request: Request, after: float) -> None:
     await keys.of(request).remind("ring", after=after)

@@ -1,0 +1,265 @@
+"""A cycle with a reminder in it ends at once, at the cost of that reminder. Other cycles get time to end themselves."""
+
+import math
+from collections import Counter, defaultdict
+from itertools import pairwise
+
+import pytest
+import trio
+
+from swimring import InvalidRequest, Reminder, Request, Service
+from swimring.node import settings
+from swimring.ownership.key_calls.deadlocks import ReminderCycles, _AwaitedTurn, _Wait
+from swimring.ownership.open_key.activation import Activation
+from swimring.ownership.open_key.reminders import KeyReminders
+from swimring.ownership.peers.client import PeerClient
+from swimring.swim import SHARED_WORK_LEVEL
+from tests.support.state.between_keys import logged, start
+from tests.support.suite.planted_source import plant
+
+
+class Chat:
+    """Keys that call each other in their turns, 0.2 s after these have begun. Each call has a time ``limit``."""
+
+    def __init__(self):
+        app = self.app = Service("chat")
+        inboxes = app.own_keys(int)
+        self.attempts = defaultdict(list)
+        self.refused = {}
+        self.received = Counter()
+
+        @app.on("post", once=True)
+        async def post(request: Request, to: list[str], limit: float = math.inf) -> None:
+            await inboxes.of(request).remind("deliver", data=(to, limit), after=0)
+
+        @inboxes.on_reminder("deliver")
+        async def deliver(request: Request, reminder: Reminder[tuple[list[str], float]]) -> None:
+            self.attempts[request.key].append(trio.current_time())
+            await send(request, *reminder.data)
+
+        @app.on("tell")
+        async def tell(request: Request, to: list[str]) -> None:
+            await send(request, to, math.inf)
+
+        async def send(request, to, limit):
+            for key in to:
+                await trio.sleep(0.2)
+                try:
+                    with trio.move_on_after(limit):
+                        await request.node.call(receive, key)
+                except InvalidRequest:
+                    self.refused[request.key] = trio.current_time()
+                    raise
+
+        @app.on("receive", once=True)
+        async def receive(request: Request) -> None:
+            inboxes.of(request).state += 1
+            self.received[request.key] += 1
+
+        self.post, self.tell, self.receive = post, tell, receive
+
+    async def post_in_rings(self, node, *rings):
+        async with trio.open_nursery() as nursery:
+            for keys in rings:
+                for at, key in enumerate(keys):
+                    nursery.start_soon(node.call, self.post, keys[at - 1], [key])
+
+
+PAIRS = [(f"a{number}", f"b{number}") for number in range(8)]
+
+
+@pytest.fixture
+def probes(monkeypatch):
+    """The time and the receiver of each message with early probes."""
+    sent = []
+    request = PeerClient.request
+
+    def record(self, name, cmd, fields):
+        if cmd == "probe_reminders":
+            sent.append((trio.current_time(), name))
+        return request(self, name, cmd, fields)
+
+    monkeypatch.setattr(PeerClient, "request", record)
+    return sent
+
+
+async def test_each_cycle_of_reminders_has_one_victim_at_once(cluster, seed):
+    chat = Chat()
+    rings = [*PAIRS, "abc", "defghijk"]
+    await chat.post_in_rings(await start(cluster, 3, chat.app), *rings)
+    await trio.sleep(0.4)
+    assert [len(chat.refused.keys() & set(keys)) for keys in rings] == [1] * len(rings)
+    await trio.sleep(2)
+    assert chat.received == {key: 1 for keys in rings for key in keys}
+
+
+async def test_the_reminder_loses_against_handlers_whatever_their_turns(cluster, seed):
+    chat = Chat()
+    node = await start(cluster, 3, chat.app)
+    for first, second, third in "abc", "bca", "cab":
+        chat.refused.clear()
+        await node.call(chat.post, first, [second])
+        began = trio.current_time()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, chat.tell, second, [third])
+            nursery.start_soon(node.call, chat.tell, third, [first])
+        assert trio.current_time() < began + 0.4
+        assert [*chat.refused] == [first]
+        await trio.sleep(2)
+
+
+async def test_a_turn_that_inherits_its_waiting_calls_probes_too(cluster, seed):
+    chat = Chat()
+
+    @chat.app.on("post_slowly")
+    async def post_slowly(request: Request) -> None:
+        await request.own.remind("deliver", data=(["b"], math.inf), after=0)
+        await request.node.cast({"ns": "chat", "cmd": "tell", "key": "b", "to": ["a"]})
+        await trio.sleep(3)
+
+    node = await start(cluster, 2, chat.app)
+    await node.call(post_slowly, "a")
+    await trio.sleep(0.5)
+    assert [*chat.refused] == ["a"]
+
+
+async def test_victims_pause_for_different_times(cluster, seed):
+    chat = Chat()
+    await chat.post_in_rings(await start(cluster, 2, chat.app), *PAIRS)
+    await trio.sleep(3)
+    pauses = [chat.attempts[key][1] - refused for key, refused in chat.refused.items()]
+    assert 1 <= min(pauses) < max(pauses) - 0.05 < 1.5
+
+
+async def test_a_victim_does_not_use_up_its_attempts_against_a_long_reminder(cluster, seed):
+    chat = Chat()
+    node = await start(cluster, 2, chat.app)
+    for one, other in "ab", "ba":
+        chat.attempts.clear()
+        await node.call(chat.post, one, [other] * 30)
+        await node.call(chat.post, other, [one])
+        await trio.sleep(25)
+        assert max(map(len, chat.attempts.values())) <= 6
+    assert chat.received == {"a": 31, "b": 31}
+
+
+@pytest.mark.parametrize("limit", [2, 10])
+async def test_a_short_time_limit_ends_a_cycle_of_reminders_itself(cluster, seed, limit):
+    chat = Chat()
+    node = await start(cluster, 3, chat.app)
+    for one, other in PAIRS:
+        await node.call(chat.post, one, [other], limit)
+        await node.call(chat.post, other, [one], 600)
+    await trio.sleep(9)
+    assert not chat.refused
+    await trio.sleep(4)
+    assert all(chat.received[one] == 1 for one, _ in PAIRS)
+
+
+async def test_a_race_ends_a_cycle_of_handlers(cluster, seed):
+    chat = Chat()
+    winners = []
+
+    @chat.app.on("quote")
+    async def quote(request: Request, other: str) -> None:
+        async def race(function, *arguments):
+            try:
+                await function(*arguments)
+            except InvalidRequest:
+                winners.append("refusal")
+            else:
+                winners.append("answer")
+            nursery.cancel_scope.cancel()
+
+        await trio.sleep(0.2)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(race, request.node.call, chat.receive, other)
+            nursery.start_soon(race, trio.sleep, 2)
+
+    node = await start(cluster, 2, chat.app)
+    async with trio.open_nursery() as callers:
+        callers.start_soon(node.call, quote, "a", "b")
+        callers.start_soon(node.call, quote, "b", "a")
+    assert set(winners) == {"answer"}
+
+
+async def test_the_log_names_the_reminder_and_the_mend_once_a_minute(cluster, caplog):
+    chat = Chat()
+    node = await start(cluster, 1, chat.app)
+    for lines in 1, 1, 2:
+        await chat.post_in_rings(node, *PAIRS[:2])
+        await trio.sleep(31)
+        assert len(logged(caplog, "turn.deadlock")) == lines
+    assert all("reminder deliver" in line and "shared=True" in line for line in logged(caplog, "turn.deadlock"))
+
+
+async def test_a_slow_reminder_probes_at_doubling_intervals(cluster, caplog, probes):
+    chat = Chat()
+    node = await start(cluster, 1, chat.app)
+    await node.call(chat.post, "a", ["c"] * 20)
+    await node.call(chat.tell, "b", ["a"])
+    await trio.sleep(3)
+    intervals = [round(later - earlier, 2) for (earlier, _), (later, _) in pairwise(probes)]
+    assert intervals == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1]
+    assert not chat.refused
+    assert "shared=True" in logged(caplog, "turn.slow")[0]
+
+
+async def test_an_earlier_release_gets_no_early_probes_and_its_cycles_still_end(cluster, monkeypatch, probes):
+    chat = Chat()
+    with monkeypatch.context() as patch:
+        patch.setattr(settings, "STATE_LEVEL", SHARED_WORK_LEVEL)
+        old = await start(cluster, 1, chat.app)
+    node = await start(cluster, 1, chat.app)
+    keys = {cluster.owner_of(key, service="chat").name: key for key in "abcdefghijkl"}
+    await chat.post_in_rings(node, [*keys.values()])
+    await trio.sleep(15)
+    assert old.name not in {name for _, name in probes}
+    assert (len(chat.refused), chat.received.total()) == (1, 2)
+
+
+@pytest.mark.parametrize("sent", [[[1]], [[1, 1, "", "x"]], [[1, 1, "", 1]] * 129], ids=["short", "type", "many"])
+async def test_malformed_early_probes_are_refused(cluster, sent):
+    node = await start(cluster, 1, Chat().app)
+    with pytest.raises(InvalidRequest):
+        await node.peer(node.name).request({"ns": "swimring", "cmd": "probe_reminders", "probes": sent})
+
+
+BUGS = {
+    "early probes are dropped": (
+        (ReminderCycles.probe_reminders, "self._pass_on(probes)", "pass"),
+        test_each_cycle_of_reminders_has_one_victim_at_once,
+    ),
+    "every reminder loses": (
+        (_AwaitedTurn.accept, " or loses_itself", ""),
+        test_each_cycle_of_reminders_has_one_victim_at_once,
+    ),
+    "short deadlines are ignored": (
+        (_Wait.__init__, "deadline <= ", "math.inf <= "),
+        lambda cluster, seed: test_a_short_time_limit_ends_a_cycle_of_reminders_itself(cluster, seed, 2),
+    ),
+    "handlers probe early": (
+        (ReminderCycles.follow, "if key.reminder_has_turn", "if True"),
+        test_a_race_ends_a_cycle_of_handlers,
+    ),
+    "a later turn is missed": (
+        (Activation._take_turn, "self._table.note_turn(self)", "pass"),
+        test_a_turn_that_inherits_its_waiting_calls_probes_too,
+    ),
+    "the victim does not pause": (
+        (KeyReminders._fail, "stretch=stretch", "stretch=0"),
+        test_a_victim_does_not_use_up_its_attempts_against_a_long_reminder,
+    ),
+    "all victims pause alike": (
+        (KeyReminders._fail, "stretch=stretch", "stretch=1"),
+        test_victims_pause_for_different_times,
+    ),
+}
+
+
+@pytest.mark.parametrize("bug", BUGS)
+async def test_a_planted_bug_is_caught(cluster, monkeypatch, bug):
+    change, test = BUGS[bug]
+    plant(monkeypatch, *change)
+    with pytest.raises(AssertionError):
+        await test(cluster, 0)
