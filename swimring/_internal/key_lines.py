@@ -7,8 +7,9 @@ Most keys are their own text. Any other stands in double quotes, with at least o
 from __future__ import annotations
 
 import re
-import shlex
 from typing import Final
+
+from .platforms import quote
 
 _NAMED: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t", '"': r"\"", "\\": r"\\"}
 _UNNAMED: Final = {escape.encode(): character.encode() for character, escape in _NAMED.items()}
@@ -63,4 +64,4 @@ def unquote(line: str) -> bytes:
 
 def shell_words(*values: str | bytes) -> str:
     """Return keys or names as the arguments of a command in a log line, which an operator pastes into a shell."""
-    return shlex.join(map(key_to_line, values))
+    return " ".join(quote(key_to_line(value)) for value in values)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 import socket
-import sys
 from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
+
+from swimring.net.platforms import IP_PKTINFO
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Sequence
@@ -22,7 +23,6 @@ MOST_AT_ONCE: Final = 128
 IDLE_AFTER: Final = 5.0
 """Seconds that a connection has for each query and its answer."""
 _MAX_QUERY: Final = 4096
-_IP_PKTINFO: Final[int | None] = getattr(socket, "IP_PKTINFO", 8 if sys.platform == "linux" else None)  # from 3.12 on
 _ANY_INTERFACE: Final = bytes(4)
 
 _log = logging.getLogger("swimring.dns")
@@ -83,8 +83,8 @@ def _report_destinations(udp: socket.socket) -> None:
     """
     if udp.family == socket.AF_INET6:
         udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
-    elif _IP_PKTINFO is not None:
-        udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+    elif IP_PKTINFO is not None:
+        udp.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
 
 
 def _as_source(destination: tuple[int, int, bytes]) -> tuple[int, int, bytes]:

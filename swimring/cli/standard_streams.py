@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from io import BufferedWriter, FileIO, TextIOWrapper
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.platforms import Feature, has
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import TextIO
@@ -65,6 +67,8 @@ class _LossyFile(FileIO):
 def _lossy(stream: TextIO, original: TextIO | None) -> TextIO:
     """Return a stream to the same file that never fails. A `stream` that replaces the `original` one stays."""
     if stream is not original or not isinstance(stream, TextIOWrapper):
+        return stream
+    if stream.isatty() and not has(Feature.BYTE_TERMINALS):
         return stream
     stream.flush()
     file = _LossyFile(stream.fileno(), "w", closefd=False)

@@ -6,12 +6,12 @@ so that the nodes of a machine find each other in whatever order they start.
 
 from __future__ import annotations
 
-import errno
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import trio
 
+from swimring._internal.platforms import PORT_IS_TAKEN
 from swimring.errors import ConfigError
 from swimring.identity import DEFAULT_PORT, Address
 from swimring.net import ports_to_try
@@ -23,8 +23,6 @@ if TYPE_CHECKING:
 
 LOOPBACK: Final = "127.0.0.1"
 LOOPBACK_PORTS: Final = range(DEFAULT_PORT, DEFAULT_PORT + 20)
-
-_TAKEN: Final = frozenset({errno.EADDRINUSE, errno.EACCES})  # EACCES: some systems reserve ranges of ports
 
 
 @runtime_checkable
@@ -84,7 +82,7 @@ async def take_loopback_port(network: Network) -> Binding:
         try:
             return await network.reserve(Address(LOOPBACK, port))
         except OSError as error:
-            if error.errno not in _TAKEN:
+            if error.errno not in PORT_IS_TAKEN:
                 raise
     ports = f"{LOOPBACK}:{LOOPBACK_PORTS[0]} to {LOOPBACK_PORTS[-1]}"
     raise ConfigError(

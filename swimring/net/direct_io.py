@@ -10,6 +10,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from swimring._internal.platforms import Feature, has
+
 from .interfaces import SendsNow
 
 if TYPE_CHECKING:
@@ -20,7 +22,7 @@ def sender(stream: trio.abc.Stream) -> Callable[[bytes], int] | None:
     """Return a function that sends what it can and returns how many bytes that were; None if there is no such way."""
     if isinstance(stream, SendsNow):
         return stream.send_now
-    if os.name != "posix" or not isinstance(stream, trio.SocketStream):
+    if not has(Feature.SOCKET_DESCRIPTORS) or not isinstance(stream, trio.SocketStream):
         return None
     socket = stream.socket
 
@@ -39,7 +41,7 @@ def reader(stream: trio.abc.Stream) -> Callable[[int], Awaitable[bytes | bytearr
 
     `trio.SocketStream.receive_some` tries to read first, which is in vain on a connection that waits for the next call.
     """
-    if os.name != "posix" or not isinstance(stream, trio.SocketStream):
+    if not has(Feature.SOCKET_DESCRIPTORS) or not isinstance(stream, trio.SocketStream):
         return stream.receive_some
     socket = stream.socket
 

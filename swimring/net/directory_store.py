@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import trio
 
+from swimring._internal.platforms import O_BINARY, sync_path
 from swimring.errors import ConfigError, StoreError, StoreFull
 
 if TYPE_CHECKING:
@@ -123,7 +124,7 @@ class DirectoryStore:
             with contextlib.suppress(OSError):
                 beside.unlink()
             raise
-        _sync_directory(self.path)
+        sync_path(self.path)
 
     def _append(self, path: Path, content: bytes) -> None:
         self._make_directory()
@@ -138,14 +139,13 @@ class DirectoryStore:
 
     def _sync(self, path: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
-            with _opened(path, os.O_RDONLY) as file:
-                os.fsync(file)
-            _sync_directory(self.path)
+            sync_path(path)
+            sync_path(self.path)
 
     def _delete(self, path: Path) -> None:
         with contextlib.suppress(FileNotFoundError):
             path.unlink()
-            _sync_directory(self.path)
+            sync_path(self.path)
 
     def _names(self) -> tuple[str, ...]:
         if not self.path.exists():
@@ -155,12 +155,12 @@ class DirectoryStore:
     def _make_directory(self) -> None:
         if not self.path.is_dir():
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-            _sync_directory(self.path.parent)
+            sync_path(self.path.parent)
 
 
 @contextlib.contextmanager
 def _opened(path: Path, flags: int) -> Iterator[int]:
-    file = os.open(path, flags | os.O_CLOEXEC, _OURS_ALONE)
+    file = os.open(path, flags | O_BINARY, _OURS_ALONE)
     try:
         yield file
     finally:
@@ -171,8 +171,3 @@ def _write_all(file: int, content: bytes) -> None:
     rest = memoryview(content)
     while rest:
         rest = rest[os.write(file, rest) :]
-
-
-def _sync_directory(path: Path) -> None:
-    with _opened(path, os.O_RDONLY) as directory:
-        os.fsync(directory)

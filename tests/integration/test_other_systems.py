@@ -10,28 +10,12 @@ import pytest
 import trio
 
 from swimring.net import raise_descriptor_limit
+from tests.support.laptops import beds
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import HELLO, environment, running, started
 
-WINDOWS = """
-import asyncio, os, select, shutil, signal, socket, subprocess, sys, time, trio  # these choose their code by the system
-
-sys.modules.update(dict.fromkeys("fcntl grp pty pwd readline resource syslog termios tty".split()))
-for module, names in {
-    os: '''O_CLOEXEC O_NOCTTY O_NONBLOCK O_DIRECTORY chown execve fchmod fdatasync fork forkpty getloadavg getrandom
-        killpg memfd_create mkfifo posix_spawn pread pwrite register_at_fork sched_getaffinity setsid
-        sysconf uname waitid''',
-    select: "poll",
-    signal: '''SIGALRM SIGCHLD SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGSTOP SIGUSR1 SIGUSR2 SIGWINCH alarm
-        pthread_kill pthread_sigmask setitimer''',
-    socket: "AF_UNIX MSG_DONTWAIT SOCK_CLOEXEC SOCK_NONBLOCK SO_REUSEPORT TCP_USER_TIMEOUT",
-    time: "CLOCK_BOOTTIME CLOCK_MONOTONIC CLOCK_REALTIME clock_gettime clock_gettime_ns pthread_getcpuclockid tzset",
-}.items():
-    for name in names.split():
-        vars(module).pop(name, None)
-socket.socketpair = lambda pair=socket.socketpair: pair(socket.AddressFamily.AF_UNIX)  # Windows uses TCP for it
-subprocess._USE_POSIX_SPAWN = False
-"""
+WINDOWS = (beds.WINDOWS / "sitecustomize.py").read_text()
+MACOS = (beds.MACOS / "sitecustomize.py").read_text()
 TESTS = """
 import pytest
 from swimring import HandlerFailed, Request, Service
@@ -57,10 +41,10 @@ async def test_traceback(cluster):
 """
 PYTEST = ("-m", "pytest", "-q", "--disable-plugin-autoload", "-p", "swimring.testing.plugin")
 OPEN = """
-import sys, trio, swimring, swimring.testing
+import sys, trio, swimring, swimring.client, swimring.testing
 
 async def main():
-    async with swimring.{}():
+    async with swimring.{}:
         pass
 
 try:
@@ -103,7 +87,8 @@ def test_on_windows_simulated_tests_run(tmp_path):
 
 def test_on_windows_an_exploration_finds_a_mistake_and_ends_with_its_status(tmp_path):
     status, output = python(WINDOWS, tmp_path, *PYTEST, "-k", "count", "--swimring-explore")
-    assert (status, "assert 2 == 1" in output, "--swimring-fault" in output) == (1, True, True), output
+    assert (status, "assert 2 == 1" in output, '--swimring-fault "' in output) == (1, True, True), output
+    assert '    pytest "test_shop.py::test_count" ' in output
 
 
 async def test_on_windows_a_client_calls_and_a_contract_is_written(tmp_path, cluster):
@@ -120,15 +105,16 @@ async def test_on_windows_a_client_calls_and_a_contract_is_written(tmp_path, clu
 @pytest.mark.parametrize(
     "arguments",
     [
-        ("-m", "swimring", "run", HELLO),
-        ("-m", "swimring", "dev", HELLO),
-        ("-m", "swimring", "demo"),
-        ("-m", "swimring", "bench", "--spawn", "1"),
-        ("-c", OPEN.format("open_node")),
-        ("-c", OPEN.format("testing.open_real_cluster")),
+        ("-m", "swimring", "run", HELLO, "--workers", "2"),
+        ("-m", "swimring", "run", HELLO, "--dns", "0"),
+        ("-m", "swimring", "run", HELLO, "--unix-socket", "node.sock"),
+        ("-m", "swimring", "run", HELLO, "--join", "multicast"),
+        ("-c", OPEN.format("client.connect('unix:/absent/node.sock')")),
+        ("-c", OPEN.format("testing.open_real_cluster()")),
     ],
+    ids=["workers", "DNS", "Unix socket of a node", "multicast", "Unix socket of a client", "real cluster"],
 )
-def test_on_windows_a_real_node_is_refused_in_one_line(tmp_path, arguments):
+def test_on_windows_what_needs_unix_is_refused_in_one_line(tmp_path, arguments):
     status, output = python(WINDOWS, tmp_path, *arguments)
     assert status != 0
     assert [line.endswith("needs Linux, macOS or WSL") for line in output.splitlines()] == [True], output
@@ -150,8 +136,7 @@ def test_a_refused_limit_of_open_files_is_no_error(monkeypatch, most, expected):
 
 
 async def test_on_macos_workers_say_which_nodes_share_the_connections_of_a_port(tmp_path, cluster):
-    macos = "import sys, sysconfig, trio, urllib.request; sysconfig.get_config_vars(); sys.platform = 'darwin'"
     options = ("--cluster", cluster, "--listen", "127.0.0.1:0", "--workers", "2", "--http", "0", "--log-format", "json")
     with trio.fail_after(HANGS):
-        async with started("run", HELLO, *options, environ=imitating(macos, tmp_path)) as workers:
+        async with started("run", HELLO, *options, environ=imitating(MACOS, tmp_path)) as workers:
             await workers.wait_said("only --workers share the connections")

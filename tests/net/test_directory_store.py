@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import resource
-import signal
 import subprocess
 import sys
 from typing import TYPE_CHECKING
@@ -22,6 +20,7 @@ if TYPE_CHECKING:
 @contextlib.contextmanager
 def files_of_at_most(size: int) -> Iterator[None]:
     """What a full disk does, as far as a test can have it: writing stops in the middle, with an error."""
+    resource = pytest.importorskip("resource")
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (size, hard))
     try:
@@ -68,7 +67,7 @@ def test_a_process_that_is_killed_while_it_writes_leaves_a_whole_file(tmp_path: 
     with subprocess.Popen([sys.executable, "-c", _WRITER, str(tmp_path)], stdout=subprocess.PIPE) as writer:
         assert writer.stdout is not None
         writer.stdout.readline()
-        writer.send_signal(signal.SIGKILL)
+        writer.kill()
     content = (tmp_path / "a").read_bytes()
     assert len(content) == 50_000
     assert len(set(content)) == 1

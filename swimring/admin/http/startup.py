@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import errno
 import logging
 import re
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import TYPE_CHECKING, Final
 
+from swimring._internal.platforms import PORT_IS_TAKEN
 from swimring.admin.config import AUTO, OFF, Kind, parse_value
 from swimring.errors import ConfigError, MissingExtra
 from swimring.identity import Address, is_loopback
@@ -80,7 +80,7 @@ async def _take_free_port(routes: AdminRoutes, names: set[str], stack: AsyncExit
         except MissingExtra:
             return None
         except OSError as error:
-            if error.errno != errno.EADDRINUSE:
+            if error.errno not in PORT_IS_TAKEN:
                 raise
     return None
 

@@ -29,11 +29,13 @@ from cyclopts import Parameter
 
 from swimring._internal.control_characters import escape_control
 from swimring._internal.error_codes import ErrorCode, code_of, item_of
+from swimring._internal.platforms import O_BINARY
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import open_client, run_with_client
 from swimring.cli.common.completers import ServiceName
 from swimring.cli.common.key_lines import read_key
 from swimring.cli.common.output import print_json, print_text
+from swimring.cli.common.standard_input import read_some
 from swimring.cli.standard_streams import is_of_stdout
 from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
 from swimring.codec.values.json_values import find_unknown_fields, takes_text
@@ -210,11 +212,7 @@ class StandardInput:
             yield chunk
 
     async def _read(self) -> bytes:
-        try:
-            await anyio.wait_readable(self._descriptor)
-        except PermissionError:  # epoll refuses regular files, which are always readable
-            await anyio.lowlevel.checkpoint()
-        chunk = os.read(self._descriptor, _CHUNK)
+        chunk = await read_some(self._descriptor, _CHUNK)
         self._size += len(chunk)
         if self._size <= _KEPT:
             self._kept.append(chunk)
@@ -324,7 +322,7 @@ def _open_path(path: Path, option: str) -> StreamSource:
         if path.is_file():
             return path
         if path.is_fifo() or path.is_char_device():  # such as <(...) of a shell, which can be read only once
-            return StandardInput(os.open(path, os.O_RDONLY))
+            return StandardInput(os.open(path, os.O_RDONLY | O_BINARY))
     except OSError as error:
         raise ConfigError("file", option, error.strerror or str(error)) from None
     raise ConfigError("file", option, "[NAME=]PATH of a file, or - for stdin")

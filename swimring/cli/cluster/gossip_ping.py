@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import secrets
 import socket
-import sys
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
+from swimring._internal.platforms import Feature, has
 from swimring.gossip import PacketCodec
 from swimring.identity import NodeId
 from swimring.net import SystemHost
@@ -123,7 +123,7 @@ class GossipPinger:
 
 def _path_mtu(udp: Any) -> int | None:
     raw = udp.extra(anyio.abc.SocketAttribute.raw_socket, None)  # noqa: S610 - not Django's `extra`
-    if raw is None or not sys.platform.startswith("linux"):
+    if raw is None or not has(Feature.PATH_MTU):
         return None
     try:
         return int(raw.getsockopt(*_MTU_OPTIONS[raw.family]))

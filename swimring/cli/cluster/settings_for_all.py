@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from cyclopts import Parameter
 
+from swimring._internal.platforms import quote
 from swimring.admin.config import Kind, parse_value
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.admin.options.quantities import Duration, check_above_zero
@@ -46,7 +46,7 @@ def set_for_all(
     check_above_zero(lasts, setting="for")
     read = _read_value(name, value)
     until = "" if lasts == math.inf else f" for {_in_words(lasts)}"
-    text = f"{name} is {read} on all nodes{until}. Undo it with: swimring config unset {shlex.quote(name)}"
+    text = f"{name} is {read} on all nodes{until}. Undo it with: swimring config unset {quote(name)}"
     _change({"name": name, "value": read, "lasts": None if lasts == math.inf else lasts}, text, client, as_json=as_json)
 
 

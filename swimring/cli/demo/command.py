@@ -6,7 +6,6 @@ from typing import Annotated
 
 from cyclopts import Parameter
 
-from swimring._internal.platforms import require_unix
 from swimring.admin.options.client_options import AsJson
 from swimring.cli.demo import run_demo
 
@@ -20,5 +19,4 @@ def demo(
     as_json: AsJson = False,
 ) -> int:
     """Run the demo and return its exit status."""
-    require_unix("swimring demo")
     return run_demo(files=files, keep_running=keep_running, as_json=as_json)

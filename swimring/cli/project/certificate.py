@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from typing import Annotated
 
 from cyclopts import Parameter
 
+from swimring._internal.platforms import quote
 from swimring._internal.text_files import expand_home
 from swimring.admin.options.client_options import AsJson
 from swimring.authority import CERTIFICATE_DAYS, issue_certificate
@@ -34,4 +34,4 @@ def certificate(
     if as_json:
         print_json(options)
     else:
-        print_text(" ".join(f"--{name} {shlex.quote(path)}" for name, path in options.items()))
+        print_text(" ".join(f"--{name} {quote(path)}" for name, path in options.items()))

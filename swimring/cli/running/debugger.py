@@ -18,6 +18,9 @@ from typing import IO, TYPE_CHECKING, Final, cast
 
 import trio
 
+from swimring._internal.platforms import Feature, has
+from swimring.cli.common.standard_input import read_some
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -106,13 +109,10 @@ def set_trace(*, header: str | None = None, **options: object) -> None:
 def open_debugger_socket(environment: dict[str, str]) -> Iterator[trio.SocketListener | None]:
     """Listen for the debuggers of nodes that get ``environment``. A debugger that the user has chosen stays.
 
-    Without a temporary folder it yields None, and ``breakpoint()`` does nothing: pdb would read the parent's channel.
+    Without Unix sockets or a temporary folder it yields None, and ``breakpoint()`` does nothing: pdb would read the
+    parent's channel.
     """
-    try:
-        parent = None if len(tempfile.gettempdirb()) <= _LONGEST_PARENT else "/tmp"  # noqa: S108 - the folder is private
-        temporary = tempfile.TemporaryDirectory(dir=parent)
-    except OSError:
-        temporary = None
+    temporary = _short_temporary_folder() if has(Feature.UNIX_SOCKETS) else None
     if temporary is None:
         environment["PYTHONBREAKPOINT"] = environment.get("PYTHONBREAKPOINT") or "0"
         yield None
@@ -124,6 +124,21 @@ def open_debugger_socket(environment: dict[str, str]) -> Iterator[trio.SocketLis
             same.bind(path)
         bound.listen()
         yield trio.SocketListener(bound)
+
+
+def _short_temporary_folder() -> tempfile.TemporaryDirectory[str] | None:
+    try:
+        parent = None if len(tempfile.gettempdirb()) <= _LONGEST_PARENT else "/tmp"  # noqa: S108 - the folder is private
+        return tempfile.TemporaryDirectory(dir=parent)
+    except OSError:
+        return None
+
+
+def why_no_debugger() -> str:
+    """Return the line for the user if `open_debugger_socket` has yielded None."""
+    if has(Feature.UNIX_SOCKETS):
+        return "no temporary folder can be written, so breakpoint() opens no debugger"
+    return "breakpoint() opens no debugger: that needs Linux, macOS or WSL"
 
 
 async def serve_debugger(stream: trio.SocketStream) -> None:
@@ -144,9 +159,7 @@ async def _read_line() -> bytes:
     """Return a whole line of the standard input, and read nothing behind it; at the end of the input, nothing."""
     line = b""
     while not line.endswith(b"\n"):
-        with suppress(PermissionError):  # a file, or the null device, which epoll refuses and which never wait
-            await trio.lowlevel.wait_readable(0)
-        if not (byte := os.read(0, 1)):
+        if not (byte := await read_some(0, 1)):
             return b""
         line += byte
     return line

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import trio
 from cyclopts import Parameter
 
-from swimring._internal.platforms import require_unix
+from swimring._internal.platforms import Feature, has
 from swimring.admin.http import PORT
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.node_options import HttpAddress, StorageFile, StorageLocation, WebProgram
@@ -22,15 +22,16 @@ from swimring.cli.running.fleet import clean_environment, open_fleet
 from swimring.errors import ConfigError, MissingExtra
 from swimring.identity import DEFAULT_PORT
 from swimring.net import DEVELOPMENT_VARIABLE, PORT_VARIABLE
+from swimring.net.platforms import allow_rebinding, open_keyboard
 from swimring.node import NodeProcess
 
-from .debugger import open_debugger_socket, serve_debugger
+from .debugger import open_debugger_socket, serve_debugger, why_no_debugger
 from .process_output import ProcessOutput
-from .program_files import PAGES, PIPE_VARIABLE, ProgramFiles
+from .program_files import PAGES, ProgramFiles, program_files
 from .shutdown import INTERRUPTED, open_shutdown_signals
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
+    from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 
     from swimring.cli.running.fleet import Fleet
 
@@ -66,7 +67,6 @@ def dev(
         ConfigError: `nodes` is out of range, or `target` cannot be loaded.
         MissingExtra: `reload` is true, and ``watchfiles`` is not installed.
     """
-    require_unix("swimring dev")
     if not 1 <= nodes <= MOST:
         raise ConfigError("nodes", nodes, f"from 1 to {MOST}")
     if reload and importlib.util.find_spec("watchfiles") is None:
@@ -101,17 +101,17 @@ async def _develop(
     output: ProcessOutput,
 ) -> int:
     start = [sys.executable, "-m", "swimring", "run", target, "--supervised", *options]
-    files = None if watched is None else ProgramFiles(watched)
+    files = None if watched is None else program_files(watched)
     if files is not None:
-        environment[PIPE_VARIABLE] = str(files.descriptor)
+        environment |= files.variables
     with open_shutdown_signals() as shutdown, open_debugger_socket(environment) as debuggers:
         async with open_fleet(
             lambda label: [*start, "--name", label],
             on_line=output.print_line,
             environment=environment,
-            descriptors=() if files is None else (files.descriptor,),
+            descriptors=() if files is None else files.descriptors,
         ) as fleet:
-            session = _Session(fleet, output, shutdown, target)
+            session = _Session(fleet, output, shutdown, target, has_http=bool(environment["SWIMRING_HTTP"]))
             async with trio.open_nursery() as nursery:
                 session.nursery = nursery
                 await session.run(nodes, files, debuggers)
@@ -125,12 +125,15 @@ class _Session:
 
     nursery: trio.Nursery
 
-    def __init__(self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, target: str) -> None:
+    def __init__(
+        self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, target: str, *, has_http: bool
+    ) -> None:
         self.status = 0
         self._fleet = fleet
         self._output = output
         self._shutdown = shutdown
         self._target = target
+        self._has_http = has_http
         self._selected = 1
         self._ports: dict[str, int] = {}
         """The position of each node among the default ports."""
@@ -166,13 +169,20 @@ class _Session:
 
     # ------------------------------------------------------------------------------------------------ the nodes
 
-    async def _start(self, label: str) -> None:
+    def _variables(self, label: str) -> dict[str, str]:
+        """Return the variables that give a node its ports, which are the same at each start."""
         if label not in self._ports:
             unused = (one for one in range(MOST) if one not in self._ports.values())
             free = (one for one in unused if _is_free(DEFAULT_PORT + one) and _is_free(PORT + one))
             self._ports[label] = next(free, MOST - 1)
+        variables = {PORT_VARIABLE: str(self._ports[label])}
+        if self._has_http and label != "n1" and not has(Feature.SHARED_PORTS):
+            variables["SWIMRING_HTTP"] = "0"
+        return variables
+
+    async def _start(self, label: str) -> None:
         with trio.CancelScope(shield=True):  # the drain would wait forever for a process that was never created
-            process = await self._fleet.start(label, {PORT_VARIABLE: str(self._ports[label])})
+            process = await self._fleet.start(label, self._variables(label))
         self.nursery.start_soon(self._report, process, name=f"swimring dev {label}")
 
     async def _report(self, process: NodeProcess) -> None:
@@ -243,7 +253,7 @@ class _Session:
     async def _share_terminal(self, debuggers: trio.SocketListener | None) -> None:
         """Handle keys, except while a node is in a debugger."""
         if debuggers is None:
-            self._output.print_event("no temporary folder can be written, so breakpoint() opens no debugger")
+            self._output.print_event(why_no_debugger())
             await self._handle_keys()
             return
         while True:
@@ -254,18 +264,22 @@ class _Session:
             await serve_debugger(debugger)
 
     async def _handle_keys(self) -> None:
-        with _open_keyboard() as keys:
-            if keys is None or not self._output.in_terminal:
-                return
+        if not (sys.stdin.isatty() and sys.stdout.isatty() and self._output.in_terminal):
+            return
+        with open_keyboard() as read:
             self._output.print_event(_KEYS)
-            async for key in keys:
-                if key.isdigit() and f"n{key}" in self._fleet.processes:
-                    self._selected = int(key)
-                    self._output.print_event(f"n{key} is chosen")
-                elif key in self._actions:
-                    await self._actions[key]()
-                else:
-                    self._output.print_event(_KEYS)
+            while keys := await read():
+                for key in keys:
+                    await self._handle_key(key)
+
+    async def _handle_key(self, key: str) -> None:
+        if f"n{key}" in self._fleet.processes:
+            self._selected = int(key)
+            self._output.print_event(f"n{key} is chosen")
+        elif key in self._actions:
+            await self._actions[key]()
+        else:
+            self._output.print_event(_KEYS)
 
     def _apply(self, action: Callable[[NodeProcess], None], text: str) -> None:
         """Do this to the selected node, or else to the first that runs. Then print it."""
@@ -275,7 +289,11 @@ class _Session:
         if process is None:
             self._output.print_event("no node runs: a starts one")
             return
-        action(process)
+        try:
+            action(process)
+        except ConfigError as refusal:  # this system cannot do it
+            self._output.print_event(str(refusal))
+            return
         self._output.print_event(f"{process.label} {text}")
 
     async def _kill(self) -> None:
@@ -307,7 +325,7 @@ class _Session:
 def _is_free(port: int) -> bool:
     try:
         with socket.socket() as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            allow_rebinding(probe)
             probe.bind(("127.0.0.1", port))
     except OSError:
         return False
@@ -335,31 +353,3 @@ def _stop_event() -> Iterator[trio.Event]:
         yield stop
     finally:
         stop.set()
-
-
-@contextmanager
-def _open_keyboard() -> Iterator[AsyncIterator[str] | None]:
-    """Yield keys as they are pressed while the block runs; None without a terminal. Ctrl-C remains a signal."""
-    if not (sys.stdin.isatty() and sys.stdout.isatty()):
-        yield None
-        return
-    import termios  # noqa: PLC0415 - not on every system
-    import tty  # noqa: PLC0415 - the same
-
-    descriptor = sys.stdin.fileno()
-    before = termios.tcgetattr(descriptor)
-    try:
-        tty.setcbreak(descriptor)
-        yield _read_keys(descriptor)
-    finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, before)
-
-
-async def _read_keys(descriptor: int) -> AsyncIterator[str]:
-    while True:
-        await trio.lowlevel.wait_readable(descriptor)
-        pressed = os.read(descriptor, 64)
-        if not pressed:
-            return
-        for key in pressed.decode(errors="ignore"):
-            yield key

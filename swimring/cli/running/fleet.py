@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swimring._internal.platforms import require_unix
+from swimring._internal.platforms import Feature, has
 from swimring.mux import NATIVE_VARIABLE
 from swimring.node import NodeProcess
 
@@ -88,8 +88,8 @@ async def open_fleet(
         environment: the variables of all processes.
         descriptors: open files that all processes inherit.
     """
-    require_unix("a real node")
-    if signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:  # inherited; each process would seem to end with status 0
+    # If a parent has left the signal ignored, each process would seem to end with status 0.
+    if has(Feature.SIGNALS) and signal.getsignal(signal.SIGCHLD) is signal.SIG_IGN:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     async with trio.open_nursery() as nursery:
         yield Fleet(nursery, command, on_line=on_line, environment=environment, descriptors=descriptors)

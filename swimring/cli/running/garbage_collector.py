@@ -15,6 +15,8 @@ from typing import Final
 
 import trio
 
+from swimring._internal.platforms import Feature, has
+
 THRESHOLD: Final = 50_000
 COLLECTION_INTERVAL: Final = 1.0
 _DEFAULTS: Final = frozenset({(700, 10, 10), (2000, 10, 10), (2000, 10, 0), (2000, 0, 0)})
@@ -33,7 +35,8 @@ async def collect_less_often() -> None:
         if gc.get_threshold() == raised:
             gc.set_threshold(*default)
 
-    os.register_at_fork(after_in_child=restore)  # a child has no task that collects
+    if has(Feature.FORK):
+        os.register_at_fork(after_in_child=restore)  # a child has no task that collects
     while gc.get_threshold() == default:
         gc.set_threshold(*raised)
         try:

@@ -2,7 +2,8 @@
 
 A project also holds tests and scripts, and only a running node shows which files are its program: a handler may import
 a module at its first call. So each node reports the modules and pages that it reads to its parent, through a pipe.
-A file that a node also writes does not count, since each restart would cause the next one.
+A file that a node also writes does not count, since each restart would cause the next one. Where
+nodes can inherit no pipe, each module counts, and no page.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import trio
+
+from swimring._internal.platforms import Feature, has
 
 PIPE_VARIABLE: Final = "_SWIMRING_DEV_FILES"
 """The descriptor of the pipe. A report is `_READ` or `_WRITTEN`, a path, and a zero byte."""
@@ -48,13 +51,35 @@ def report_files_to_parent() -> None:
     sys.addaudithook(audit)
 
 
+def program_files(folder: Path) -> ProgramFiles:
+    """Return the files of the program below ``folder``, as exactly as this system allows."""
+    return _ReportedFiles(folder) if has(Feature.INHERITED_PIPES) else ProgramFiles(folder)
+
+
 class ProgramFiles:
+    """All modules below ``folder``. Nodes have to inherit `descriptors` and `variables`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder: Final = folder
+        self.descriptors: tuple[int, ...] = ()
+        self.variables: dict[str, str] = {}
+
+    def __contains__(self, path: Path) -> bool:
+        return path.suffix == ".py"
+
+    async def collect(self) -> None:
+        """Take the reports of the nodes, if they send any."""
+        await trio.lowlevel.checkpoint()
+
+
+class _ReportedFiles(ProgramFiles):
     """The files below ``folder`` that nodes have read, and none has written."""
 
     def __init__(self, folder: Path) -> None:
-        """Open the pipe. Nodes have to inherit `descriptor`."""
-        self.folder: Final = folder
-        reading, self.descriptor = os.pipe()
+        super().__init__(folder)
+        reading, self._writing = os.pipe()
+        self.descriptors = (self._writing,)
+        self.variables = {PIPE_VARIABLE: str(self._writing)}
         self._reports = trio.lowlevel.FdStream(reading)
         self._read: set[Path] = set()
         self._written: set[Path] = set()
@@ -73,7 +98,7 @@ class ProgramFiles:
                     self._add(report[:1], os.fsdecode(report[1:]))
         finally:
             self._reports.close()
-            os.close(self.descriptor)
+            os.close(self._writing)
 
     def _add(self, use: bytes, file: str) -> None:
         real = Path(os.path.realpath(file))

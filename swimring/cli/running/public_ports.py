@@ -9,14 +9,15 @@ from __future__ import annotations
 import logging
 import re
 import socket
-import sys
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from ipaddress import ip_network
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring._internal.platforms import Feature, has
 from swimring.cli.common.importer import load_program
 from swimring.errors import ConfigError
 from swimring.identity import Address, is_loopback
+from swimring.net.platforms import allow_rebinding
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Sequence
@@ -124,7 +125,8 @@ class PublicPorts:
                 )
                 await stack.enter_async_context(open_web_server(*self._web, node, options))
                 where = _address_of(self._web[1])
-                sharing = "" if sys.platform == "linux" else _SHARING_ELSEWHERE
+                is_uneven = has(Feature.SHARED_PORTS) and not has(Feature.BALANCED_PORTS)
+                sharing = _SHARING_ELSEWHERE if is_uneven else ""
                 _log.info("%s answers HTTP at http://%s/%s", node.name, where, sharing, extra={"event": "http.serves"})
             yield
 
@@ -196,8 +198,8 @@ def _bind(address: Address, kind: socket.SocketKind, setting: str, *, chosen: in
     bound = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET, kind)
     try:
         if kind == socket.SOCK_STREAM:
-            bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        if address.port and hasattr(socket, "SO_REUSEPORT"):  # with it, port 0 could be that of another process
+            allow_rebinding(bound)
+        if address.port and has(Feature.SHARED_PORTS):  # with it, port 0 could be that of another process
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         bound.bind((address.host, address.port or chosen))
     except OSError as error:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 import traceback
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import TYPE_CHECKING, Annotated, Any
 
 import trio
@@ -15,7 +15,7 @@ from rich.logging import RichHandler
 from rich.text import Text
 
 from swimring._internal.durations import to_seconds
-from swimring._internal.platforms import require_unix
+from swimring._internal.platforms import Feature, has, require_unix
 from swimring._internal.signals import handle_signal
 from swimring.admin.http import Stage, create_routes, open_admin
 from swimring.admin.options.client_options import AsJson, Target
@@ -68,9 +68,11 @@ def run(
         ConfigError: a setting is wrong, or an address cannot be bound.
         NameConflict: another process runs under this name with a newer generation.
     """
-    require_unix("swimring run")
+    if admin.dns is not None:
+        require_unix("--dns")
     with drop_unwritable_output(), _surviving_sigusr2(alone=node.workers == 1 and not supervised):
         if node.workers != 1:
+            require_unix("--workers")
             from . import workers  # noqa: PLC0415 - a single node does not need it
 
             return workers.run_workers(target, workers=node.workers, as_json=as_json)
@@ -85,7 +87,7 @@ def _surviving_sigusr2(*, alone: bool) -> Iterator[None]:
         if alone:  # a worker gets it if it is sent to all processes of a service, and then the parent has it, too
             os.write(2, b"SIGUSR2 replaces workers in turn, which needs --workers 2 or more: this node goes on\n")
 
-    with handle_signal(signal.SIGUSR2, explain):
+    with handle_signal(signal.SIGUSR2, explain) if has(Feature.SIGNALS) else nullcontext():
         yield
 
 

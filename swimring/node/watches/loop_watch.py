@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 import os
-import signal
 import sys
 import threading
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -19,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from swimring._internal.platforms import library_folders
+from swimring._internal.platforms import blocked_signals, library_folders
 from swimring.net import SystemHost
 from swimring.node.failure_log import PlaceLimit, is_framework
 from swimring.ownership import Activation
@@ -80,11 +79,8 @@ class LoopWatch:
                 self._thread = threading.Thread(target=self._run, name="swimring loop watch", daemon=True)
                 # Signals stay with the main thread: its blocking call goes on if another thread receives the signal,
                 # and the second Ctrl-C would not stop the process.
-                mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())  # the new thread inherits it
-                try:
+                with blocked_signals():
                     self._thread.start()
-                finally:
-                    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def stop(self) -> None:
         """Stop the thread and wait until it has ended, which takes no time: it waits for this or for the loop."""

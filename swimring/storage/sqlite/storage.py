@@ -21,7 +21,7 @@ import trio
 
 from swimring._internal.forked_sockets import close_in_forked_children
 from swimring._internal.passwords import hide_password, looks_like_login
-from swimring._internal.platforms import require_unix
+from swimring._internal.platforms import O_BINARY, host_name, locked_file
 from swimring.errors import ConfigError, StorageError
 from swimring.storage.sql import check_schema
 
@@ -51,7 +51,6 @@ class SqliteStorage(SqliteStatements):
     _inode: int
 
     def __init__(self, path: Path, *, cluster: str) -> None:
-        require_unix("a storage in SQLite")
         super().__init__(cluster)
         self.name = str(path.parent / hide_password(path.name) if looks_like_login(path.name) else path)
         self.id = ""
@@ -124,15 +123,8 @@ class SqliteStorage(SqliteStatements):
     def _lock_path(self) -> Path:
         return Path(f"{self._path}-lock")
 
-    @contextlib.contextmanager
-    def _write_lock(self) -> Iterator[None]:
-        import fcntl  # noqa: PLC0415 - Windows lacks it, and the tools for tests import this module
-
-        fcntl.flock(self._lock, fcntl.LOCK_EX)
-        try:
-            yield
-        finally:
-            fcntl.flock(self._lock, fcntl.LOCK_UN)
+    def _write_lock(self) -> contextlib.AbstractContextManager[None]:
+        return locked_file(self._lock.fileno())
 
     @contextlib.contextmanager
     def _transaction(self) -> Iterator[None]:
@@ -168,7 +160,7 @@ class SqliteStorage(SqliteStatements):
     def _connect(self) -> None:
         # Only a missing file is opened here: closing any descriptor of it drops the locks of SQLite in this process.
         with contextlib.suppress(FileExistsError):
-            os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, _OURS_ALONE))
+            os.close(os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_EXCL | O_BINARY, _OURS_ALONE))
         self._inode = self._path.stat().st_ino
         self._writer, self._reader = self._new_connection(), self._new_connection()
         if self._writer.execute("PRAGMA journal_mode = WAL").fetchall() != [("wal",)]:
@@ -194,7 +186,7 @@ class SqliteStorage(SqliteStatements):
         place = f"{self._path.stat().st_dev} {self._inode}"  # a copy of the folder does not inherit the name
         stored_place, _, name = self._lock_path.read_text("utf-8", "replace").partition("\n")
         if stored_place != place:
-            name = os.uname().nodename
+            name = host_name()
             self._lock_path.write_text(f"{place}\n{name}", "utf-8")
         return name
 
@@ -225,7 +217,7 @@ class _LockFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, _OURS_ALONE)
+        self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT | O_BINARY, _OURS_ALONE)
 
     def fileno(self) -> int:
         return self._descriptor

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import os
 import secrets
 import shutil
@@ -91,6 +90,8 @@ def enter_own_namespace() -> bool:
     new_network, set_flags, up = 0x4000_0000, 0x8914, 0x1  # CLONE_NEWNET, SIOCSIFFLAGS, IFF_UP
     if sys.platform != "linux" or ctypes.CDLL(None).unshare(new_network) != 0:
         return False
+    import fcntl
+
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         fcntl.ioctl(any_socket, set_flags, struct.pack("16sh22x", b"lo", up))
     return True

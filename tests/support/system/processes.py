@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import ctypes
-import fcntl
 import json
 import os
-import pty
 import re
 import signal
 import struct
 import subprocess
 import sys
-import termios
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +18,11 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from tests.support.system.fork_server import run_forked
+
+if sys.platform != "win32":
+    import fcntl
+    import pty
+    import termios
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -293,7 +295,7 @@ def address_in(line: str) -> str:
 
 async def swimring(*arguments: str, prefix: Sequence[str] = ()) -> tuple[int, str, str]:
     """Run one command; return its exit status, stdout and stderr."""
-    if prefix:
+    if prefix or not hasattr(os, "fork"):
         done = await trio.run_process(
             [*prefix, sys.executable, "-m", "swimring", *arguments],
             capture_stdout=True, capture_stderr=True, check=False, env=environment(),

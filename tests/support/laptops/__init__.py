@@ -1,0 +1,1 @@
+"""Windows under Wine, and imitations of macOS and Windows on Linux."""
