@@ -51,6 +51,10 @@ class BuiltinStorage(ABC):
         """Return the roles that have rights to the data without a grant by name, each with a statement to end that."""
         return {}
 
+    async def wait_for_pipeline(self) -> None:
+        """Wait briefly for the reads that a check would have to wait for, so that it can cover their keys too."""
+        return
+
     async def correct_cut_times(
         self, service: str, after: bytes | None, due_of: Callable[[bytes], float | None]  # noqa: ARG002 - for subclasses
     ) -> bytes | None:  # fmt: skip

@@ -1,5 +1,6 @@
 """Concurrent reads share round trips to PostgreSQL, and each still gets its own rows or its own error."""
 
+import math
 import random
 from contextlib import ExitStack, contextmanager
 
@@ -14,6 +15,7 @@ from swimring.storage.postgres import connection
 from swimring.storage.postgres.primary import Primary
 from swimring.storage.postgres.read_queue import ReadQueue
 from swimring.storage.postgres.values import bind
+from swimring.storage.timed_read import TimedRead
 from tests.support.databases.distance import KEYS, Operations, app, open_link
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import find_pooler
@@ -25,33 +27,41 @@ from tests.support.suite.hanging import HANGS
 class Server:
     """Takes a second for a pipeline of up to three reads. The read "a1" has the statement "a"."""
 
-    def __init__(self, *, answers=3, failing="", is_away=False):
+    def __init__(self, *, answers=3, failing="", hanging="", is_away=False, error=None):
         self.pipelines = []
         self.outcomes = {}
-        self._answers, self._failing, self._is_away = answers, failing, is_away
-        self._queue = ReadQueue(self._send)
+        self._answers, self._failing, self._hanging, self._is_away = answers, failing, hanging, is_away
+        self._error = error or StorageError("db", "failed")
+        self.queue = ReadQueue(self._send, silent_after=4)
 
     async def _send(self, take):
         names = [] if self._is_away else [read.parameters[0].decode() for read in take(3)]
         self.pipelines.append(" ".join(names))
-        await trio.sleep(1)
+        await trio.sleep(math.inf if self._hanging in names else 1)
         if self._is_away or names[0] == self._failing:
-            raise StorageError("db", "failed")
+            raise self._error
         return names[: self._answers]
 
-    async def serve(self, names, **deadlines):
-        async def read(name):
-            with trio.move_on_after(deadlines.get(name, 100)):
-                try:
-                    self.outcomes[name] = await self._queue.read(bind(f"{name[0]} :n", {"n": name}, prepare=False))
-                except StorageError as error:
-                    self.outcomes[name] = error.reason
+    async def read(self, name, seconds=100):
+        with trio.move_on_after(seconds) as scope, TimedRead(scope.deadline):
+            try:
+                query = bind(f"{name[0]} :n", {"n": name}, prepare=False)
+                self.outcomes[name] = await self.queue.read(query)
+            except StorageError as error:
+                self.outcomes[name] = error.reason
+            except ValueError:
+                self.outcomes[name] = "bug"
 
-        async with trio.open_nursery() as nursery:
-            for name in names.split():
-                nursery.start_soon(read, name)
-                await trio.sleep(0.01)
-        assert not self._queue._lines
+    async def serve(self, names, **deadlines):
+        async with trio.open_nursery() as storage:
+            storage.start_soon(self.queue.run)
+            async with trio.open_nursery() as nursery:
+                for name in names.split():
+                    nursery.start_soon(self.read, name, deadlines.get(name, 100))
+                    await trio.sleep(0.01)
+            left = dict(self.queue._lines)
+            self.queue.close(StorageError("db", "closed"))
+        assert not left
         return self
 
 
@@ -63,8 +73,42 @@ async def test_statements_take_turns_and_a_skipped_read_keeps_its_place(autojump
 
 async def test_a_leader_that_fails_or_leaves_fails_no_other_read(autojump_clock):
     server = await Server(failing="a2").serve("a1 a2 a3 a4 a5", a3=2.5, a5=3)
-    assert server.pipelines == ["a1", "a2 a3 a4", "a3 a4 a5", "a4 a5"]
-    assert server.outcomes == {"a1": "a1", "a2": "failed", "a4": "a4"}
+    assert server.pipelines == ["a1", "a2 a3 a4", "a3 a4 a5"]
+    assert server.outcomes == {"a1": "a1", "a2": "failed", "a4": "a4", "a5": "a5"}
+
+
+async def test_an_unexpected_error_reaches_a_caller_and_does_not_end_the_queue(autojump_clock):
+    server = await Server(failing="a2", error=ValueError()).serve("a1 a2 a3")
+    assert server.outcomes == {"a1": "a1", "a2": "bug", "a3": "a3"}
+    server = await Server(is_away=True, error=ValueError()).serve("a1 b1")
+    assert server.outcomes == {"a1": "bug", "b1": "bug"}
+
+
+@pytest.mark.parametrize(("limit", "given_up_at"), [(0.5, 4), (9, 9)])
+async def test_a_silent_server_is_given_up_once_the_first_read_has_left(autojump_clock, limit, given_up_at):
+    server = await Server(hanging="a1").serve("a1 a2", a1=limit)
+    assert (server.outcomes, trio.current_time()) == ({"a2": "a2"}, given_up_at + 1)
+
+
+@pytest.mark.parametrize(("first_limit", "second"), [(100, "a2 a3 a4"), (0.5, "a4 a5 a3")])
+async def test_reads_with_little_time_go_last_after_a_sent_one_has_timed_out(autojump_clock, first_limit, second):
+    server = await Server().serve("a1 a2 a3 a4 a5", a1=first_limit, a2=1.5, a3=1.5)
+    assert server.pipelines[1] == second
+
+
+async def test_the_queue_outlasts_a_cancellation_and_fails_its_reads_when_it_is_closed(autojump_clock):
+    server = Server(hanging="a2")
+    async with trio.open_nursery() as storage:
+        storage.start_soon(server.queue.run)
+        storage.cancel_scope.cancel()
+        with trio.CancelScope(shield=True):
+            async with trio.open_nursery() as nursery:
+                await server.read("a1")
+                nursery.start_soon(server.read, "a2")
+                await trio.sleep(1)
+                server.queue.close(StorageError("db", "closed"))
+                await server.read("a3")
+    assert server.outcomes == {"a1": "a1", "a2": "closed", "a3": "closed"}
 
 
 async def test_one_search_for_a_server_fails_all_waiting_reads(autojump_clock):

@@ -7,6 +7,7 @@ import math
 from collections import deque
 from contextlib import ExitStack
 from fnmatch import fnmatchcase
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -14,6 +15,7 @@ import trio
 from swimring.errors import Blocked, CircuitOpen, Overloaded
 from swimring.mux import error_kind
 from swimring.policies import LATE, CircuitBreaker, OverloadProof, RateLimit
+from swimring.rpc.places import Places
 from swimring.service import REMINDER_COMMAND, CallLimits
 
 if TYPE_CHECKING:
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
 
     from swimring.policies import Rate
     from swimring.rpc import IncomingCall
+    from swimring.rpc.places import Wait
     from swimring.service import BaseEndpoint, LimitOverrides, Service
 
 _BREAKER_WINDOW: Final = 20
@@ -34,31 +37,34 @@ _BLOCKED_FOR: Final = 1.0
 _log = logging.getLogger("swimring.node")
 
 
-class _Places:
-    """The places of handlers that may run at once, and the line of calls that wait for one: a `WaitingLine`."""
+class _Places(Places):
+    """The places of handlers that may run at once, and the line of calls that wait for one: a `WaitingLine`.
+
+    Under overload, plain calls are refused. Calls with streams cannot be, so their line changes its order instead.
+    """
 
     def __init__(self, limit: str) -> None:
+        super().__init__()
         self.limit: Final = limit
         self.proof = OverloadProof()
-        self.limiter: Final = trio.CapacityLimiter(math.inf)
 
-    @property
-    def waiting(self) -> int:
-        return self.limiter.statistics().tasks_waiting
+    def end(self, _wait: Wait, /) -> None:
+        self.release()
 
-    async def _take(self) -> object:
-        await self.limiter.acquire_on_behalf_of(place := object())
-        return place
+    async def hold(self, call: IncomingCall, block: ExitStack) -> None:
+        """Hold a place until the end of ``block``, without a checkpoint if one is free; raises `Overloaded`."""
+        wait = None
+        if not self.take_nowait():
+            wait = await call.wait_in_line(self, partial(self.take, deadline=call.deadline), self.limit)
+        block.callback(self.release)
+        if wait is not None and call.streams and call.inbound.load.is_on:
+            block.push(partial(_note_end, call, wait))
 
-    def end(self, place: object, /) -> None:
-        self.limiter.release_on_behalf_of(place)
 
-    async def take_for(self, call: IncomingCall) -> object:
-        """Return a place, without a checkpoint if one is free; raises `Overloaded`."""
-        if not self.limiter.available_tokens > 0:
-            return await call.wait_in_line(self, self._take, self.limit)
-        self.limiter.acquire_on_behalf_of_nowait(place := object())  # middleware may run one call twice at once
-        return place
+def _note_end(call: IncomingCall, wait: Wait, error_type: object, *_error: object) -> None:
+    """Report to its line if a call has failed. A handler that computes, or waits for a thread, may just return late."""
+    if error_type is not None or trio.current_time() >= call.deadline:
+        wait.note_failure(moved_deadline=call.deadline)
 
 
 class _HandlerLimits:
@@ -104,10 +110,10 @@ class ServiceLimits:
                 limits = self._service.handler_limits.get(endpoint, CallLimits())
                 self._handlers[endpoint] = _HandlerLimits(limits, self._rng)
         self.queue_for = declared.queue_for if overrides.queue_for is None else overrides.queue_for
-        self._places.limiter.total_tokens = overrides.at_once.get(None, declared.at_once) or math.inf
+        self._places.resize(overrides.at_once.get(None, declared.at_once) or math.inf)
         for endpoint, handler in self._handlers.items():
             at_once = handler.at_once if endpoint.cmd is None else overrides.at_once.get(endpoint.cmd, handler.at_once)
-            handler.places.limiter.total_tokens = at_once or math.inf
+            handler.places.resize(at_once or math.inf)
         rates: dict[str | None, Rate] = {} if declared.rate is None else {None: declared.rate}
         rates |= overrides.rates
         kept = {peers: limit for peers, limit in self._rates.items() if limit.rate == rates.get(peers)}
@@ -166,8 +172,8 @@ class ServiceLimits:
             # Waiters for one handler hold no place of the service. Streams take none: those that wait for a lock must
             # not keep out the call that releases it.
             for places in (handler.places,) if call.streams else (handler.places, self._places):
-                if places.limiter.total_tokens != math.inf:
-                    taken.callback(places.end, await places.take_for(call))
+                if places.total != math.inf:
+                    await places.hold(call, taken)
             if handler.breaker is None:
                 return await invoke()
             return await _run_behind(handler, call, endpoint, invoke)

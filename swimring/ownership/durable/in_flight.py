@@ -31,6 +31,8 @@ class InFlight:
 
     def __init__(self) -> None:
         self._limits: list[Limit] = []
+        self._answered_at = -math.inf
+        """When a queued statement was answered last."""
 
     def add(self, seconds: float, *, is_queued: bool) -> Limit:
         """Return the limit for a statement that begins. It counts until `remove`."""
@@ -43,7 +45,7 @@ class InFlight:
         """Give the statements that may have waited behind this one their whole time again."""
         if not answered.is_queued:
             return
-        now = trio.current_time()
+        now = self._answered_at = trio.current_time()
         for limit in self._limits[self._limits.index(answered) + 1 :]:
             waited = now - limit.since
             if limit.is_queued and waited >= _RENEW_AFTER:
@@ -55,5 +57,9 @@ class InFlight:
         self._limits.remove(limit)
 
     def silence(self) -> float:
-        """Return the most seconds that a statement has used of its limit; negative without a statement."""
-        return trio.current_time() - min((limit.since for limit in self._limits), default=math.inf)
+        """Return the most seconds that a statement has waited without a sign of life; negative without a statement.
+
+        For a queued statement, the answer to a later one is such a sign: under overload, the storage changes the order.
+        """
+        signs = (max(limit.since, self._answered_at) if limit.is_queued else limit.since for limit in self._limits)
+        return trio.current_time() - min(signs, default=math.inf)

@@ -31,6 +31,12 @@ _STEP: Final = 0.01
 """Seconds between two looks at all calls, at least."""
 
 
+def shortly_before(deadline: float) -> float:
+    """Return from when on a call with that ``deadline`` may be ended, if it begins now."""
+    seconds = max(0.0, deadline - trio.current_time())
+    return deadline - min(_WAY_BACK, seconds / 10)
+
+
 class _Call(NamedTuple):
     state_key: StateKey
     ends_at: float
@@ -47,8 +53,7 @@ class StorageDeadlines(DeadlineWatch):
 
     def add(self, end_by: Callable[[float, CallError], None], state_key: StateKey, deadline: float) -> None:
         """Watch a call until `discard`."""
-        seconds = deadline - trio.current_time()
-        call = self._calls[end_by] = _Call(state_key, deadline - min(_WAY_BACK, seconds / 10))
+        call = self._calls[end_by] = _Call(state_key, shortly_before(deadline))
         if call.ends_at < self._timer.deadline:
             self._timer.deadline = call.ends_at
 

@@ -48,6 +48,8 @@ class Context:
     parking_gate: ParkingGate
     finds_mistakes: bool = False
     """Whether it pays for checks that find mistakes in a program: in simulations, and under ``swimring dev``."""
+    load_control: bool = True
+    """The setting of the node."""
 
     def is_owner(self, state_key: StateKey) -> bool:
         """Return whether the ring names this node as the owner."""

@@ -128,6 +128,7 @@ class Primary:
     _NEEDS_WRITES: ClassVar = True
 
     _nursery: trio.Nursery
+    _reads: ReadQueue[tuple[Rows, Connection]]
 
     def __init__(self, options: ConnectionOptions, check: Callable[[Connection], Awaitable[None]]) -> None:
         """``check`` examines the database of each new pair of connections, and raises if it must not be used."""
@@ -135,7 +136,6 @@ class Primary:
         self._name = options.name
         self._check = check
         self._locks = trio.StrictFIFOLock(), trio.StrictFIFOLock()
-        self._reads = ReadQueue(self._send_reads)
         self._opened: AsyncExitStack | None = None
         self._server: _Server | None = None
         self._search: _Search | None = None
@@ -153,6 +153,8 @@ class Primary:
         """Allow statements. The same task has to `close`, as if it left a nursery."""
         self._opened = AsyncExitStack()
         self._nursery = await self._opened.enter_async_context(trio.open_nursery())
+        self._reads = ReadQueue(self._send_reads, silent_after=SILENT_AFTER)
+        self._nursery.start_soon(self._run_reads, name="swimring storage reads")
         if self.any_server is not self:
             await self.any_server.open()
             self._opened.push_async_callback(self.any_server.close)
@@ -163,8 +165,12 @@ class Primary:
         self._opened = None
         self.disconnect()
         if opened is not None:
+            self._reads.close(self._closed())
             self._nursery.cancel_scope.cancel()
             await opened.aclose()
+
+    def _closed(self) -> StorageError:
+        return StorageError(self._name, "it is closed", maybe_executed=False)
 
     @property
     def is_connected(self) -> bool:
@@ -196,15 +202,31 @@ class Primary:
 
         if prepare:  # it is a batch of keys already, and waits for one pipeline of other reads at most
             rows, reader = await self._run(_READER, read_alone)
+        elif self._opened is None:
+            raise self._closed()
         else:
             rows, reader = await self._reads.read(bind(statement, values, prepare=False))
         if reader.has_standby and replicated is not None and replicated(rows):
             await self._wait_for_standby(reader)
         return rows
 
+    async def wait_for_pipeline(self) -> None:
+        """See `ReadQueue.wait_for_pipeline`."""
+        if self._opened is not None:
+            await self._reads.wait_for_pipeline()
+
+    async def _run_reads(self) -> None:
+        try:
+            await self._reads.run()
+        finally:  # a `KeyboardInterrupt` can end this task before `close`
+            self._reads.close(self._closed())
+
     async def _send_reads(self, take: TakeReads) -> list[tuple[Rows, Connection]]:
         async def send(reader: Connection) -> list[tuple[Rows, Connection]]:
-            answers = await reader.read_many(take(reader.pipeline_length), set_level=not self._NEEDS_WRITES)
+            reads = take(reader.pipeline_length)
+            if not reads:
+                return []
+            answers = await reader.read_many(reads, set_level=not self._NEEDS_WRITES)
             return [(rows, reader) for rows in answers]
 
         return await self._run(_READER, send)
@@ -339,7 +361,7 @@ class Primary:
 
     async def _wait_for_search(self) -> None:
         if self._opened is None:
-            raise StorageError(self._name, "it is closed", maybe_executed=False)
+            raise self._closed()
         if (search := self._search) is None:
             search = self._search = _Search()
             self._nursery.start_soon(self._run_search, search, name="swimring storage connects")
@@ -470,6 +492,7 @@ class Guarded:
         self._primary = primary
         self._admit = admit
         self.start_beside: Final = primary.start_beside
+        self.wait_for_pipeline: Final = primary.wait_for_pipeline
 
     @property
     def any_server(self) -> Guarded:

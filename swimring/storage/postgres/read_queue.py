@@ -1,110 +1,248 @@
-"""Lets concurrent reads share round trips on one connection: pipelining, with a leader as in a group commit.
+"""Lets concurrent reads share round trips on one connection: pipelining, by a task of the storage.
 
-Reads of the same statement wait in one *line*. The first of a line sends the next ones along, and hands out their rows.
-The lines take turns, so a listing never waits for a long line of slow searches::
+Reads of the same statement wait in one *line*. The lines are sent in round robin, so a listing never waits for a long
+line of slow searches::
 
     line of records    A B C D          sent     A B C       X Y       C D
     line of searches   X Y              rows     A B -       X Y       C D      the server had no time left for C
 
+No caller sends a pipeline itself. After a pause of the server, the oldest read is about to time out. If it took the
+rows of the others with it, the next oldest would do the same, and no read would succeed again.
+
 Invariant: a read gets only rows of a pipeline that was sent after the read began, and only the error of its own
-statement. So a read that was sent along and has got no rows keeps its place, also if the leader fails or is cancelled.
+statement. So a read that was sent along and has got no rows keeps its place, also if the first one fails.
+
+Slow statements can make a line so long that each read is sent just before its deadline. So after a read that was sent
+has timed out, the reads with too little time left are *passed over* for a while: they go last.
+
+A read of records needs a check of its fence afterwards, on the same connection. That check goes before the next
+pipeline. If a check had chosen its keys during the pipeline, the reads would wait for it, for the next pipeline and for
+their own check, and so would all later reads.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from functools import partial
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
 
 import trio
 
 from swimring.errors import StorageError
+from swimring.policies import PROOF_LASTS
+from swimring.storage.timed_read import TimedRead, current_read
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from .values import BoundStatement
 
 T = TypeVar("T")
 
 TakeReads: TypeAlias = "Callable[[int], Sequence[BoundStatement]]"
-"""Returns at most so many reads for a pipeline."""
+"""Returns at most so many reads for a pipeline; none if all callers have left."""
+
+_PIPELINES_NEEDED: Final = 4
+"""The time that a read needs: its own pipeline and its check, and as much again for what comes between and after."""
+_MOST_NEEDED: Final = 2.0
+"""Seconds. A read that is passed over has less time left, so it ends before its wait counts as a failed storage."""
+_MOVED_AFTER: Final = 0.5
+"""Seconds after its deadline from which a read that still waits is taken to have got a later one."""
+_FAR_FROM: Final = 16
+"""The length of pipelines from which a round trip takes much longer than a few iterations of the event loop."""
+_CHECK_WAITS: Final = 1.0
+"""Seconds for which a check waits for a pipeline at most, before its own limit for a silent server begins."""
 
 
 @dataclass(eq=False, slots=True)
 class _Read(Generic[T]):
     query: BoundStatement
-    woken: trio.Event = field(default_factory=trio.Event)
-    """Set when the read has its outcome, or is the leader."""
-    outcome: T | StorageError | None = None
+    timed: TimedRead | None
+    ended: trio.Event = field(default_factory=trio.Event)
+    outcome: T | Exception | None = None
+    is_passed_over: bool = False
+
+
+@dataclass(eq=False, slots=True)
+class _Line(Generic[T]):
+    reads: dict[_Read[T], None] = field(default_factory=dict)
+    """The oldest first, with those in flight."""
+    took: float = 0.0
+    """The seconds of its last pipeline."""
 
 
 class ReadQueue(Generic[T]):
     """The reads that wait for one connection. Each belongs to a waiting task, so its callers bound the queue."""
 
-    def __init__(self, send: Callable[[TakeReads], Awaitable[Sequence[T]]]) -> None:
-        """``send`` takes reads once it has a connection. It returns the answers of the first, and of some next ones."""
+    def __init__(self, send: Callable[[TakeReads], Awaitable[Sequence[T]]], *, silent_after: float) -> None:
+        """``send`` takes reads once it has a connection. It returns the answers of the first, and of some next ones.
+
+        It is cancelled if the first read has left, and ``silent_after`` seconds have passed since that was taken.
+        """
         self._send = send
-        self._lines: dict[bytes, dict[_Read[T], None]] = {}
-        """By the name of the statement, in the order of their turns. No line is empty."""
-        self._leader: _Read[T] | None = None
+        self._silent_after = silent_after
+        self._lines: dict[bytes, _Line[T]] = {}
+        """By the name of the statement, the next one first. No line is empty."""
+        self._sent: list[_Read[T]] = []
+        self._sent_at = -math.inf
+        self._overloaded_until = -math.inf
+        self._idle = trio.lowlevel.ParkingLot()
+        self._is_far = False
+        self._pipeline_ended: trio.Event | None = None
+        """The end of the pipeline to a far server that is in flight, or waits for the connection."""
+        self._scope = trio.CancelScope()
+        self._refusal: StorageError | None = None
+        """The error of all reads after `close`."""
 
     async def read(self, query: BoundStatement) -> T:
         """Return the answer to ``query``; raises `StorageError`."""
-        read = _Read[T](query)
-        self._lines.setdefault(query.statement.name, {})[read] = None
+        if self._refusal is not None:
+            raise _not_sent(self._refusal)
+        read: _Read[T] = _Read(query, current_read.get())
+        name = query.statement.name
+        if name not in self._lines:
+            self._lines[name] = _Line()
+        self._lines[name].reads[read] = None
+        self._idle.unpark()
         try:
-            if self._leader is None:
-                self._leader = read
-            else:
-                await read.woken.wait()
-            if self._leader is read:
-                await self._send_line(self._lines[query.statement.name])
+            await read.ended.wait()
+        except BaseException:
+            self._leave(read)
+            raise
+        assert read.outcome is not None
+        if isinstance(read.outcome, Exception):
+            raise read.outcome
+        return read.outcome
+
+    async def wait_for_pipeline(self) -> None:
+        """Wait until the callers of the pipeline in flight have their rows. A statement sent then is the next one."""
+        if self._pipeline_ended is not None:
+            with trio.move_on_after(_CHECK_WAITS):
+                await self._pipeline_ended.wait()
+
+    async def run(self) -> None:
+        """Send the reads until `close`. Cancellation has no effect, because a node still reads while it stops."""
+        while self._refusal is None:
+            with trio.CancelScope(shield=True) as self._scope:
+                while not self._scope.cancel_called:
+                    if not self._lines:
+                        await self._idle.park()
+                    elif self._is_far:
+                        await self._send_before_check()
+                    else:
+                        await self._send_pipeline()
+
+    def close(self, error: StorageError) -> None:
+        """End `run`, and fail all waiting and later reads with ``error``."""
+        self._refusal = error
+        self._scope.cancel()
+        self._fail_all(error)
+
+    async def _send_before_check(self) -> None:
+        """Send a pipeline, and then let a check reach the connection."""
+        ended = self._pipeline_ended = trio.Event()
+        try:
+            await self._send_pipeline()
+            is_wanted = bool(self._lines) or ended.statistics().tasks_waiting > 0
+            if is_wanted:
+                await trio.lowlevel.checkpoint()  # the callers get their rows, and ask for a check
         finally:
-            self._remove(read)
-            if self._leader is read:
-                self._choose_leader(last_line=query.statement.name)
-        outcome = read.outcome
-        assert outcome is not None
-        if isinstance(outcome, StorageError):  # each task needs an exception of its own
-            raise type(outcome)(outcome.name, outcome.reason, maybe_executed=False)
-        return outcome
+            self._pipeline_ended = None
+            ended.set()
+        if is_wanted:
+            await trio.lowlevel.checkpoint()  # the check is sent, before or after this step
+            await trio.lowlevel.checkpoint()
 
-    async def _send_line(self, line: dict[_Read[T], None]) -> None:
-        sent: list[_Read[T]] = []
-
-        def take(most: int) -> list[BoundStatement]:
-            sent.extend(itertools.islice(line, most))
-            return [read.query for read in sent]
-
+    async def _send_pipeline(self) -> None:
         try:
-            answers = await self._send(take)
-        except StorageError as error:
-            if sent:
-                raise
-            # No server was found. If each read searched in turn, the last ones would time out without that cause.
-            for read in list(itertools.chain.from_iterable(self._lines.values())):
-                self._end(read, error)
-        else:
-            for read, answer in zip(sent, answers, strict=False):
+            answers = await self._send(self._take)
+            for read, answer in zip(self._sent, answers, strict=False):
                 self._end(read, answer)
+        except Exception as error:  # noqa: BLE001 - it belongs to a caller, and must not end the storage
+            self._fail(error)
+        finally:
+            self._end_pipeline()
 
-    def _end(self, read: _Read[T], outcome: T | StorageError) -> None:
+    def _take(self, most: int) -> list[BoundStatement]:
+        if not self._lines:
+            return []
+        self._is_far = most >= _FAR_FROM
+        self._sent_at = trio.current_time()
+        reads: Iterable[_Read[T]] = next(iter(self._lines.values())).reads
+        if self._sent_at < self._overloaded_until:
+            reads = self._late_ones_last(reads)
+        self._sent = list(itertools.islice(reads, most))
+        for read in self._sent:
+            if read.timed is not None:
+                read.timed.on_time_out.append(partial(self._note_time_out, read))
+        return [read.query for read in self._sent]
+
+    def _note_time_out(self, read: _Read[T]) -> None:
+        if not read.is_passed_over:  # that would prove nothing, and the disorder would feed itself
+            self._overloaded_until = trio.current_time() + PROOF_LASTS
+
+    def _late_ones_last(self, reads: Iterable[_Read[T]]) -> list[_Read[T]]:
+        """Return the reads that have enough time in their order, and then the others, the newest first."""
+        slowest = max(line.took for line in self._lines.values())
+        needed = min(_PIPELINES_NEEDED * slowest, _MOST_NEEDED)
+        in_time = []
+        late = []
+        for read in reads:
+            if read.timed is not None and -_MOVED_AFTER < read.timed.deadline - self._sent_at < needed:
+                read.is_passed_over = True
+                late.append(read)
+            else:
+                in_time.append(read)
+        return in_time + late[::-1]
+
+    def _end_pipeline(self) -> None:
+        """Put the line that was sent behind the others."""
+        if self._sent and (name := self._sent[0].query.statement.name) in self._lines:
+            line = self._lines[name] = self._lines.pop(name)
+            line.took = trio.current_time() - self._sent_at
+        self._sent = []
+        if self._scope.deadline != math.inf:
+            self._scope.deadline = math.inf
+
+    def _leave(self, read: _Read[T]) -> None:
+        """Forget a read whose caller was cancelled."""
+        self._remove(read)
+        if self._sent and read is self._sent[0]:  # its own time limit would have detected a silent server
+            self._scope.deadline = self._sent_at + self._silent_after
+
+    def _fail(self, error: Exception) -> None:
+        """Hand the error of a pipeline to the reads that it concerns."""
+        if self._sent:
+            self._end(self._sent[0], error)
+        elif isinstance(error, StorageError):
+            # No server was found. If each read searched in turn, the last ones would time out without that cause.
+            self._fail_all(error)
+        elif self._lines:
+            self._end(self._waiting()[0], error)
+
+    def _fail_all(self, error: StorageError) -> None:
+        for read in self._waiting():
+            self._end(read, _not_sent(error))
+
+    def _waiting(self) -> list[_Read[T]]:
+        return [read for line in self._lines.values() for read in line.reads]
+
+    def _end(self, read: _Read[T], outcome: T | Exception) -> None:
         self._remove(read)
         read.outcome = outcome
-        read.woken.set()
+        read.ended.set()
 
     def _remove(self, read: _Read[T]) -> None:
         name = read.query.statement.name
-        line = self._lines.get(name, {})
-        if read in line:
-            del line[read]
-            if not line:
+        line = self._lines.get(name)
+        if line is not None and read in line.reads:
+            del line.reads[read]
+            if not line.reads:
                 del self._lines[name]
 
-    def _choose_leader(self, *, last_line: bytes) -> None:
-        if last_line in self._lines:
-            self._lines[last_line] = self._lines.pop(last_line)
-        self._leader = next(itertools.chain.from_iterable(self._lines.values()), None)
-        if self._leader is not None:
-            self._leader.woken.set()
+
+def _not_sent(error: StorageError) -> StorageError:
+    """Return a copy of ``error``, since each task needs an exception of its own."""
+    return type(error)(error.name, error.reason, maybe_executed=False)

@@ -168,6 +168,10 @@ class PostgresStorage(PostgresRecords):
     async def __aexit__(self, *error: object) -> None:
         await self._primary.close()
 
+    async def wait_for_pipeline(self) -> None:
+        """See `BuiltinStorage.wait_for_pipeline`."""
+        await self._primary.wait_for_pipeline()
+
     async def take(self, takes: Sequence[Take], /) -> list[Row | None]:
         """See `Storage.take`."""
         # A new key needs no read. A row that another node inserts meanwhile counts as inserted after the take.
