@@ -2,7 +2,7 @@
 
 A handler ends at its deadline by its own clock, so that it ends in a partition too. But Trio reports no change of a
 scope's ``deadline`` or ``shield``. So one task for each connection reads the scopes of the open calls whenever half of
-the time until the first deadline is over:
+the remaining time of a call is over, or an eighth if it has streams:
 
     0 s      REQUEST, 4 s remain   ------>   the handler's scope ends at 4 s
     2 s      nothing has moved
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from swimring.mux import Session
+    from swimring.mux.events import DeadlinesAsked
 
     from .event_loop import EventLoop
     from .outgoing_call import OutgoingCall
@@ -57,8 +58,12 @@ class MovingDeadlines:
 
     def add(self, call: OutgoingCall) -> None:
         """Check the deadline of a request that was just sent, at the latest when half of its time is over."""
-        if _may_move(call) and (halfway := call.deadline - call.remaining / 2) < self.next_check:
-            self.next_check = halfway
+        if not _may_move(call):
+            return
+        sent_at = call.deadline - call.remaining
+        due = sent_at + call.remaining * _lag(call)
+        if due < self.next_check:
+            self.next_check = due
             self._changed.wake()
 
     async def run(self) -> None:
@@ -71,8 +76,19 @@ class MovingDeadlines:
             if pause.cancelled_caught:
                 self._check(self._event_loop.now())
 
+    def send_all(self, _asked: DeadlinesAsked) -> None:
+        """Send the deadline of each call to a peer that has stalled, and has deducted that time from all of them."""
+        now = self._event_loop.now()
+        for call in self._calls.values():
+            if call.deadline == math.inf:
+                continue
+            if _may_move(call):
+                call.deadline = max(call.deadline, min(_current_deadline(call), call.own_deadline))
+            if call.deadline > now:
+                self._session._move_deadline(call.call_id, call.deadline - now, is_answer=True)  # noqa: SLF001 - as below
+
     def _check(self, now: float) -> None:
-        first = math.inf
+        pause = math.inf
         for call in self._calls.values():
             if not _may_move(call):
                 continue
@@ -81,10 +97,15 @@ class MovingDeadlines:
                 call.deadline = deadline
                 self._session._move_deadline(call.call_id, deadline - now)  # noqa: SLF001 - programs have no use for it
             if call.deadline > now:
-                first = min(first, call.deadline)
-        self.next_check = now + max((first - now) / 2, _LEAST_PAUSE, _PAUSE_PER_CALL * len(self._calls))
+                pause = min(pause, (call.deadline - now) * _lag(call))
+        self.next_check = now + max(pause, _LEAST_PAUSE, _PAUSE_PER_CALL * len(self._calls))
         if self._session.has_bytes_to_send:
             self._flush(alone=False)
+
+
+def _lag(call: OutgoingCall) -> float:
+    """Return the part of its time by which a handler's deadline may lag. An idle time-out loses that in a pause."""
+    return 1 / 8 if call.streams else 1 / 2
 
 
 def _may_move(call: OutgoingCall) -> bool:

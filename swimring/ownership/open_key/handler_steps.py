@@ -95,6 +95,7 @@ class SteppedCall(StateUser):
             self.release()  # the fast path: there is nothing to check, and no stream follows
             return value
         except BaseException as error:
+            sent = None  # a cancellation's traceback has this frame, and that cycle would keep the handler's variables
             self._finish(is_answer=isinstance(error, Exception))  # an error is an answer; a cancellation is none
             raise
 
