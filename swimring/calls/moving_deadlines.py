@@ -79,10 +79,11 @@ class MovingDeadlines:
     def send_all(self, _asked: DeadlinesAsked) -> None:
         """Send the deadline of each call to a peer that has stalled, and has deducted that time from all of them."""
         now = self._event_loop.now()
+        sees_scopes = self.next_check != -math.inf
         for call in self._calls.values():
             if call.deadline == math.inf:
                 continue
-            if _may_move(call):
+            if sees_scopes and _may_move(call):
                 call.deadline = max(call.deadline, min(_current_deadline(call), call.own_deadline))
             if call.deadline > now:
                 self._session._move_deadline(call.call_id, call.deadline - now, is_answer=True)  # noqa: SLF001 - as below
@@ -116,4 +117,6 @@ def _may_move(call: OutgoingCall) -> bool:
 def _current_deadline(call: OutgoingCall) -> float:
     if call.options.scopes is not None:
         return call.options.scopes.deadline()
+    if call.waiter is None:  # it was woken or cancelled
+        return call.deadline
     return deadline_of(scopes_around(call.waiter))  # the task of a plain call waits inside the scopes of that call
