@@ -11,12 +11,13 @@ import trio
 
 from swimring.client import connect
 from tests.compatibility.conftest import extract
-from tests.support.releases import rolled_runs
+from tests.support.releases import rolled_runs, stored_pools
 from tests.support.releases.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
 PROGRAM = Path(rolled_runs.__file__).read_text()
+POOLS = Path(stored_pools.__file__).read_text()
 BEFORE_WINTER = Meeting(datetime(2030, 10, 24, 9, tzinfo=ZoneInfo("Europe/Berlin")))
 WORKERS = ["a", "b", "c", "waits.child"]
 
@@ -30,14 +31,18 @@ async def wait_pending(mesh, run_id, *pending):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "of_child"), [("90218719", "+0200"), ("d8daa3a5", "+0100")], ids=["0.4", "0.7"])
+@pytest.mark.parametrize(
+    ("commit", "of_child"),
+    [("90218719", "+0200"), ("d8daa3a5", "+0100"), ("3b4de153", "+0100")],
+    ids=["0.4", "0.7", "0.8"],
+)
 async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path, commit, of_child):
     release, where = extract(commit, tmp_path / "release", "swimring"), postgres.url(postgres.new_database())
     (tmp_path / "rolled_runs.py").write_text(PROGRAM)
     (tries := tmp_path / "tries").touch()
 
     async def add_node(number, address):
-        environ = environment() | ({} if number % 2 else {"PYTHONPATH": str(release)})
+        environ = environment() | ({} if number % 2 else {"PYTHONPATH": str(release), "IS_RELEASE": "1"})
         options = "--name", f"n{number}", "--listen", "127.0.0.1:0", "--admin", "off", "--hand-over-within", "60"
         run = "run", "rolled_runs:flows", "--cluster", "rolled-runs", "--storage", where, "--join", address
         node = await stack.enter_async_context(started(*run, *options, cwd=tmp_path, environ=environ))
@@ -79,3 +84,30 @@ async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgr
                     await child.result(mesh, run_id)
                 assert (await parent.result(mesh, "has read"), await meter.result(mesh, "meter")) == ([], ROUNDS)
     assert sorted(tries.read_text().splitlines()) == [f"{run} {number}" for run in WORKERS for number in range(ROUNDS)]
+
+
+@pytest.mark.slow
+async def test_pools_that_0_8_has_begun_end_after_a_roll_without_a_retry(tmp_path):
+    release = extract("3b4de153", tmp_path / "release", "swimring")
+    (tmp_path / "stored_pools.py").write_text(POOLS)
+
+    def start_node(name, address, **variables):
+        options = "--name", name, "--listen", "127.0.0.1:0", "--admin", "off", "--join", address
+        run = "run", "stored_pools:flows", "--cluster", "rolled-pools", "--storage", "flows.sqlite"
+        return started(*run, *options, cwd=tmp_path, environ=environment() | variables)
+
+    with trio.fail_after(HANGS):
+        async with start_node("old", "127.0.0.1:1", PYTHONPATH=str(release)) as old:
+            address = await old.wait_address()
+            async with connect(address) as mesh:
+                run_ids = await stored_pools.begin_runs(mesh, 4)
+            async with start_node("new", address) as new, connect(await new.wait_address()) as mesh:
+                old.signal(signal.SIGTERM)
+                assert await old.wait_ended() == 0, old.said
+                for run_id in run_ids:
+                    await stored_pools.go.send(mesh, run_id, None)
+                    async with stored_pools.flows.watch(mesh, run_id) as statuses:
+                        async for status in statuses:
+                            if status.status != "running":
+                                break
+                    assert status.status == "done", status

@@ -1,15 +1,15 @@
 """Workflows that earlier releases and today's source run. Each try of a step appends a line to the file ``tries``."""
 
+import os
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from importlib.util import find_spec
 from pathlib import Path
 
 import trio
 
 from swimring.recipes import Step, WorkflowRun, Workflows
 
-IS_NEW = find_spec("swimring.recipes.workflows.namesakes") is not None
+IS_NEW = "IS_RELEASE" not in os.environ
 ROUNDS = 3
 
 flows = Workflows("flows")
