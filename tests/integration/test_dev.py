@@ -346,3 +346,76 @@ async def test_without_a_temporary_folder_dev_starts_without_its_debugger(cluste
         ) as dev:
             await dev.wait_said("breakpoint() opens no debugger")
             await serving(dev, "n1")
+
+
+def children_of(dev):
+    lists = Path(f"/proc/{dev.process.pid}/task").glob("*/children")
+    return {int(pid) for file in lists for pid in file.read_text().split()}
+
+
+NOTES_ITS_IMPORT = """
+import os, sys, swimring
+app = swimring.Service("versions")
+print("version {} in", os.getpid(), file=sys.stderr)
+"""
+
+
+async def test_a_reload_uses_waiting_processes_and_no_stale_bytecode_and_a_killed_dev_leaves_none(cluster, tmp_path):
+    def save(version):
+        """Each version has the same size and the same time."""
+        (new := tmp_path / "new").write_text(NOTES_ITS_IMPORT.format(version))
+        os.utime(new, (1e9, 1e9))
+        new.replace(tmp_path / "app.py")
+
+    async def wait_for_spares():
+        while dev.said.count("a spare begins") < 2:
+            await dev.wait_more()
+
+    announce = "import os\nif '_SWIMRING_DEV_SPARE' in os.environ: print('a spare begins', flush=True)"
+    (tmp_path / "sitecustomize.py").write_text(announce)
+    variables = {**environment(), "PYTHONDONTWRITEBYTECODE": ""}
+    variables["PYTHONPATH"] = f"{tmp_path}:{variables['PYTHONPATH']}"
+    arguments = "dev", "app:app", "-n", "1", "--cluster", cluster, "--reload"
+    save(1)
+    with trio.fail_after(HANGS):
+        async with started(*arguments, cwd=tmp_path, environ=variables) as dev:
+            _, old = await serving(dev, "n1")
+            await wait_for_spares()
+            spares = children_of(dev) - {old}
+            dev.said = ""
+            save(2)
+            await dev.wait_said("* reloaded")
+            assert set(re.findall(r"version (\d) in (\d+)", dev.said)) == {("2", str(pid)) for pid in spares}
+            await wait_for_spares()
+            ends = [open_pidfd(pid) for pid in children_of(dev)]
+            assert len(ends) == 3
+            dev.signal(signal.SIGKILL)
+            for end in ends:
+                await trio.lowlevel.wait_readable(end)
+                os.close(end)
+
+
+async def test_with_several_nodes_a_breakpoint_gets_advice_and_a_late_command_is_no_key(cluster, tmp_path):
+    (tmp_path / "app.py").write_text(COUNTER.replace("    return", "    breakpoint()\n    return"))
+    with trio.fail_after(HANGS):
+        async with in_terminal("dev", "app:app", "-n", "2", "--cluster", cluster, cwd=tmp_path) as dev:
+            nodes = {label: await serving(dev, label) for label in ("n1", "n2")}
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(swimring, "call", "counter", "say", "--join", nodes["n1"][0])
+                advice = await dev.wait_said("Debug with -n 1")
+                await dev.wait_said("(Pdb) ")
+                [other] = [pid for label, (_, pid) in nodes.items() if label not in advice]
+                end = open_pidfd(other)
+                os.kill(other, signal.SIGKILL)
+                await trio.lowlevel.wait_readable(end)
+                os.close(end)
+                await dev.press("p 'still ' + 'here'\n")
+                await dev.wait_said("still here")
+                assert "has ended" not in dev.said
+                dev.said = dev.raw = ""
+                await dev.press("c\n")
+                await dev.wait_said("has ended")
+            await dev.wait_said("keys: 1-9 choose a node")
+            await dev.press("p request.key\n")
+            await dev.wait_said("this line of text is ignored")
+            assert "is paused" not in dev.said

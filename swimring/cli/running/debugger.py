@@ -1,8 +1,8 @@
 """``breakpoint()`` in a node of ``swimring dev``.
 
 The standard input of such a node is the channel to its parent, and only the parent may read the terminal. So the node's
-debugger connects to a Unix socket of the parent, and stays connected until the program continues. It sends its output,
-and a zero byte when it needs a line. The parent serves one connection at a time.
+debugger connects to a Unix socket of the parent, and stays connected until the program continues. It sends a line with
+the label of its node, its output, and a zero byte when it needs a line. The parent serves one debugger at a time.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import socket
 import sys
 import tempfile
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, cast
 
@@ -22,10 +23,13 @@ from swimring._internal.platforms import Feature, has
 from swimring.cli.common.standard_input import read_some
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Awaitable, Callable, Iterator
+
+    from .process_output import ProcessOutput
 
 _VARIABLE: Final = "DEBUGGER_OF_SWIMRING_DEV"
 """The path of the socket. A name that begins with ``SWIMRING_`` would be a setting."""
+LABEL_VARIABLE: Final = "_SWIMRING_DEV_LABEL"
 _ASKS: Final = b"\0"
 _LONGEST_PARENT: Final = 80
 """Bytes of the temporary folder. The path of a socket has at most 103 on macOS, and 107 on Linux."""
@@ -66,6 +70,7 @@ class _Terminal:
             if self._socket is None:
                 self._socket = socket.socket(socket.AF_UNIX)
                 self._socket.connect(os.environ[_VARIABLE])
+                self._socket.sendall(f"{os.environ.get(LABEL_VARIABLE, '')}\n".encode())
             self._socket.sendall(data)
 
 
@@ -141,25 +146,34 @@ def why_no_debugger() -> str:
     return "breakpoint() opens no debugger: that needs Linux, macOS or WSL"
 
 
-async def serve_debugger(stream: trio.SocketStream) -> None:
+async def serve_debugger(stream: trio.SocketStream, output: ProcessOutput, *, has_peers: bool) -> None:
     """Join one debugger to the terminal, until its program continues or the input ends."""
     with suppress(trio.BrokenResourceError):
         async with stream:
-            async for data in stream:
-                sys.stdout.flush()
-                sys.stdout.buffer.write(data.replace(_ASKS, b""))
-                sys.stdout.buffer.flush()
-                if _ASKS in data:
-                    if not (line := await _read_line()):
-                        return
-                    await stream.send_all(line)
+            first_line = await _read_line(stream.receive_some)
+            label = first_line.decode().strip()
+            if has_peers:
+                risk = "the others will take it for dead, and a repeated call stops the next one"
+                output.print_event(f"{label} is in the debugger: {risk}. Debug with -n 1")
+            with output.debugging(label):
+                await _relay(stream, output)
 
 
-async def _read_line() -> bytes:
-    """Return a whole line of the standard input, and read nothing behind it; at the end of the input, nothing."""
+async def _relay(stream: trio.SocketStream, output: ProcessOutput) -> None:
+    async for data in stream:
+        output.print_from_debugger(data.replace(_ASKS, b""))
+        if _ASKS in data:
+            if not (line := await _read_line(partial(read_some, 0))):
+                return
+            output.end_prompt()
+            await stream.send_all(line)
+
+
+async def _read_line(read: Callable[[int], Awaitable[bytes]]) -> bytes:
+    """Return a whole line, and read nothing behind it; at the end of the input, nothing."""
     line = b""
     while not line.endswith(b"\n"):
-        if not (byte := await read_some(0, 1)):
+        if not (byte := await read(1)):
             return b""
         line += byte
     return line

@@ -5,11 +5,11 @@ from __future__ import annotations
 import importlib.util
 import os
 import socket
-import subprocess
 import sys
 from contextlib import aclosing, contextmanager, nullcontext
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 
 import trio
 from cyclopts import Parameter
@@ -25,10 +25,12 @@ from swimring.net import DEVELOPMENT_VARIABLE, PORT_VARIABLE
 from swimring.net.platforms import allow_rebinding, open_keyboard
 from swimring.node import NodeProcess
 
-from .debugger import open_debugger_socket, serve_debugger, why_no_debugger
+from .debugger import LABEL_VARIABLE, open_debugger_socket, serve_debugger, why_no_debugger
 from .process_output import ProcessOutput
-from .program_files import PAGES, ProgramFiles, program_files
+from .program_files import PAGES, ProgramFiles, drop_bytecode, program_files
 from .shutdown import INTERRUPTED, open_shutdown_signals
+from .spares import Spare
+from .typed_keys import TypedKeys
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
@@ -37,8 +39,15 @@ if TYPE_CHECKING:
 
     from .shutdown import ShutdownSignals
 
+_Process = TypeVar("_Process", bound=NodeProcess)
+
 MOST: Final = 20
 """Nodes that find each other on one machine without settings: the number of default ports."""
+MOST_SPARES: Final = 5
+"""Nodes for which a `Spare` waits. Each takes nearly the memory of a node."""
+_CHECK: Final = "load"
+"""The label of the process that checks whether the program loads."""
+_TEXT_IS_IGNORED: Final = "no debugger is open, so this line of text is ignored up to Enter"
 _KEYS: Final = (
     "keys: 1-9 choose a node; k kill -9, d drain, p pause (SIGSTOP), h resume, a add a node or start one again, q quit"
 )
@@ -101,6 +110,9 @@ async def _develop(
     output: ProcessOutput,
 ) -> int:
     start = [sys.executable, "-m", "swimring", "run", target, "--supervised", *options]
+    check = [sys.executable, "-m", f"{__package__}.load_check", target]
+    if environment["SWIMRING_WEB"]:
+        check.append("--web")
     files = None if watched is None else program_files(watched)
     if files is not None:
         environment |= files.variables
@@ -111,7 +123,7 @@ async def _develop(
             environment=environment,
             descriptors=() if files is None else files.descriptors,
         ) as fleet:
-            session = _Session(fleet, output, shutdown, target, has_http=bool(environment["SWIMRING_HTTP"]))
+            session = _Session(fleet, output, shutdown, check, has_http=bool(environment["SWIMRING_HTTP"]))
             async with trio.open_nursery() as nursery:
                 session.nursery = nursery
                 await session.run(nodes, files, debuggers)
@@ -126,13 +138,15 @@ class _Session:
     nursery: trio.Nursery
 
     def __init__(
-        self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, target: str, *, has_http: bool
+        self, fleet: Fleet, output: ProcessOutput, shutdown: ShutdownSignals, check: Sequence[str], *, has_http: bool
     ) -> None:
         self.status = 0
         self._fleet = fleet
         self._output = output
         self._shutdown = shutdown
-        self._target = target
+        self._check = check
+        """The command that checks whether the program loads."""
+        self._spares: dict[str, Spare] = {}
         self._has_http = has_http
         self._selected = 1
         self._ports: dict[str, int] = {}
@@ -160,6 +174,7 @@ class _Session:
         async with debuggers or nullcontext(), trio.open_nursery() as controls:
             if files is not None:
                 controls.start_soon(self._reload_on_changes, files, name="swimring dev reload")
+                controls.start_soon(self._start_first_spares, name="swimring dev spares")
             controls.start_soon(self._share_terminal, debuggers, name="swimring dev terminal")
             await self._shutdown.requested.wait()
             controls.cancel_scope.cancel()
@@ -170,12 +185,12 @@ class _Session:
     # ------------------------------------------------------------------------------------------------ the nodes
 
     def _variables(self, label: str) -> dict[str, str]:
-        """Return the variables that give a node its ports, which are the same at each start."""
+        """Return the variables that give a node its label and its ports, which are the same at each start."""
         if label not in self._ports:
             unused = (one for one in range(MOST) if one not in self._ports.values())
             free = (one for one in unused if _is_free(DEFAULT_PORT + one) and _is_free(PORT + one))
             self._ports[label] = next(free, MOST - 1)
-        variables = {PORT_VARIABLE: str(self._ports[label])}
+        variables = {LABEL_VARIABLE: label, PORT_VARIABLE: str(self._ports[label])}
         if self._has_http and label != "n1" and not has(Feature.SHARED_PORTS):
             variables["SWIMRING_HTTP"] = "0"
         return variables
@@ -204,14 +219,17 @@ class _Session:
 
     async def _loads(self) -> bool:
         """Check in a subprocess that the user's module can be loaded, and print Python's error if not."""
-        check = [sys.executable, "-m", "swimring", "schema", self._target, "--json"]
+        check = await self._take_spare(_CHECK)
+        if check is None:
+            new = self._create_check(NodeProcess)
+            await new.run()
+            return new.status == 0
+        check.release()
+        return await check.wait_ended() == 0
+
+    def _create_check(self, kind: type[_Process]) -> _Process:
         environment = {**os.environ, "SWIMRING_CONFIG": os.devnull}
-        done = await trio.run_process(
-            check, stdin=subprocess.DEVNULL, capture_stdout=True, capture_stderr=True, check=False, env=environment
-        )
-        for line in done.stderr.decode(errors="replace").splitlines():
-            self._output.print_line("load", line)
-        return done.returncode == 0
+        return kind(_CHECK, self._check, on_line=self._output.print_line, environment=environment)
 
     # --------------------------------------------------------------------------------------------------- reload
 
@@ -221,12 +239,14 @@ class _Session:
         with _stop_event() as stop:
             async with aclosing(_changes(files.folder, stop)) as changes:
                 async for paths in changes:
+                    drop_bytecode(paths)
                     # After a failure the remedy may be in a module that no node has loaded yet.
                     changed = [path for path in paths if path in files or (not works and path.suffix == ".py")]
                     if changed:
                         names = ", ".join(str(path.relative_to(files.folder)) for path in changed)
                         self._output.print_event(f"changed: {names}")
                         works = await self._restart_all()
+                        self._start_spares()
 
     async def _restart_all(self) -> bool:
         """Give each node a new process, and return whether all of them serve."""
@@ -236,11 +256,7 @@ class _Session:
         processes = self._fleet.processes
         # Ended and paused nodes come first, so that they can take the keys of the others.
         for label in sorted(processes, key=lambda label: processes[label].state == "serving"):
-            old = self._replaced[label] = processes[label]
-            old.drain()
-            await old.wait_ended()
-            if processes[label] is old:  # else the key a has started it meanwhile
-                await self._start(label)
+            await self._restart(label)
             if await processes[label].wait_serving() is None:
                 then = "the others go on with the code they have" if self._fleet.running else "waiting for a change"
                 self._output.print_event(f"{label} did not start: {then}")
@@ -248,27 +264,66 @@ class _Session:
         self._output.print_event("reloaded")
         return True
 
+    async def _restart(self, label: str) -> None:
+        spare = await self._take_spare(label)
+        old = self._replaced[label] = self._fleet.processes[label]
+        old.drain()
+        await old.wait_ended()
+        if self._fleet.processes[label] is not old:  # the key a has started the node meanwhile
+            if spare is not None:
+                spare.kill()
+        elif spare is None:
+            await self._start(label)
+        else:
+            self._fleet.release(spare)
+            self.nursery.start_soon(self._report, spare, name=f"swimring dev {label}")
+
+    async def _start_first_spares(self) -> None:
+        for process in self._fleet.running:
+            await process.wait_serving()  # spares would slow down its start
+        self._start_spares()
+
+    def _start_spares(self) -> None:
+        """Start those processes of the next reload that do not wait yet."""
+        if _CHECK not in self._spares:
+            check = self._spares[_CHECK] = self._create_check(Spare)
+            self.nursery.start_soon(check.run, name="swimring dev check")
+        for label in list(self._fleet.processes)[:MOST_SPARES]:
+            if label not in self._spares:
+                self._spares[label] = self._fleet.start_spare(label, self._variables(label))
+
+    async def _take_spare(self, label: str) -> Spare | None:
+        """Return the confirmed spare of a label; None if there is none, or it has ended."""
+        spare = self._spares.pop(label, None)
+        if spare is not None and await spare.confirm():
+            return spare
+        return None
+
     # ----------------------------------------------------------------------------------------------------- keys
 
     async def _share_terminal(self, debuggers: trio.SocketListener | None) -> None:
         """Handle keys, except while a node is in a debugger."""
         if debuggers is None:
             self._output.print_event(why_no_debugger())
-            await self._handle_keys()
+            await self._handle_keys(after_debugger=False)
             return
+        after_debugger = False
         while True:
             async with trio.open_nursery() as keys:
-                keys.start_soon(self._handle_keys, name="swimring dev keys")
+                keys.start_soon(partial(self._handle_keys, after_debugger=after_debugger), name="swimring dev keys")
                 debugger = await debuggers.accept()
                 keys.cancel_scope.cancel()
-            await serve_debugger(debugger)
+            await serve_debugger(debugger, self._output, has_peers=len(self._fleet.running) > 1)
+            after_debugger = True
 
-    async def _handle_keys(self) -> None:
+    async def _handle_keys(self, *, after_debugger: bool) -> None:
         if not (sys.stdin.isatty() and sys.stdout.isatty() and self._output.in_terminal):
             return
         with open_keyboard() as read:
             self._output.print_event(_KEYS)
-            while keys := await read():
+            async for keys in TypedKeys(read, after_debugger=after_debugger):
+                if not keys:
+                    self._output.print_event(_TEXT_IS_IGNORED if after_debugger else _KEYS)
                 for key in keys:
                     await self._handle_key(key)
 

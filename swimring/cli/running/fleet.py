@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import trio
 
@@ -13,8 +13,12 @@ from swimring._internal.platforms import Feature, has
 from swimring.mux import NATIVE_VARIABLE
 from swimring.node import NodeProcess
 
+from .spares import Spare
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+
+_Process = TypeVar("_Process", bound=NodeProcess)
 
 _FIRST_PAUSE: Final = 0.5
 _LONGEST_PAUSE: Final = 30.0
@@ -50,16 +54,29 @@ class Fleet:
 
     async def start(self, label: str, variables: Mapping[str, str] | None = None) -> NodeProcess:
         """Start the process of a label, with further environment `variables`, and return before the node serves."""
-        process = NodeProcess(
+        process = self.processes[label] = self._create(NodeProcess, label, variables or {})
+        await self._nursery.start(process.run)
+        return process
+
+    def start_spare(self, label: str, variables: Mapping[str, str]) -> Spare:
+        """Start a process as `start` does, which waits before it imports the program. It counts after `release`."""
+        spare = self._create(Spare, label, variables)
+        self._nursery.start_soon(spare.run)
+        return spare
+
+    def release(self, spare: Spare) -> None:
+        """Make a confirmed spare the process of its label."""
+        self.processes[spare.label] = spare
+        spare.release()
+
+    def _create(self, kind: type[_Process], label: str, variables: Mapping[str, str]) -> _Process:
+        return kind(
             label,
             self._command(label),
             on_line=self._on_line,
-            environment={**self._environment, **(variables or {})},
+            environment={**self._environment, **variables},
             descriptors=self._descriptors,
         )
-        self.processes[label] = process
-        await self._nursery.start(process.run)
-        return process
 
     async def drain(self, *, by: signal.Signals = signal.SIGTERM) -> None:
         """Ask all nodes at once to leave, and wait until their processes have ended."""

@@ -9,6 +9,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
+from collections import deque
+from contextlib import contextmanager
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
 from rich.console import Console
@@ -18,6 +22,8 @@ from swimring._internal.control_characters import escape_control
 from swimring.cli.common.output import print_json, print_text
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from swimring.node import NodeProcess
 
 _COLOURS: Final = ("cyan", "magenta", "green", "yellow", "blue", "red")
@@ -25,6 +31,25 @@ _COLOUR: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 """The only escape sequence that processes may send to the terminal."""
 _PIPED_WIDTH: Final = 120
 """Columns of the processes' output if stdout is not a terminal."""
+HELD_LINES: Final = 1000
+"""Lines that wait while a debugger has the terminal. Further ones replace the oldest, and are counted."""
+_ERASE_LINE: Final = b"\r\x1b[K"
+
+
+@dataclass(slots=True)
+class _Debugging:
+    """A debugger that has the terminal."""
+
+    label: str
+    prompt: bytes = b""
+    """The unfinished last line of its output."""
+    held: deque[Text] = field(default_factory=lambda: deque(maxlen=HELD_LINES))
+    dropped: int = 0
+
+    def hold(self, line: Text) -> None:
+        if len(self.held) == HELD_LINES:
+            self.dropped += 1
+        self.held.append(line)
 
 
 class ProcessOutput:
@@ -36,6 +61,7 @@ class ProcessOutput:
         self._as_json = as_json
         self._label_width = label_width
         self._colours: dict[str, str] = {}
+        self._debugging: _Debugging | None = None
 
     @property
     def in_terminal(self) -> bool:
@@ -60,14 +86,14 @@ class ProcessOutput:
         prefix = Text(f"{label:{self._label_width}} | ", style=colour)
         parts = _COLOUR.split(line.rstrip())  # with the colours at odd indexes
         escaped = "".join(part if index % 2 else escape_control(part) for index, part in enumerate(parts))
-        self._console.print(prefix + Text.from_ansi(escaped), soft_wrap=True)
+        self._print(prefix + Text.from_ansi(escaped), label)
 
     def print_event(self, text: str, *, event: str = "note", **facts: Any) -> None:
         """Print an event: `text` for people, or `event` with its `facts` as JSON."""
         if self._as_json:
             print_json({"event": event, **facts, "text": text})
         else:
-            self._console.print(Text(f"{'':{self._label_width}} * {text}", style="bold"), soft_wrap=True)
+            self._print(Text(f"{'':{self._label_width}} * {text}", style="bold"), None)
 
     def print_serving(self, label: str, process: NodeProcess, *, url_text: str) -> None:
         """Print the addresses of a node that serves. `url_text` introduces the URL of its admin port."""
@@ -81,6 +107,46 @@ class ProcessOutput:
     def print_ended(self, process: NodeProcess, text: str) -> None:
         """Print that a process has ended."""
         self.print_event(text, event="ended", node=process.label, status=process.status)
+
+    @contextmanager
+    def debugging(self, label: str) -> Iterator[None]:
+        """Keep the prompt of a debugger in the process `label` readable: other lines wait for the end of the block."""
+        debugging = self._debugging = _Debugging(label)
+        try:
+            yield
+        finally:
+            self._debugging = None
+            if debugging.dropped:
+                self.print_event(f"{debugging.dropped} lines were dropped while the debugger was open")
+            for line in debugging.held:
+                self._print(line, None)
+
+    def print_from_debugger(self, data: bytes) -> None:
+        """Print output of the debugger as it is."""
+        assert self._debugging is not None
+        self._debugging.prompt = (self._debugging.prompt + data).rpartition(b"\n")[2]
+        _write(data)
+
+    def end_prompt(self) -> None:
+        """Record that the user has answered the prompt of the debugger."""
+        assert self._debugging is not None
+        self._debugging.prompt = b""
+
+    def _print(self, line: Text, label: str | None) -> None:
+        if self._debugging is None or not self.in_terminal:
+            self._console.print(line, soft_wrap=True)
+        elif label == self._debugging.label:  # such as a `print` that the user has stepped over
+            _write(_ERASE_LINE)
+            self._console.print(line, soft_wrap=True)
+            _write(self._debugging.prompt)
+        else:
+            self._debugging.hold(line)
+
+
+def _write(data: bytes) -> None:
+    sys.stdout.flush()
+    sys.stdout.buffer.write(data)
+    sys.stdout.buffer.flush()
 
 
 def _read_record(line: str) -> dict[str, Any] | None:

@@ -12,12 +12,16 @@ import functools
 import os
 import sys
 from contextlib import suppress
+from importlib.util import cache_from_source
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from swimring._internal.platforms import Feature, has
+
+if TYPE_CHECKING:
+    from collections.abc import Iterable
 
 PIPE_VARIABLE: Final = "_SWIMRING_DEV_FILES"
 """The descriptor of the pipe. A report is `_READ` or `_WRITTEN`, a path, and a zero byte."""
@@ -49,6 +53,14 @@ def report_files_to_parent() -> None:
             report(_WRITTEN, arguments[1])
 
     sys.addaudithook(audit)
+
+
+def drop_bytecode(changed: Iterable[Path]) -> None:
+    """Delete the cached bytecode of these files. Python overlooks a second save of equal size in the same second."""
+    for path in changed:
+        if path.suffix == ".py":
+            with suppress(OSError):  # there is none, or Python could not have written it either
+                Path(cache_from_source(path)).unlink()
 
 
 def program_files(folder: Path) -> ProgramFiles:

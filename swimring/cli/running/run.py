@@ -37,6 +37,7 @@ from .program_files import report_files_to_parent
 from .public_ports import PublicPorts, bind_public_ports, check_public_handlers
 from .reload import open_reload_on_sighup
 from .shutdown import INTERRUPTED, ShutdownSignals, open_shutdown_signals
+from .spares import wait_if_spare
 from .trace_export import tracing_for
 from .trial_start import try_start
 
@@ -101,6 +102,7 @@ def _run_node(
     trial: bool,
     as_json: bool,
 ) -> int:
+    wait_if_spare(for_web=admin.http is not None)
     report_files_to_parent()
     check_public_handlers(node, admin)
     services = load_services(target)

@@ -1,0 +1,137 @@
+"""A *spare* is a process that has imported swimring, and waits before it imports the user's program.
+
+Imports take most of the time of a start. So ``swimring dev --reload`` starts the processes of the next reload while the
+user edits. A spare has no port and no code of the user, and it ends when the channel to its parent does.
+
+A spare must run the code that a new process would run. An upgrade of a package during the wait breaks that, so the
+parent asks before it gives up a node for the spare:
+
+    parent                    spare
+    `Spare.confirm`    -->    looks at the files that it has imported, and ends if one has changed
+                       <--    answers
+    `Spare.release`    -->    imports the program, and goes on as any other process
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import site
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from swimring._internal.override import override
+from swimring.net import SystemHost
+from swimring.net.platforms import channel_to_parent
+from swimring.node import NodeProcess
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Collection, Mapping, Sequence
+
+_VARIABLE: Final = "_SWIMRING_DEV_SPARE"
+"""Makes a process a spare. Its value is the time of the start, in milliseconds since 1970."""
+_BYTE: Final = b"!"
+"""Each of the three messages."""
+_WEB_LIBRARIES: Final = ("fastapi", "hypercorn.trio")
+"""swimring's own web server is imported later, so that it gets what the program patches in these libraries."""
+
+
+# ------------------------------------------------------------------------------------------------------- the parent
+
+
+class Spare(NodeProcess):
+    """A process whose command calls `wait_if_spare`."""
+
+    def __init__(
+        self,
+        label: str,
+        command: Sequence[str],
+        *,
+        on_line: Callable[[str, str], None],
+        environment: Mapping[str, str],
+        descriptors: Collection[int] = (),
+    ) -> None:
+        variables = {**environment, _VARIABLE: str(SystemHost().wall_ms())}
+        super().__init__(label, command, on_line=on_line, environment=variables, setup=_BYTE, descriptors=descriptors)
+        self._asked = trio.Event()
+        self._answered_or_ended = trio.Event()
+        self._released = trio.Event()
+
+    @override
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Start the process and return when it has ended."""
+        try:
+            await super().run(task_status=task_status)
+        finally:
+            self._answered_or_ended.set()
+
+    async def confirm(self) -> bool:
+        """Wait until the process has made its imports, and return whether it can be released. If not, it has ended."""
+        self._asked.set()
+        await self._answered_or_ended.wait()
+        return self.running
+
+    def release(self) -> None:
+        """Let a confirmed spare import the program."""
+        self._released.set()
+
+    @override
+    async def _exchange(self, channel: trio.SocketStream) -> None:
+        await self._asked.wait()
+        with suppress(trio.BrokenResourceError):  # the process has ended, which `run` reports
+            await channel.send_all(_BYTE)
+            if await channel.receive_some():
+                self._answered_or_ended.set()
+                await self._released.wait()
+                await super()._exchange(channel)
+
+
+# -------------------------------------------------------------------------------------------------------- the child
+
+
+def wait_if_spare(*, for_web: bool) -> None:
+    """In a spare, block until the parent releases it. ``for_web`` is whether the program will need FastAPI.
+
+    Raises:
+        SystemExit: the parent has ended, or the imports are out of date.
+    """
+    if (started_ms := os.environ.pop(_VARIABLE, None)) is None:
+        return
+    if for_web:
+        with suppress(ImportError):  # the import at its usual place reports a missing extra
+            for library in _WEB_LIBRARIES:
+                importlib.import_module(library)
+    sources = _sources_of_imports()
+    _wait_for_parent()
+    if any(_has_changed(source, since=int(started_ms) / 1000) for source in sources):
+        raise SystemExit(0)
+    with suppress(ConnectionError):  # the next wait notices that the parent has ended
+        channel_to_parent().sendall(_BYTE)
+    _wait_for_parent()
+    importlib.invalidate_caches()  # Python has listed the folders before the user added a module
+
+
+def _wait_for_parent() -> None:
+    with suppress(ConnectionError):
+        if channel_to_parent().recv(len(_BYTE)):
+            return
+    raise SystemExit(0)
+
+
+def _sources_of_imports() -> list[Path]:
+    """Return the files of all modules, and the folders that change when a package is installed."""
+    files = [getattr(module, "__dict__", {}).get("__file__") for module in sys.modules.copy().values()]
+    paths = [Path(name) for name in (*files, *site.getsitepackages(), site.getusersitepackages()) if name]
+    return [path for path in paths if os.access(path, os.F_OK)]
+
+
+def _has_changed(path: Path, *, since: float) -> bool:
+    try:
+        status = path.stat()
+    except OSError:
+        return True
+    return max(status.st_mtime, status.st_ctime) >= since  # an installer can set the first time back
