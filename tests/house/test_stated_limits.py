@@ -1,12 +1,19 @@
 """What the guide warns of, and where the manual says that swimring stops scaling."""
 
 import sqlite3
-from contextlib import closing
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass
 
+import prometheus_client
 import pytest
+import trio
 
 from swimring import ConfigError, LocalProtocolError, Request, Service, open_node
+from swimring.errors import TooManyStreams
+from swimring.mux import Limits
+from swimring.observe.metrics import Metrics
+from swimring.recipes import Cache, KeyValue
 
 
 def counter(name):
@@ -39,6 +46,53 @@ async def test_an_oversized_message_is_not_sent(cluster):
         with pytest.raises(LocalProtocolError):
             await one.node.call(add, "k", padding=bytes(2**20))
     assert await nodes[0].node.call(add, "k") == 1
+
+
+async def test_streams_of_items_get_45_of_100_places(cluster):
+    app = Service("feeds")
+
+    @app.on("feed")
+    async def feed(request: Request) -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep_forever()
+
+    await cluster.start(1, app, limits=Limits(streams=100))
+    (caller,) = await cluster.start(1)
+    await cluster.settled()
+    async with AsyncExitStack() as stack:
+        for key in range(45):
+            await anext(await stack.enter_async_context(caller.node.open(feed, key)))
+        with pytest.raises(TooManyStreams):
+            await stack.enter_async_context(caller.node.open(feed, "one more"))
+
+
+async def test_a_cached_none_lasts_until_missing_for_is_over_or_it_is_invalidated(cluster):
+    store = KeyValue("kv", int)
+    cache = Cache("cache", int, load=store.get, fresh_for=1, stale_for=0)
+    node = (await cluster.start(1, store, cache))[0].node
+    for key in "ab":
+        assert await cache.get(node, key) is None
+        await store.put(node, key, 7)
+    await cache.invalidate(node, "b")
+    await trio.sleep(3)
+    assert [await cache.get(node, key) for key in "ab"] == [None, 7]
+    await trio.sleep(3)
+    assert await cache.get(node, "a") == 7
+
+
+async def test_reads_renew_forget_after(cluster):
+    store = KeyValue("kv", int, forget_after=10)
+    node = (await cluster.start(1, store))[0].node
+    await store.put_many(node, {"read": 1, "unused": 1})
+    for _ in range(12):
+        await trio.sleep(5)
+        await store.get(node, "read")
+    assert await store.get_many(node, ["read", "unused"]) == {"read": 1}
+
+
+def test_the_metrics_of_a_node_leave_out_the_default_registry():
+    assert b"python_info" in prometheus_client.generate_latest()
+    assert b"python_info" not in Metrics().text()
 
 
 @dataclass

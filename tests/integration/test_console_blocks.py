@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from swimring.identity import Address
 
 ROOT = Path(__file__).parents[2]
-FURTHER_GUIDES = [DOCS / "guide" / name for name in ("streams.md", "memory.md", "contracts.md")]
+FURTHER_GUIDES = [DOCS / "guide" / name for name in ("between-keys.md", "streams.md", "memory.md", "contracts.md")]
 PAGES = [ROOT / "README.md", DOCS / "index.md", *WAY[:6], *FURTHER_GUIDES]
 """test_the_way_to_production.py follows the last two pages of the way."""
 COMMAND_LINE = ROOT / "docs" / "reference" / "command-line.md"
