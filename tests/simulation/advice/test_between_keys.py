@@ -1,0 +1,126 @@
+"""The programs of "Calls between keys" on an ordinary day, and the limits that its table states."""
+
+import pytest
+import trio
+
+from swimring import Reminder, Request, Service
+from tests.support.simulation.ordinary_day import USERS, Day, Provider
+from tests.support.suite.page_programs import program_of
+
+pytestmark = [pytest.mark.costly, pytest.mark.usefixtures("seed")]
+
+PAGE = "guide/between-keys.md"
+
+
+def posts_and_reader():
+    posts = program_of(PAGE, "posts.py")
+
+    @posts.app.on("read", idempotent=True)
+    async def read(request: Request) -> list[str]:
+        return posts.walls.of(request).state
+
+    return posts, read
+
+
+async def test_an_outbox_delivers_each_post_once_between_mutual_friends(cluster, caplog):
+    posts, read = posts_and_reader()
+    day = await Day.begin(cluster, posts.app)
+    await day.run(lambda visit: day.node.call(posts.post, visit.user, visit.id, [visit.friend]), evening=40)
+    walls = [sorted(await day.node.call(read, user)) for user in USERS]
+    assert walls[::2] == walls[1::2]
+    day.assert_each_counts_once(text for wall in walls[::2] for text in wall)
+    assert "turn.deadlock" not in {getattr(record, "event", "") for record in caplog.records}
+
+
+async def test_a_fan_out_that_checks_its_errors_reaches_each_friend_once(cluster):
+    posts, read = posts_and_reader()
+
+    @posts.app.on("announce", once=True)
+    async def announce(request: Request, text: str) -> None:
+        await posts.walls.of(request).remind("send to all", after=0, data=(USERS[:3], text))
+
+    @posts.app.middleware
+    async def fail_sometimes(request, call_next):
+        if request.message["cmd"] == "receive" and day.dice.random() < 0.05:
+            raise ValueError("not now")
+        return await call_next(request)
+
+    day = await Day.begin(cluster, posts.app)
+    await day.run(lambda visit: day.node.call(announce, visit.user, visit.id), evening=60)
+    first, second, third = [sorted(await day.node.call(read, user)) for user in USERS[:3]]
+    assert first == second == third
+    day.assert_each_counts_once(first)
+
+
+async def coins_of_pairs_after_a_day(cluster, wallets, pay, friend_of):
+    day = await Day.begin(cluster, wallets.app)
+
+    async def act(visit):
+        await day.node.call(pay, visit.user, friend_of(visit), day.dice.randint(1, 30))
+
+    await day.run(act, may_raise=ValueError, evening=40)
+    found = {user: await day.node.call(wallets.show, user) for user in {*USERS, *map(friend_of, day.visits)}}
+    assert not any(wallet.in_flight for wallet in found.values())
+    assert any(wallet.coins != 100 for wallet in found.values())
+    return {found[visit.user].coins + found[friend_of(visit)].coins for visit in day.visits}
+
+
+async def test_transfers_in_both_directions_keep_the_sum(cluster):
+    wallets = program_of(PAGE, "# wallets.py")
+    assert await coins_of_pairs_after_a_day(cluster, wallets, wallets.pay, lambda visit: visit.friend) == {200}
+
+
+async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(cluster):
+    wallets = program_of(PAGE, "# wallets.py")
+    wallets.LIMIT = 10_000
+
+    @wallets.app.on("pay at once", once=True)
+    async def pay(request: Request, to: str, coins: int) -> None:
+        wallets.wallets.of(request).state.coins -= coins
+        await request.node.call(wallets.credit, to, coins)
+        await trio.sleep(0.01)
+
+    assert max(await coins_of_pairs_after_a_day(cluster, wallets, pay, lambda visit: f"shop of {visit.user}")) > 200
+
+
+async def test_a_reminder_for_each_charge_charges_once_although_replies_are_lost(cluster):
+    async def charge_card(_user, cents, *, idempotency_key):
+        await provider.charge(idempotency_key, day.visits[cents].id)
+
+    provider = Provider()
+    wallets = program_of(PAGE, "# wallets.py", "end of wallets.py", charge_card=charge_card)
+    day = await Day.begin(cluster, wallets.app)
+    await day.run(lambda visit: day.node.call(wallets.donate, visit.user, visit.number), evening=40)
+    day.assert_each_counts_once(provider.charges.values())
+
+
+async def test_a_reminder_that_is_set_again_has_another_id(cluster):
+    app, ids = Service("accounts"), []
+    accounts = app.own_keys(int, durable=True)
+
+    @app.on("buy", once=True)
+    async def buy(request: Request) -> None:
+        await accounts.of(request).remind("bill", after=0)
+
+    @accounts.on_reminder("bill", shared=True)
+    async def bill(request: Request, reminder: Reminder) -> None:
+        ids.append(reminder.call_id)
+        raise ConnectionError
+
+    [one] = await cluster.start(1, app)
+    for _ in range(2):
+        await one.node.call(buy, "ada")
+        await trio.sleep(2)
+    assert ids[0] == ids[1] != ids[-1]
+
+
+async def test_a_named_call_counts_once_only_for_a_minute(cluster):
+    wallets = program_of(PAGE, "# wallets.py")
+    [one] = await cluster.start(1, wallets.app)
+    coins = []
+    for pause in (0, 50, 70):
+        await trio.sleep(pause)
+        await one.node.call(wallets.credit, "ada", 0)  # another customer's write drops the old answers
+        await one.node.repeated_as("order 1").call(wallets.credit, "ada", 1)
+        coins.append((await one.node.call(wallets.show, "ada")).coins)
+    assert coins == [101, 101, 102]
