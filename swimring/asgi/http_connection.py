@@ -21,7 +21,9 @@ from urllib.parse import unquote
 
 import trio
 
+from swimring.calls.isolation import run_apart
 from swimring.net import reader, sender
+from swimring.rpc import TRIO
 
 from .departures import CLIENT_LEFT
 from .hypercorn_connection import FAILURE, is_event_stream, serve_with_hypercorn
@@ -49,7 +51,7 @@ _log = logging.getLogger("swimring.asgi")
 
 
 class HttpConnection:
-    """One client. The task that runs `serve` owns the socket."""
+    """One client. The task that runs `_serve` owns the socket."""
 
     def __init__(self, stream: trio.SocketStream, site: Site, nursery: trio.Nursery) -> None:
         """Serve ``site`` on ``stream``. ``nursery`` is the one that runs `serve`."""
@@ -69,7 +71,13 @@ class HttpConnection:
         self._has_left = False
 
     async def serve(self) -> None:
-        """Serve requests until the connection ends. An error ends only this connection."""
+        """Serve requests until the connection ends. An error ends only this one, as does a scope that is left open."""
+        try:
+            await run_apart(TRIO, self._serve, name="swimring web connection")
+        except Exception:  # noqa: BLE001 - it must not end the node, which has the state
+            _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
+
+    async def _serve(self) -> None:
         task = self._owner = trio.lowlevel.current_task()
         self.site.reusable.add(self.stream)
         try:
@@ -85,13 +93,15 @@ class HttpConnection:
                 await self._run_program(exchange)
                 if self._owner is not task or exchange.is_last:
                     return
+                if task.child_nurseries:  # the program has left one open, which ends only with this task
+                    self._owner = None
+                    self._nursery.start_soon(self.serve)
+                    return
                 del exchange  # an idle connection holds no request
                 self.site.reusable.add(self.stream)  # the response may have been an event stream
             handed = bytearray(self._unread)
             self._unread = b""
             await serve_with_hypercorn(self.stream, handed, self.site)
-        except Exception:  # noqa: BLE001 - it must not end the node, which has the state
-            _log.exception("the web server has failed", extra={"event": "asgi.server_failed"})
         finally:
             if self._owner is task:
                 self.site.stop_lingering_for(self.stream)

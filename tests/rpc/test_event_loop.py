@@ -12,8 +12,11 @@ from swimring.rpc.event_loop import SHORT_CUTS, TRIO
 
 
 @pytest.fixture(autouse=True)
-async def short_cuts() -> None:
-    SHORT_CUTS.take_if_sound()
+def short_cuts() -> None:
+    async def take() -> None:
+        SHORT_CUTS.take_if_sound()
+
+    trio.run(take)
 
 
 class Call:

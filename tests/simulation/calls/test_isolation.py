@@ -11,7 +11,7 @@ import trio
 
 from swimring import Channel, Instrument, Reminder, Reply, Request, Service
 from swimring.node.watches.loop_watch import _running_call
-from swimring.recipes import Cache, Registry, Step, WorkflowRun, Workflows
+from swimring.recipes import Cache, Locks, Registry, Step, WorkflowRun, Workflows
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.calls.caller_and_servers import with_a_caller
 
@@ -313,3 +313,39 @@ def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
     @with_a_caller(app)
     async def _(caller, cluster):
         assert await caller.call(read, "k") == "shop"
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+async def test_a_task_that_drops_a_generator_in_a_lock_restarts_and_frees_the_lock(cluster, in_child):
+    app = Service("importer")
+    locks = Locks("locks")
+    dropped = trio.Event()
+    restarted = trio.Event()
+
+    async def pages(node):
+        async with locks.hold(node, "import"):
+            yield
+
+    async def import_first_page(node):
+        await anext(pages(node))
+        dropped.set()
+        await trio.sleep_forever()
+
+    @app.task
+    async def hourly(node) -> None:
+        if dropped.is_set():
+            restarted.set()
+        elif in_child:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(import_first_page, node)
+        else:
+            await import_first_page(node)
+
+    [other] = await cluster.start(1, locks)
+    [importer] = await cluster.start(1, app)
+    await dropped.wait()
+    with trio.fail_after(3):
+        await restarted.wait()
+        async with locks.hold(other.node, "import"):
+            pass
+    await importer.drain()
