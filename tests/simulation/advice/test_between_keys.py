@@ -70,6 +70,30 @@ async def test_transfers_in_both_directions_keep_the_sum(cluster):
     assert await coins_of_pairs_after_a_day(cluster, wallets, wallets.pay, lambda visit: visit.friend) == {200}
 
 
+@pytest.mark.parametrize("trouble", ["raises", "hangs"])
+async def test_a_transfer_that_is_repeated_after_minutes_and_a_power_cut_credits_once(cluster, trouble):
+    wallets, mended = program_of(PAGE, "# wallets.py"), trio.Event()
+
+    @wallets.app.middleware
+    async def keep_from_settling(request, call_next):
+        if request.message["cmd"] == "settle" and not mended.is_set():
+            if trouble == "hangs":
+                await trio.sleep_forever()
+            raise ConnectionError
+        return await call_next(request)
+
+    [one] = await cluster.start(1, wallets.app)
+    await one.node.call(wallets.pay, "ada", "bob", 5)
+    for _ in range(4):  # both states change between the attempts
+        await trio.sleep(40)
+        await one.node.call_many(wallets.credit, ["ada", "bob"], 1)
+    await cluster.power_cut()
+    mended.set()
+    await trio.sleep(400)
+    found = [await one.node.call(wallets.show, user) for user in ("ada", "bob")]
+    assert found == [wallets.Wallet(99), wallets.Wallet(109)]
+
+
 async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(cluster):
     wallets = program_of(PAGE, "# wallets.py")
     wallets.LIMIT = 10_000

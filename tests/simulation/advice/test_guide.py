@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import trio
 
-from swimring import CallError, ConnectionLost, NodeView, Request, Service
+from swimring import CallError, ConnectionLost, NodeView, OwnershipLost, Request, Service
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
 
@@ -212,6 +212,15 @@ async def test_streams_say_goodbye_and_a_task_does_its_last_work_in_a_roll(clust
         await poll.polls.of(request).wait_moving()
         yield "goodbye"
 
+    @poll.app.on("follow", idempotent=True, shared=True)
+    async def follow(request: Request) -> AsyncIterator[str]:
+        yield "hello"
+        try:
+            async for _ in poll.polls.of(request).changes():
+                pass
+        except OwnershipLost:
+            yield "goodbye"
+
     @poll.app.task
     async def last_work(node: NodeView) -> None:
         with node.delay_leaving():
@@ -229,7 +238,7 @@ async def test_streams_say_goodbye_and_a_task_does_its_last_work_in_a_roll(clust
             await trio.sleep(0.5)
 
     day = await Day.begin(cluster, streams.app, poll.app)
-    listeners = [partial(listen, handler, user) for handler in (news, streams.news) for user in USERS]
+    listeners = [partial(listen, handler, user) for handler in (news, follow, streams.news) for user in USERS]
     await day.run(lambda visit: day.node.call(poll.vote, visit.user, "tea"), beside=listeners)
-    assert min(ends[news], ends[streams.news]) >= len(USERS)
+    assert min(ends[news], ends[follow], ends[streams.news]) >= len(USERS)
     assert await day.node.call(poll.result, "left") == {server.name: 1 for server in day.servers}

@@ -23,7 +23,7 @@ from swimring.recipes import (
     SortedSets,
     Topics,
 )  # fmt: skip
-from tests.support.simulation.ordinary_day import USERS, Day
+from tests.support.simulation.ordinary_day import USERS, Day, Provider
 from tests.support.suite.page_programs import program_of
 
 pytestmark = [pytest.mark.costly, pytest.mark.usefixtures("seed")]
@@ -105,6 +105,31 @@ async def test_a_cache_of_a_store_has_each_write_after_invalidate(cluster):
     await day.run(act)
 
 
+async def test_callers_share_a_slow_load_and_get_its_declared_error_or_its_time_out(cluster):
+    class DatabaseDown(Exception):
+        pass
+
+    async def render(key):
+        await trio.sleep(100 if key == "slow" else 0.5)
+        if key == "broken":
+            raise DatabaseDown
+        loads.append(key)
+        return key
+
+    async def act(visit):
+        if visit.number % 4:
+            assert await pages.get(day.node, "home") == "home"
+        else:
+            key, error = day.dice.choice([("slow", TimeoutError), ("broken", DatabaseDown)])
+            with pytest.raises(error):
+                await pages.get(day.node, key)
+
+    pages, loads = Cache("pages", str, load=render, fresh_for=600, load_within=2, errors=[DatabaseDown]), []
+    day = await Day.begin(cluster, pages)
+    await day.run(act)
+    assert len(loads) <= 2  # once more after the crash
+
+
 async def test_an_outbox_invalidates_a_cache_although_its_callers_give_up(cluster):
     app = Service("pages")
     pages = app.own_keys(int, durable=True)
@@ -139,8 +164,9 @@ async def test_an_outbox_invalidates_a_cache_although_its_callers_give_up(cluste
 # ---------------------------------------------------------------------------------------- topics, presence, registry
 
 
-async def test_subscribers_get_each_message_once_in_one_order_also_after_resuming(cluster):
-    news = Topics("news", str, keep=10)
+@pytest.mark.parametrize("durable", [False, True])
+async def test_subscribers_get_each_message_once_in_one_order_also_after_resuming(cluster, durable):
+    news = Topics("news", str, keep=10, durable=durable)
     day = await Day.begin(cluster, news)
     steady, resumed = [], []
 
@@ -180,6 +206,21 @@ async def test_a_person_is_present_while_any_of_their_tabs_is_open(cluster):
         await day.run(act, beside=[partial(collect, room.watch(day.node, "lobby"), changes)])
     assert all(USERS[0] in change.present for change in changes)
     assert changes[-1].present == {USERS[0]: "stays"}
+
+
+async def test_the_time_of_the_last_contact_shows_a_phone_as_gone_although_it_is_read(cluster):
+    contacts = KeyValue("contacts", float, forget_after=10)
+    day = await Day.begin(cluster, contacts)
+    await contacts.put(day.node, "silent phone", trio.current_time())
+
+    async def act(visit):
+        await contacts.put(day.node, visit.user, trio.current_time())
+        times = await contacts.get_many(day.node, [visit.user, "silent phone"])
+        return {name for name, time in times.items() if trio.current_time() - time < 10}
+
+    await day.run(act)
+    assert "silent phone" in day.answered[0].value
+    assert day.answered[-1].value == {day.answered[-1].user}
 
 
 async def test_an_address_is_found_with_its_newest_tags_while_it_is_announced_and_healthy(cluster):
@@ -264,7 +305,7 @@ async def test_one_node_leads_at_a_time_and_others_find_it(cluster):
 @pytest.mark.parametrize("durable", [False, True])
 async def test_a_job_that_moves_goes_on_from_its_progress_and_counts_each_named_row_once(cluster, durable):
     jobs, totals = Schedule("jobs", durable=durable), KeyValue("totals", int, durable=True)
-    open_rows, attempts = list(range(50)), []
+    open_rows, attempts, provider = list(range(50)), [], Provider()
 
     @jobs.run("pages", every=10**7)
     async def import_pages(run: Run) -> None:
@@ -278,9 +319,11 @@ async def test_a_job_that_moves_goes_on_from_its_progress_and_counts_each_named_
     @jobs.run("rows", every=10**7)
     async def work_off_rows(run: Run) -> None:
         while open_rows:
-            await totals.add(run.node.repeated_as(f"{run.due} row {open_rows[-1]}"), "rows")
-            await trio.sleep(0.5)
-            open_rows.pop()
+            with suppress(ConnectionError):
+                await totals.add(run.node.repeated_as(f"{run.due} row {open_rows[-1]}"), "rows")
+                await trio.sleep(0.5)
+                await provider.charge(open_rows[-1], run.fence.number)
+                open_rows.pop()
 
     day = await Day.begin(cluster, jobs, totals)
     for name in ("pages", "rows"):
@@ -288,3 +331,4 @@ async def test_a_job_that_moves_goes_on_from_its_progress_and_counts_each_named_
     await day.run(lambda _: jobs.statuses(day.node), give_up_within=0.005, evening=60)
     assert await totals.get_many(day.node, ["pages", "rows"]) == {"pages": 50, "rows": 50}
     assert len(attempts) > 1
+    assert list(provider.charges.values()) == sorted(provider.charges.values())

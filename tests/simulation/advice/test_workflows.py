@@ -3,6 +3,7 @@
 from collections import Counter
 
 import pytest
+import trio
 
 from swimring import Request
 from swimring.recipes import RunCancelled, Step, WorkflowRun, Workflows
@@ -79,6 +80,28 @@ async def test_a_run_without_end_reads_each_signal_once(cluster):
         await meter.start(day.node, user, 0)
     await day.run(lambda visit: used.send(day.node, visit.user, visit.id), evening=40)
     day.assert_each_counts_once(provider.charges.values())
+
+
+async def test_a_long_step_finishes_in_a_roll_and_a_later_step_undoes_it_in_except(cluster):
+    shop, tries = program_of(PAGE, FIRST), Counter()
+
+    async def reserve(step: Step, customer: str) -> None:
+        tries[step.id] += not day.has_crashed
+        await step.node.call(shop.add, customer, -1)
+        await trio.sleep(3)
+
+    @shop.orders.workflow("book")
+    async def book(run: WorkflowRun, customer: str) -> None:
+        await run.step(reserve, customer)
+        try:
+            await run.step(shop.charge, "expired")
+        except shop.Declined:
+            await run.call(shop.add, customer, 1)
+
+    day = await Day.begin(cluster, shop.orders, shop.wallets)
+    await day.run(lambda visit: book.start(day.node, run_of(visit), "ada"), evening=40)
+    assert set((await statuses(day, shop.orders)).values()) == {"done"}
+    assert (await day.node.call(shop.add, "ada", 0), max(tries.values())) == (100, 1)
 
 
 async def test_children_race_by_a_signal_and_the_loser_is_cancelled(cluster):
