@@ -59,7 +59,7 @@ class IdleKeys:
         """Open keys and copies share ``memory`` bytes."""
         self._context = context
         self._leases = leases
-        self.memory: Final = OpenMemory(memory, context.store)
+        self.memory: Final = OpenMemory(memory, context.store, leases.first_states)
         self._sizes: dict[Activation, int] = {}
         """The encoded size with which the state of each key is counted."""
         self._idle: _Orders = defaultdict(OrderedDict)
@@ -69,6 +69,7 @@ class IdleKeys:
         self._is_freeing = False
         self._closed_early: Counter[str] = Counter()
         self._next_warning: dict[str, float] = {}
+        self._next_overflow_warning: dict[str, float] = {}
 
     def add(self, key: Activation) -> None:
         """Count a key that begins to open."""
@@ -142,8 +143,17 @@ class IdleKeys:
 
     # ----------------------------------------------------------------------------------------------- for lack of memory
 
+    def heartbeat(self) -> None:
+        """Look at the memory regularly: copies arrive, and resting first states end, without any call."""
+        if self._leases.first_states.size:
+            self._trim_first_states()
+        self.check_memory()
+
+    def _trim_first_states(self) -> None:
+        self._leases.first_states.trim(self.memory.room, now=self._context.now())
+
     def check_memory(self) -> None:
-        """Begin to close keys if they take too much memory. Call it regularly too: copies arrive without any call."""
+        """Begin to close keys if they take too much memory."""
         if not self._is_freeing and self.memory.size > self.memory.capacity and not self._leases.is_stopped:
             self._is_freeing = True
             start_clean(self._context.nursery, self._free_memory, name="swimring open keys")
@@ -157,6 +167,8 @@ class IdleKeys:
             self._free(_BATCH * OPEN_KEY_BYTES + max(0, self.memory.size - size))
             size = self.memory.size
             self._warn()
+        if self.memory.exceeds_bound:
+            self._warn_of_overflow()
         self._is_freeing = False
 
     def _free(self, wanted: int) -> None:
@@ -191,6 +203,7 @@ class IdleKeys:
             self._enter(key, self._protected[key.owned])
             return
         key.dissolve()
+        self._trim_first_states()
         self._closed_early[key.owned.service] += 1
 
     def _warn(self) -> None:
@@ -198,11 +211,26 @@ class IdleKeys:
         for service in [name for name in self._closed_early if self._next_warning.get(name, now) <= now]:
             self._next_warning[service] = now + WARNING_INTERVAL
             _log.warning(
-                "%d keys of %s were closed before their idle time for lack of memory. They keep their states, but "
-                "their next calls cost more: raise state_memory",
+                "%d keys of %s were closed before their idle time for lack of memory. They keep what they have stored, "
+                "but their next calls cost more, and unstored defaults may be drawn again: raise state_memory",
                 *(self._closed_early.pop(service), service),
                 extra={"event": "key.crowded"},
             )
+
+    def _warn_of_overflow(self) -> None:
+        """Log the keys that no lack of memory closes, because a function has made their states."""
+        now = self._context.now()
+        for owned in self.memory.crowding():
+            count = len(self._protected[owned])
+            has_function = owned._first_class is None  # noqa: SLF001 - no program needs it
+            if count and has_function and self._next_overflow_warning.get(owned.service, now) <= now:
+                self._next_overflow_warning[owned.service] = now + WARNING_INTERVAL
+                _log.warning(
+                    "open keys exceed state_memory, and %d keys of %s cannot be closed early: a state that initial= "
+                    "has made stays until it is stored or its idle time ends. Lower idle= of own_keys, which is %g s",
+                    *(count, owned.service, owned.idle),
+                    extra={"event": "key.crowded"},
+                )
 
 
 def _close_time(order: _Order) -> float:

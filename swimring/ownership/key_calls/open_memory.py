@@ -13,6 +13,8 @@ from enum import Enum
 from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring.ownership.leases.resting_first_states import RestingFirstStates
+
 if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from swimring.state import ReplicaStore
@@ -91,16 +93,27 @@ class _Share:
 class OpenMemory:
     """The memory of the open keys of one node, in memory and durable."""
 
-    def __init__(self, bound: int, store: ReplicaStore) -> None:
-        """Open keys share ``bound`` with the copies in ``store``."""
+    def __init__(self, bound: int, store: ReplicaStore, first_states: RestingFirstStates | None = None) -> None:
+        """Open keys share ``bound`` with the copies in ``store``, and with ``first_states``."""
         self._bound = bound
         self._store = store
+        self._first_states = first_states or RestingFirstStates()
         self._shares: dict[OwnedKeys[Any], _Share] = {}
         self.size = 0
 
     @property
     def capacity(self) -> float:
-        """The bytes that open keys may take at this moment. Copies beyond the bound take their place."""
+        """The bytes that open keys may take at this moment."""
+        return max(self.room - self._first_states.size, 0)
+
+    @property
+    def exceeds_bound(self) -> bool:
+        """Whether the open keys alone take more than the whole bound."""
+        return self.size > self._bound
+
+    @property
+    def room(self) -> float:
+        """The bytes for open keys and resting first states together. Copies beyond the bound take their place."""
         free = self._bound - self._store.size
         least = self._bound * LEAST_SHARE
         if free >= 0:

@@ -44,6 +44,7 @@ from swimring.ownership.fencing import PauseDetector
 from swimring.ownership.peers.client import MAX_PAUSE
 
 from .lease import Lease
+from .resting_first_states import RestingFirstStates
 from .states import FENCED, HOLDING, LeaseEvent, State
 
 if TYPE_CHECKING:
@@ -73,6 +74,7 @@ class LeaseTable:
         self.is_stopped = False
         """Whether `stop` was called: no task can be started any more."""
         self._disruptions = 0
+        self.first_states: Final = RestingFirstStates()
         self._unconfirmed = trio.lowlevel.ParkingLot()  # tasks that wait for a lease to be confirmed or closed
         self._leases = context.leases
         self._reserved: dict[StateKey, trio.Event] = {}
@@ -179,6 +181,7 @@ class LeaseTable:
         try:
             yield
         finally:
+            self.first_states.drop(state_key)  # the deletion of a key that has stored nothing writes nothing
             self._reserved.pop(state_key).set()
 
     async def acquire(self, lease: Lease) -> bool:
@@ -261,6 +264,13 @@ class LeaseTable:
                 await trio.lowlevel.checkpoint()
                 if self._context.rings.snapshot is not snapshot:
                     return  # the caller begins again with the newer rings
+        for count, state_key in enumerate(self.first_states.state_keys(), 1):
+            if not self._context.is_owner(state_key):  # it would come back with the key, after callers saw another
+                self.first_states.drop(state_key)
+            if count % _BATCH == 0:
+                await trio.lowlevel.checkpoint()
+                if self._context.rings.snapshot is not snapshot:
+                    return
 
     async def close_moved(self, service: str | None = None) -> None:
         """Release the keys that the rings give to other nodes, of one service or of all, and wait until they close."""

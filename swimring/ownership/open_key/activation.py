@@ -210,6 +210,9 @@ class Activation:
         lease.holder = self
         if lease.restored is not None:  # a move is no use of the key, so its expiry counts on
             self.used_at = lease.restored.used_at
+        rested = self._table.leases.first_states.take(lease, now=self._table.context.now())
+        if rested is not None and not self.log.has_state:
+            set_first_state(self.kept, self.owned.form.load(rested))
 
     async def load(self) -> None:
         """Make the state of a new key for the calls that wait. There is none if they have left or the key moves.
@@ -959,7 +962,11 @@ class Activation:
                 return True
             self._hand_off()
         elif not log.exists and state != self.owned._constant_first_state:  # noqa: SLF001 - no program needs it
-            return False  # nothing is stored, and the next call might begin with another state
+            # Nothing is stored, and the next call might begin with another state.
+            if self.owned._first_class is None:  # noqa: SLF001 - no program needs it
+                return False  # a function runs at most once in the idle time, and bytes may be dropped before that
+            until = self.idle_since + min(self.owned.idle, self.owned.limits.forget_after)
+            self._table.leases.first_states.put(self.lease, state, until=until)
         self._table.leases.rest(self.lease)
         return True
 

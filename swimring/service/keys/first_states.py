@@ -2,7 +2,7 @@
 
 A key that was only read has stored nothing. If it is closed for lack of memory, its next call makes a first state anew.
 That goes unnoticed for ``count: int = 0``. But with ``token: UUID = field(default_factory=uuid4)``, a session would get
-another token between two calls, so such a key has to stay open.
+another token between two calls, so such a state rests as bytes.
 
 Trying a factory proves little: ``date.today`` returns the same value until midnight. So only factories that are known
 to be constant count. Hooks such as ``__post_init__`` are tried instead, because nearly all of them only validate.

@@ -1,0 +1,81 @@
+"""The first states of keys that were closed for lack of memory before they stored anything.
+
+A state with ``token: UUID = field(default_factory=uuid4)`` cannot be made again, so it has to stay until the idle time
+of its key is over. But any caller can name unknown keys, and an open key takes ten times the memory of its bytes.
+
+These states are no copies: they are not listed, replicated or handed off, and never make a node refuse a write. At
+their bound the oldest are dropped, and those keys draw their defaults again.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict, defaultdict
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+if TYPE_CHECKING:
+    from swimring.state import StateKey, Version
+
+    from .lease import Lease
+
+ENTRY_BYTES: Final = 320
+"""The memory of an entry besides its key and its state."""
+LEAST_BOUND: Final = 64 * 1024
+"""The bytes that the entries may take, however little room the open keys have."""
+
+
+class _Entry(NamedTuple):
+    state: bytes
+    last_write: Version
+    """That of the key when it was closed. Any later write, such as a deletion, makes the entry void."""
+    until: float
+
+
+class RestingFirstStates:
+    """Those of one node, by service, the oldest first."""
+
+    def __init__(self) -> None:
+        self._entries: defaultdict[str, OrderedDict[bytes, _Entry]] = defaultdict(OrderedDict)
+        self._sizes: Counter[str] = Counter()
+        self.size = 0
+        """The bytes that they take."""
+
+    def state_keys(self) -> list[StateKey]:
+        """Return the keys that have an entry."""
+        return [(service, key) for service, entries in self._entries.items() for key in entries]
+
+    def put(self, lease: Lease, state: bytes, *, until: float) -> None:
+        """Keep the state of a key that closes, ``until`` the key would have been closed anyway."""
+        service, key = lease.state_key
+        self._entries[service][key] = _Entry(state, lease.last_write, until)
+        self._count(service, ENTRY_BYTES + len(key) + len(state))
+
+    def take(self, lease: Lease, *, now: float) -> bytes | None:
+        """Remove the entry of a key that opens, and return its state if that is still valid."""
+        service, key = lease.state_key
+        entry = self._entries[service].get(key)
+        if entry is None:
+            return None
+        self.drop(lease.state_key)
+        return entry.state if entry.last_write == lease.last_write and now < entry.until else None
+
+    def drop(self, state_key: StateKey) -> None:
+        """Remove the entry of a key, if it has one."""
+        service, key = state_key
+        if (entry := self._entries[service].pop(key, None)) is not None:
+            self._count(service, -(ENTRY_BYTES + len(key) + len(entry.state)))
+
+    def trim(self, room: float, *, now: float) -> None:
+        """Drop the entries that have ended. Beyond half of ``room``, drop the oldest of the largest service."""
+        for service, entries in self._entries.items():
+            while entries and next(iter(entries.values())).until <= now:
+                self._drop_oldest(service)
+        while self.size > max(room / 2, LEAST_BOUND):
+            [(largest, _)] = self._sizes.most_common(1)
+            self._drop_oldest(largest)
+
+    def _drop_oldest(self, service: str) -> None:
+        self.drop((service, next(iter(self._entries[service]))))
+
+    def _count(self, service: str, growth: int) -> None:
+        self._sizes[service] += growth
+        self.size += growth
