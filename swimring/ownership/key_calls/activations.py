@@ -24,6 +24,7 @@ from swimring.service import Reply
 from swimring.service.keys.lost_assignments import AssignmentCheck
 from swimring.state import delays_expiry, to_state_key
 
+from .abandoned_calls import AbandonedCalls
 from .deadlocks import DeadlockDetector, first_turn
 from .idle_keys import IdleKeys
 from .once_calls import ReminderChange
@@ -124,6 +125,7 @@ class Activations(KeyTable):
         self.next_turn = itertools.count(first_turn(context.me, rng)).__next__
         self.deadlocks = DeadlockDetector(context, lambda: self._reminder_turns(crowding_keys()))
         self.note_turn = self.deadlocks.reminder_cycles.follow
+        self.abandoned: Final = AbandonedCalls(leases, context.nursery)
         self.reader_check: Final = ReaderCheck() if context.finds_mistakes else None
         self.assignment_check = AssignmentCheck() if context.finds_mistakes else None
         self._warm_up = WarmUpHints(context)

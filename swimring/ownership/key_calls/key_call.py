@@ -165,7 +165,7 @@ class KeyCall(Generic[T]):
         if self.call_id is not None:
             once = OnceCall(self.call_id, self.errors, self.call)
         passed_turn = turn if self.access == "pure" else NO_TURN
-        return run_once(activation, once, self.handle, passed_turn=passed_turn)
+        return run_once(activation, once, self.handle, passed_turn=passed_turn, abandoned=self.table.abandoned)
 
     def _start_plain_handler(self, activation: Activation, turn: int) -> Awaitable[T]:
         """Return the awaitable of a handler that changes the working state directly, and makes its own checkpoints."""

@@ -36,6 +36,7 @@ from swimring.ownership.open_key.state_holders import TransactionHolder
 from swimring.ownership.open_key.transaction import Transaction
 from swimring.ownership.open_key.unique_ids import new_id
 from swimring.rpc import derive_ids
+from swimring.service.keys.reminders import report_id_read
 from swimring.state import MAX_ANSWERS_BYTES, NO_STATE, replace_reminder
 
 if TYPE_CHECKING:
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from swimring.service import KeyState, NewReminder, RecordKeeper
     from swimring.state import Reminders, Snapshot, StoredReminder
 
+    from .abandoned_calls import AbandonedCalls
     from .repeated_calls import OnceCall
 
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
@@ -58,7 +60,12 @@ class DeletedMeanwhile(Exception):
 
 
 async def run_once(
-    key: Activation, call: OnceCall | None, handle: Callable[[KeyState[Any]], Awaitable[Any]], *, passed_turn: int
+    key: Activation,
+    call: OnceCall | None,
+    handle: Callable[[KeyState[Any]], Awaitable[Any]],
+    *,
+    passed_turn: int,
+    abandoned: AbandonedCalls,
 ) -> Any:
     """Run a handler and commit its effect, or return what an earlier attempt of ``call`` was answered.
 
@@ -78,6 +85,7 @@ async def run_once(
             answer = call.find_answer(key)
         else:
             answer = await call.look_up_answer(key)
+            abandoned.note_arrival(key, call.id)
             if answer is None and not key.log.is_usable:
                 raise DeletedMeanwhile
         if answer is not None:
@@ -86,7 +94,13 @@ async def run_once(
     change = Change(key, call, outer)
     try:
         value = await change.make(handle)
-    except Exception as error:
+    except BaseException as error:
+        if call is not None and outer is not None and outer.has_called:  # the undo has not reached its inner calls
+            abandoned.note_undone(key, call, error)
+            if call.is_tried_again(error):
+                outer.report_undoing()
+        if not isinstance(error, Exception):
+            raise
         # An error such as `Conflict` reports the state, which may come from a write that is on no replica yet.
         is_uncommitted = error is not change.refusal and key.log.confirm_state(change.before)
         change.before = NO_STATE  # thousands of calls may wait, and each would hold a state
@@ -376,6 +390,11 @@ class ReminderChange(Change):
 
         await self.make(without_result)
         return self._left
+
+    def get_call_id(self) -> str:
+        """Return the id of the reminder."""
+        report_id_read()
+        return self._call_id
 
     def _write(self, answer: bytes, state: bytes, reminders: Reminders) -> None:  # noqa: ARG002
         # A call that adds an item to a cart puts its expiry off, and the deletion would take that item along. Any other

@@ -21,6 +21,7 @@ from swimring._internal.error_codes import ErrorCode, is_deadlock, with_code
 from swimring._internal.value_class import value_class
 from swimring.calls import FORGOTTEN, LEFT_UNCHANGED
 from swimring.errors import CallError, HandlerFailed, NoSuchKey, Overloaded
+from swimring.identity import AttemptCallId
 from swimring.mux import STORED_BEFORE, STORED_NOW, decode, decode_failure, encode_failure
 from swimring.state import STORED_ERROR, AnswerForgotten, NoRoomForName, ReceiptEnded
 
@@ -100,6 +101,15 @@ class OnceCall:
         if self.id.age is None or is_deadlock(error):
             return False
         return isinstance(error, HandlerFailed) or not isinstance(error, CallError)
+
+    def is_tried_again(self, error: BaseException) -> bool:
+        """Return whether a reminder or a workflow is likely to make the call again after ``error``."""
+        if isinstance(self.id, AttemptCallId):
+            return True
+        # The id of `run.call` looks like that of a handler's inner call, but a workflow holds no turn.
+        is_of_workflow = self.id.gets_receipt and self.incoming is not None and not self.incoming.turns
+        is_outcome = isinstance(error, Exception) and self.errors.describe(error) is not None
+        return is_of_workflow and (isinstance(error, TimeoutError) or not is_outcome)
 
     async def store_error(self, key: Activation, error: Exception, *, passed_turn: int) -> None:
         """Commit the error of the handler as the answer of the call."""

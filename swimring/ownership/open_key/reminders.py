@@ -33,11 +33,13 @@ from swimring.identity import CALLER_ID_SIZE
 from swimring.ownership.leases.context import find_earlier_release
 from swimring.ownership.leases.states import State
 from swimring.rpc import ReminderCalls
-from swimring.service import Reminder
+from swimring.service import REMINDER_COMMAND, Reminder
+from swimring.service.keys.reminders import watching_call_id
 from swimring.state import (
     MAX_LOST,
     MAX_NOTES_BYTES,
     MAX_REMINDERS,
+    CallNotes,
     StoredReminder,
     next_reminder,
     replace_reminder,
@@ -135,7 +137,30 @@ class KeyReminders:
             error = ConfigError(setting, f"{others} others", f"a key has at most {most}")
             raise with_code(ErrorCode.TOO_LARGE, error)
         after = new.when if isinstance(new.when, float) else new.when.timestamp() - context.wall_ms() / 1000
-        return StoredReminder(name=new.name, id=id_, data=new.data, due=context.boot_time() + max(0.0, after))
+        stored = StoredReminder(name=new.name, id=id_, data=new.data, due=context.boot_time() + max(0.0, after))
+        if not is_message:
+            self._check_replaced(self._find(stored))
+        return stored
+
+    def _check_replaced(self, old: StoredReminder | None) -> None:
+        """Warn if ``old`` waits for its next attempt, and another system may have its id."""
+        if old is None or not old.notes:
+            return
+        may_succeed = self._calls is not None and self._running is not None and self._running.token == old.token
+        if not may_succeed and CallNotes(old.notes, are_complete=False).is_id_read:  # else `_handle` decides
+            self._warn_of_new_id(old.name)
+
+    def _warn_of_new_id(self, name: str) -> None:
+        # The new reminder cannot inherit the id: the other system would drop a new charge as a repetition.
+        _log.warning(
+            "%s was set anew, and has another call_id than its failed attempt has read. A system that got that id may "
+            "count the work twice. Set one reminder with data for each piece of work",
+            self._title(name),
+            extra={"event": "once.changed", "handler": f"{self._key.owned.service} {REMINDER_COMMAND}{name}"},
+        )
+
+    def _title(self, name: str) -> str:
+        return self._key.owned._reminder_title.format(name=name, key=self._key.key)  # noqa: SLF001 - no program needs it
 
     async def run(self, name: str, handle: Callable[..., Awaitable[object]]) -> None:
         """Run the reminders ``name`` that are due: see `KeyState.run_reminder`.
@@ -262,7 +287,7 @@ class KeyReminders:
         try:
             data = key.owned.load_reminder_data(begun.name, begun.data)
             given = Reminder(name=begun.name, id=begun.id, data=data, call_id=call_id, attempt=begun.attempt, late=late)
-            with calls:
+            with calls, watching_call_id(calls.note_id_read):
                 if is_shared:
                     await handle(given)
                     return None
@@ -273,6 +298,7 @@ class KeyReminders:
             # A deleted state would come back.
             return key.encode_for_write(key.log.reminders) if key.log.is_usable and not is_start else None
         except BaseException as error:
+            self._calls = None
             _, cancellation = failure_in(error, trio.Cancelled)
             self._look_for_change()  # one without a checkpoint stays as well, or is handed off
             if cancellation is None and (current := self._current(begun)) is not None:
@@ -280,6 +306,8 @@ class KeyReminders:
                 self._fail(current, calls, stretch=1 + self._chance() / 2 if is_deadlock(error) else 1.0)
                 with suppress(OwnershipLost, Overloaded):  # without this copy, it runs again without a pause
                     await self._commit()
+            elif cancellation is None and calls.is_id_read and self._find(begun) is not None:
+                self._warn_of_new_id(begun.name)
             raise
         finally:
             self._calls = None
@@ -350,10 +378,11 @@ class KeyReminders:
         if (now := self._context.boot_time()) >= self._quiet_until:
             self._quiet_until = now + _WARN_INTERVAL
             _log.warning(
-                "the reminder %r of key %r runs again and calls %s:%s, which may be a repetition or a new call: the "
-                "reminder has changed its state, or the call changed nothing. The call gets its first answer for a "
-                "minute, and then counts again. repeated_as(name, age=) and workflows are exact",
-                *(name, self._key.key, call.ns, call.cmd),
+                "%s runs again and calls %s:%s, which may be a repetition or a new call: an earlier attempt has "
+                "changed its own state, or the call changed nothing. The call gets its first answer for a minute, and "
+                'then counts again. If the work goes on with other rows, name each call: repeated_as(f"row {id}"). '
+                "repeated_as(name, age=) and workflows are exact",
+                *(self._title(name), call.ns, call.cmd),
                 extra={"event": "once.ambiguous"},
             )
 

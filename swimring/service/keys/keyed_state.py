@@ -547,6 +547,8 @@ class OwnedKeys(Generic[S]):
     That checkpoint then counts the first attempt, which saves one commit. After a crash before it, the handler gets
     ``attempt=1`` again.
     """
+    _reminder_title = "the reminder {name!r} of key {key!r}"
+    """How warnings name a reminder. A recipe whose reminders run code of the program has its own word for them."""
 
     def __init__(
         self,

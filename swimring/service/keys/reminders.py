@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, get_args
 from uuid import UUID
@@ -21,6 +22,8 @@ from swimring.service.parameters import annotation_at
 from swimring.state import MAX_REMINDER_ID, check_not_reserved
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from typing_extensions import TypeVar
 
     D = TypeVar("D", default=Any)
@@ -37,6 +40,24 @@ REMINDER_COMMAND: Final = "reminder "
 ReminderId: TypeAlias = str | int | UUID
 """Distinguishes reminders with the same name. A number or a UUID is converted to text."""
 
+_on_id_read: Final[ContextVar[Callable[[], None] | None]] = ContextVar("swimring_on_id_read", default=None)
+
+
+@contextmanager
+def watching_call_id(on_read: Callable[[], None]) -> Iterator[None]:
+    """Call ``on_read`` whenever the handler that runs in the block reads the ``call_id`` of its reminder."""
+    token = _on_id_read.set(on_read)
+    try:
+        yield
+    finally:
+        _on_id_read.reset(token)
+
+
+def report_id_read() -> None:
+    """Report a read to the surrounding `watching_call_id`, if there is one."""
+    if (on_read := _on_id_read.get()) is not None:
+        on_read()
+
 
 @value_class
 class Reminder(Generic[D]):
@@ -49,11 +70,21 @@ class Reminder(Generic[D]):
     data: D = None  # type: ignore[assignment] # a handler without a type of data gets None
     """The ``data`` that it was set with."""
     call_id: str = ""
-    """The same in each attempt, and in no other reminder: pass it to other systems as an idempotency key."""
+    """The same in each attempt, and in no other reminder: pass it to other systems as an idempotency key.
+
+    A reminder that is set anew gets another one. So give each charge a reminder of its own, with ``data``.
+    """
     attempt: int = 1
     """Counts the attempts. Above 1, the handler may have run before, in full or in part."""
     late: float = 0.0
     """Seconds since the attempt was due."""
+
+    if not TYPE_CHECKING:  # with this method, type checkers would accept any attribute
+
+        def __getattribute__(self, name):
+            if name == "call_id":  # no property, since programs build and compare reminders by their fields
+                report_id_read()
+            return object.__getattribute__(self, name)
 
 
 ReminderHandler: TypeAlias = Callable[[Any, Reminder[Any]], Coroutine[Any, Any, object]]

@@ -1,0 +1,70 @@
+"""Reports what nodes log about calls between keys during an exploration.
+
+A test may see nothing of these mistakes. The error of a reminder reaches no caller, and a trial that cancels a call
+makes it again, which repairs half a payment. But none of the lines proves a bug, so they never fail a test.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from collections.abc import Container, Iterator, Sequence
+
+    from .trials import TrialRun
+    from .verdicts import RunTest
+
+_EVENTS: Final = frozenset({"turn.deadlock", "once.changed", "once.undone", "once.abandoned"})
+
+_log = logging.getLogger("swimring.ownership")
+
+
+class LoggedWarnings:
+    """The first line of each event and handler in the runs of one test."""
+
+    def __init__(self, run_test: RunTest) -> None:
+        """Run the test by ``run_test``, at first without a fault."""
+        self._run_test = run_test
+        self._found: dict[tuple[str, str], list[str]] = {}
+        self._expected: set[str] | None = None
+        """The events of the first run; None until it has ended."""
+
+    def run_test(self, run: TrialRun) -> Sequence[BaseException]:
+        """Run the test. It sees only the events that it sees without a fault: it may assert what its log has."""
+        lines: dict[tuple[str, str], str] = {}
+
+        def take(record: logging.LogRecord) -> bool:
+            event = getattr(record, "event", "")
+            if event not in _EVENTS:
+                return True
+            if run.ended is None:  # the end of the test cancels calls, too
+                lines.setdefault((event, getattr(record, "handler", "")), record.getMessage())
+            return self._expected is None or event in self._expected
+
+        _log.addFilter(take)
+        try:
+            errors = self._run_test(run)
+        finally:
+            _log.removeFilter(take)
+        if self._expected is None:
+            self._expected = {event for event, _ in lines}
+        for (event, handler), line in lines.items():
+            self._found.setdefault((event, handler), [*_describe(run), f"{event}: {line}"])
+        return errors
+
+    def warnings(self, *, accepted: Container[str], reached: Container[str]) -> Iterator[list[str]]:
+        """Yield the lines of each warning that is not ``accepted``. Only ``reached`` names can be accepted."""
+        for (_, handler), lines in self._found.items():
+            names = handler, handler.partition(" ")[0]
+            if not any(name in accepted for name in names):
+                marks = [
+                    f'if that is intended: @pytest.mark.swimring_accept("{one}")' for one in names if one in reached
+                ]
+                yield lines + marks[:1]
+
+
+def _describe(run: TrialRun) -> list[str]:
+    if not run.began:
+        return ["warns without a fault"]
+    return [f"warns with {run.describe()}", f"to see it again: {run.trial} -rP"]

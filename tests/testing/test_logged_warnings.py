@@ -1,0 +1,88 @@
+"""An exploration reports what the nodes log about calls between keys, and never fails for it."""
+
+import re
+
+import pytest
+import trio
+
+from swimring import Reminder, Request, Service
+from tests.support.state.between_keys import logged
+from tests.support.suite.explorations import explore, replay, start
+
+app = Service("wallets")
+wallets = app.own_keys(int, durable=True)
+
+
+@app.on("add", once=True)
+async def add(request: Request, coins: int) -> int:
+    wallets.of(request).state += coins
+    return wallets.of(request).state
+
+
+@app.on("pay", once=True)
+async def pay(request: Request) -> None:
+    wallets.of(request).state -= 1
+    await request.node.call(add, "shop", 1)
+
+
+@app.on("plan", once=True)
+async def plan(request: Request, name: str, to: str) -> None:
+    await wallets.of(request).remind(name, data=to, after=0)
+
+
+@wallets.on_reminder("turn.deadlock")
+async def send(request: Request, reminder: Reminder[str]) -> None:
+    await trio.sleep(0.2)
+    await request.node.call(add, reminder.data, 1)
+
+
+@wallets.on_reminder("once.changed", shared=True)
+async def send_another_sum(request: Request, reminder: Reminder[str]) -> None:
+    await request.node.call(add, reminder.data, reminder.attempt)
+    if reminder.attempt == 1:
+        raise ConnectionError
+
+
+@wallets.on_reminder("once.undone", shared=True)
+async def send_and_take_back(request: Request, reminder: Reminder[str]) -> None:
+    await request.node.call(add, reminder.data, 1)
+    if reminder.attempt == 1:
+        await request.node.call(add, reminder.data, -1)
+        raise ConnectionError
+
+
+async def pays(cluster):
+    node = await start(cluster, app)
+    await node.call(pay, "ada")
+    assert [await node.call(add, key, 0) for key in ("ada", "shop")] == [-1, 1]
+
+
+def test_half_a_payment_is_reported_with_its_replay_and_hidden_from_the_test(caplog):
+    search = explore(pays, only="cancel", is_strict=True)
+    notes = "\n".join(search.notes())
+    assert search.failure is None
+    assert notes.count("once.abandoned: wallets pay of key 'ada'") == 1
+    assert 'swimring_accept("wallets pay")' in notes
+    assert not logged(caplog, "once.abandoned")
+    replay(pays, *re.findall(r"--swimring-fault[ =]['\"](.*?)['\"]", notes))
+    assert logged(caplog, "once.abandoned")
+
+
+@pytest.mark.parametrize("name", ["wallets pay", "wallets"])
+def test_an_accepted_handler_is_not_reported(name):
+    assert "warns" not in "\n".join(explore(pays, only="cancel", accepted=[name]).notes())
+
+
+@pytest.mark.parametrize("event", ["turn.deadlock", "once.changed", "once.undone"])
+def test_the_mistake_of_a_reminder_is_reported_and_a_test_that_expects_it_sees_it(caplog, event):
+    async def test(cluster):
+        caplog.clear()
+        node = await start(cluster, app)
+        await node.call(plan, "a", event, "b")
+        await node.call(plan, "b", event, "a")
+        await trio.sleep(3)
+        assert logged(caplog, event)
+
+    search = explore(test, only="no such fault", is_strict=True)
+    assert (search.failure, search.runs_only_once) == (None, False)
+    assert f"warns without a fault\n    {event}: " in "\n".join(search.summary())
