@@ -49,5 +49,5 @@ def report_undone(call: OutgoingCall) -> None:
         "a failed attempt has changed key %r of %s twice. If the second call undoes the first, later attempts lack its "
         "effect, because they only get its saved answer. Undo in a step or a reminder of its own",
         *(call.key, call.ns),
-        extra={"event": "once.undone", "handler": f"{call.ns} {call.cmd}"},
+        extra={"event": "once.undone", "swimring_handler": f"{call.ns} {call.cmd}"},
     )

@@ -84,7 +84,7 @@ class AbandonedCalls:
             "%s of key %r was cancelled or timed out, and is undone, but a call with once=True that it had sent may "
             "have taken effect. If both have to count, make that call from a reminder with shared=True",
             *(handler, key),
-            extra={"event": "once.abandoned", "handler": handler},
+            extra={"event": "once.abandoned", "swimring_handler": handler},
         )
 
 

@@ -272,7 +272,7 @@ class DeadlockDetector:
             reason = f"a reminder waits for a key of {key.owned.service} that hangs, and keeps others from running"
             if count := sum(wait.refuse(reason) for wait in waits):
                 text = "%s %r hangs, so %d calls of reminders are refused: other reminders wait for reminders_at_once"
-                facts = {"event": "turn.deadlock", "handler": key.owned.service}
+                facts = {"event": "turn.deadlock", "swimring_handler": key.owned.service}
                 _log.warning(text, key.owned.service, key.key, count, extra=facts)
 
 
@@ -370,7 +370,7 @@ class ReminderCycles:
         if trio.current_time() >= self._quiet_until:
             self._quiet_until = trio.current_time() + _LOG_INTERVAL
             text = "deadlock: %r calls key %r of %s, which waits for the key of that reminder. The call is refused. %s"
-            facts = {"event": "turn.deadlock", "handler": handler}
+            facts = {"event": "turn.deadlock", "swimring_handler": handler}
             _log.warning(text, handler, key.key, key.owned.service, _ADVICE, extra=facts)
 
 
@@ -382,7 +382,7 @@ def _end_cycle(wait: _Wait, key: _Awaited, path: Path) -> None:
         if len(path) == _MOST_NAMED:
             names.insert(2, "...")
         text = "deadlock: %s. A call of key %r is refused. %s"
-        facts = {"event": "turn.deadlock", "handler": key.owned.service}
+        facts = {"event": "turn.deadlock", "swimring_handler": key.owned.service}
         _log.warning(text, " waits for ".join(names), key.key, _ADVICE, extra=facts)
 
 

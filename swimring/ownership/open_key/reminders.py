@@ -156,7 +156,7 @@ class KeyReminders:
             "%s was set anew, and has another call_id than its failed attempt has read. A system that got that id may "
             "count the work twice. Set one reminder with data for each piece of work",
             self._title(name),
-            extra={"event": "once.changed", "handler": f"{self._key.owned.service} {REMINDER_COMMAND}{name}"},
+            extra={"event": "once.changed", "swimring_handler": f"{self._key.owned.service} {REMINDER_COMMAND}{name}"},
         )
 
     def _title(self, name: str) -> str:

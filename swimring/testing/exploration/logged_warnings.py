@@ -39,7 +39,7 @@ class LoggedWarnings:
             if event not in _EVENTS:
                 return True
             if run.ended is None:  # the end of the test cancels calls, too
-                lines.setdefault((event, getattr(record, "handler", "")), record.getMessage())
+                lines.setdefault((event, getattr(record, "swimring_handler", "")), record.getMessage())
             return self._expected is None or event in self._expected
 
         _log.addFilter(take)

@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from swimring import CallError, Reminder, Request, Service
+from swimring.ownership.key_calls.abandoned_calls import AbandonedCalls
 from swimring.recipes import Step, WorkflowRun, Workflows
 from tests.support.state.between_keys import logged, start
 
@@ -132,6 +133,12 @@ async def test_a_call_that_its_caller_repeats_is_not_logged(cluster, caplog, fau
                 await trio.sleep(90)
     await trio.sleep(15)
     assert (await wallets.balances(node), warned(caplog)) == ([-1, 1], [])
+
+
+async def test_a_planted_repetition_that_goes_unnoticed_is_caught(cluster, caplog, monkeypatch):
+    monkeypatch.setattr(AbandonedCalls, "note_arrival", lambda *_: None)
+    with pytest.raises(AssertionError, match="wallets pay"):
+        await test_a_call_that_its_caller_repeats_is_not_logged(cluster, caplog, "lost connection")
 
 
 async def test_the_call_of_a_caller_that_has_died_is_logged_when_no_repetition_comes(cluster, caplog):
