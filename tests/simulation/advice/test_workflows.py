@@ -1,6 +1,7 @@
 """The advice of the page on workflows, followed on an ordinary day. A run is costly, so several visits share one."""
 
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 import trio
@@ -137,3 +138,40 @@ async def test_a_run_that_is_cancelled_several_times_refunds_once(cluster):
     ends, charges = await statuses(day, shop.orders), Counter(provider.charges.values())
     assert {ends[run_of(visit)] for visit in day.answered} == {"cancelled"}
     assert 0 < charges["refund"] == charges["deposit"] - list(ends.values()).count("running")
+
+
+async def test_a_parent_waits_for_a_child_whose_workers_take_their_steps_from_a_list(cluster):
+    orders, provider = Workflows("orders"), Provider(loses_replies=False)
+    approved = orders.signal("approved", str)
+
+    async def send(step: Step, text: str) -> None:
+        await provider.charge(step.id, text)
+
+    @orders.workflow("mailing")
+    async def mailing(run: WorkflowRun) -> int:
+        todo = [1, 2, 3, 4]
+
+        async def work():
+            while todo:
+                item = todo.pop()
+                await run.sleep(item)
+                await run.step(send, f"{run.id} {item} {await run.uuid()}")
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(work)
+            nursery.start_soon(work)
+        return 4
+
+    @orders.workflow("campaign")
+    async def campaign(run: WorkflowRun) -> int:
+        await mailing.start(run, f"mails of {run.id}")
+        with suppress(TimeoutError):
+            await run.wait(approved, within=1)
+        return await mailing.result(run, f"mails of {run.id}")
+
+    day = await Day.begin(cluster, orders)
+    await day.run(lambda visit: campaign.start(day.node, f"run {visit.number // 8}"), evening=60)
+    ends = await statuses(day, orders)
+    assert set(ends.values()) == {"done"}
+    sent = [await campaign.result(day.node, run_id) for run_id in ends if run_id.startswith("run")]
+    assert len(provider.charges) == sum(sent)
