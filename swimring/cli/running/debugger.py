@@ -161,7 +161,7 @@ async def serve_debugger(stream: trio.SocketStream, output: ProcessOutput, *, ha
 
 async def _relay(stream: trio.SocketStream, output: ProcessOutput) -> None:
     async for data in stream:
-        output.print_from_debugger(data.replace(_ASKS, b""))
+        output.print_from_debugger(bytes(data).replace(_ASKS, b""))
         if _ASKS in data:
             if not (line := await _read_line(partial(read_some, 0))):
                 return
