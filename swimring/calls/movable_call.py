@@ -11,8 +11,16 @@ Invariant: one handler gets each byte, in order, and the caller sees the streams
     request, "ab" again, "c" ---------------------------------------> reads, and returns credit
     drops what it has kept
 
-Credit or data before the answer proves that the handler has begun, so a stream keeps at most one window. The first task
-that meets the refusal makes the next attempt, and the others wait for it.
+A stream sends at most one *window* of bytes before its reader returns *credit* for more. Credit or data before the
+answer proves that the handler has begun, so a stream keeps at most one window. A call has one of two phases:
+
+    `Movable`    the first task that meets a refusal makes the next attempt, and other tasks wait for it
+    `_Final`     the current attempt is the last: the caller has seen a stream end or has left its block, or a further
+                 attempt has failed
+
+An attempt is an `OpenCallHandle`, with a `SessionStream` for each name. The caller holds a `CallStream` instead, which
+keeps the sent bytes and passes each operation on to the current attempt. A *source* is a file or an iterator of the
+caller that fills a stream.
 """
 
 # ruff: noqa: SLF001 - programs hold the streams, so the members that only this package uses are private
@@ -21,6 +29,7 @@ from __future__ import annotations
 
 import logging
 import weakref
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
 
 from swimring.errors import CallError, HandlerFailed, StreamReset, Unreachable
@@ -28,6 +37,7 @@ from swimring.mux import ITEMS, is_redirection
 
 from .byte_stream import SentBytes
 from .call_stream import CallStream
+from .fair_queue import FairLock
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -35,7 +45,6 @@ if TYPE_CHECKING:
     from .byte_stream import SessionStream
     from .call_connection import OpenCallHandle
     from .detached_tasks import DetachedTasks
-    from .event_loop import Event
 
 _log = logging.getLogger("swimring.calls")
 
@@ -43,8 +52,8 @@ _UNREAD_PAUSES: Final = tuple(10.0 * 2**step for step in range(10))
 """Seconds between the checks for unread items. A steady timer would keep a simulation from skipping time."""
 
 
-class Mover(NamedTuple):
-    """The parts of a router with which a call moves."""
+class Movable(NamedTuple):
+    """The phase in which a call can be made again, with the parts of its router that this needs."""
 
     make_again: Callable[[CallError], Awaitable[OpenCallHandle | None]]
     """Make the attempt that follows a refusal. Returns None if that is not safe, and raises if no time is left."""
@@ -52,24 +61,31 @@ class Mover(NamedTuple):
     """The owner of the tasks that replay."""
 
 
+class _Final(NamedTuple):
+    """The phase in which no further attempt follows."""
+
+    obstacle: Exception | None = None
+    """The error that has prevented one, if any. The caller gets it in place of the refusal."""
+
+
+_FINAL: Final = _Final()
+
+
 class MovableCall:
     """A call with streams while its block runs, at whichever node has accepted it."""
 
-    def __init__(self, attempt: OpenCallHandle, mover: Mover | None = None) -> None:
-        """Begin with the first attempt, which has sent no bytes yet. Without a ``mover`` it is the only one."""
+    def __init__(self, attempt: OpenCallHandle, movable: Movable | None = None) -> None:
+        """Begin with the first attempt, which has sent no bytes yet. Without ``movable`` it is the only one."""
         self._attempt = attempt
-        self._mover = mover
-        self._moving: Event | None = None
-        self._last_error: Exception | None = None
-        """The error that has prevented a further attempt."""
+        self._phase: Movable | _Final = movable or _FINAL
         self._has_warned = False
         self.only_yields = False
-        """Whether the only stream has what the handler yields. Such a call is also repeated after other refusals."""
+        """Whether the handler is a generator, and the caller sends nothing. A typed caller sets this and the next."""
         self.rebuild_error: Callable[[HandlerFailed], Exception] = lambda failed: failed
         """Returns the error of the handler as its declared type."""
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
-            kept = None if mover is None else SentBytes(self._is_answered)
+            kept = None if movable is None else SentBytes(self._is_answered)
             self.streams[name] = CallStream(stream, weakref.ref(self), kept)
 
     @property
@@ -79,15 +95,15 @@ class MovableCall:
 
     @property
     def outcome(self) -> str:
-        """The outcome of the last attempt: see `swimring.service.OpenCall.outcome`."""
+        """How the last attempt has ended, such as "ok", "failed" or "cancelled"."""
         return self._attempt.outcome
 
     def note_error(self, error: CallError) -> None:
-        """See `OpenCallHandle.note_error`."""
+        """Let the observers of the current attempt see ``error`` as its end."""
         self._attempt.note_error(error)
 
     async def result(self) -> Any:
-        """Wait for the value that the handler returns: see `OpenCallHandle.result`."""
+        """Wait for the value that the handler returns, through all attempts, or raise the error of the last."""
         while True:
             attempt = self._attempt
             if ITEMS in self.streams and not attempt.is_answered:
@@ -97,9 +113,10 @@ class MovableCall:
             except CallError as error:
                 if await self._move_from(attempt, error):
                     continue
-                if self._last_error is None:
+                obstacle = self._obstacle()
+                if obstacle is None:
                     raise
-            raise self._last_error
+            raise obstacle
 
     async def reopen(self, refusal: CallError) -> Self | None:
         """Make the call again after ``refusal``; return None if that is not possible."""
@@ -113,21 +130,25 @@ class MovableCall:
 
     def stay(self) -> None:
         """Make no further attempt, and drop what is kept for one."""
-        self._mover = None
+        if isinstance(self._phase, Movable):
+            self._phase = _FINAL
         for stream in self.streams.values():
             stream._stay()
 
-    def _is_answered(self) -> bool:
-        return self._attempt.is_answered
+    async def recover(self, stream: SessionStream, error: CallError | None) -> bool:
+        """Return whether ``stream``, which has ended with ``error`` or before any data, goes on in another attempt.
 
-    async def _recover(self, stream: SessionStream, error: CallError | None) -> bool:
-        """Return whether a stream that has ended goes on in another attempt. If not, give a reset its cause."""
+        A `CallStream` asks this before it shows an end to the caller. If the end is a reset and stands, the failure of
+        the call becomes its cause.
+        """
         attempt = self._attempt
-        if stream is not attempt.streams[stream.name]:
+        if stream is not attempt.streams[stream.name]:  # another task has moved the call already
             return True
         cause = attempt.source_failure
         # A node sends the answer before it ends the streams. Without an answer, a running handler has ended this one.
-        if attempt.outcome != "ok" and (attempt.is_answered or self.only_yields):
+        # Only the items of a generator cannot end before it does, so there the answer is on its way.
+        has_handler_ended = attempt.is_answered or self.only_yields
+        if has_handler_ended and attempt.outcome != "ok":
             try:
                 await attempt.result()
             except Exception as failure:  # noqa: BLE001 - also the error of a source; it becomes the cause
@@ -138,31 +159,43 @@ class MovableCall:
         if isinstance(error, StreamReset):
             if isinstance(cause, HandlerFailed):
                 cause = self.rebuild_error(cause)
-            error.__cause__ = self._last_error or cause
+            error.__cause__ = self._obstacle() or cause
         return False
+
+    def _is_answered(self) -> bool:
+        return self._attempt.is_answered
+
+    def _obstacle(self) -> Exception | None:
+        return self._phase.obstacle if isinstance(self._phase, _Final) else None
+
+    @cached_property  # most calls never move
+    def _move_lock(self) -> FairLock:
+        return FairLock(self._attempt.event_loop)
 
     async def _move_from(self, refused: OpenCallHandle, refusal: CallError) -> bool:
         """Make the attempt after ``refused``, once for all tasks; return whether there is one."""
-        while self._moving is not None:
-            await self._moving.wait()
-        if refused is not self._attempt:
-            return True
-        mover = self._mover
-        if mover is None or not self._may_move_after(refusal):
-            return False
-        if refused.source_failure is not None:
-            self._last_error = refused.source_failure
-            return False
-        moved = self._moving = refused.event_loop.event()
+        if not self._move_lock.acquire_nowait():
+            await self._move_lock.acquire()
         try:
-            attempt = await mover.make_again(refusal)
+            if refused is not self._attempt:  # an earlier holder of the lock has made it
+                return True
+            if isinstance(self._phase, _Final) or not self._may_move_after(refusal):
+                return False
+            return await self._make_next_attempt(self._phase, refusal)
+        finally:  # after a cancellation, the next task tries
+            self._move_lock.release()
+
+    async def _make_next_attempt(self, movable: Movable, refusal: CallError) -> bool:
+        refused = self._attempt
+        if refused.source_failure is not None:
+            self._phase = _Final(refused.source_failure)
+            return False
+        try:
+            attempt = await movable.make_again(refusal)
         except CallError as error:
             refused.note_error(error)
-            self._last_error = error
+            self._phase = _Final(error)
             attempt = None
-        finally:  # after a cancellation, the next task tries
-            self._moving = None
-            moved.set()
         if attempt is None:
             self.stay()
             return False
@@ -170,16 +203,17 @@ class MovableCall:
         if refused.source_failure is not None:  # it has failed while the attempt was made
             attempt.fail(refused.source_failure)
         for name, stream in self.streams.items():
-            stream._move_to(attempt.streams[name], mover.tasks)
+            stream._move_to(attempt.streams[name], movable.tasks)
         return True
 
     def _may_move_after(self, refusal: CallError) -> bool:
+        """A call that only receives may be repeated after any refusal, as a plain call is. Others follow their key."""
         belongs_elsewhere = is_redirection(refusal) or isinstance(refusal, Unreachable)
         can_replay = all(stream._can_move for stream in self.streams.values())
         return (belongs_elsewhere or self.only_yields) and can_replay
 
     async def _warn_of_unread_items(self, attempt: OpenCallHandle) -> None:
-        """Wait for the answer, or log that the handler seems to wait for a task that reads its items."""
+        """Wait for the answer, or log a deadlock: the caller awaits the result, and the handler credit for an item."""
         event_loop = attempt.event_loop
         items = attempt.streams[ITEMS]
         for pause in _UNREAD_PAUSES:
