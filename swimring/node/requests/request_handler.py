@@ -1,10 +1,21 @@
 """The *request pipeline*: what an incoming call passes on its way to its handler, and in which order.
 
-    forward?  ->  owner?  ->  blocks others?  ->  rates  ->  middleware  ->  turn of the key  ->  at_once  ->  handler
+    method              stage
+    `__call__`          forward the call if a client asks for that; refuse it if another node owns its key, or if the
+                        same call has blocked the event loops of other nodes
+    `_read_heavy`       decode a heavy message in a thread
+    `_dispatch`         refuse it above a rate; find its handler
+    `_pass_middleware`  run the program's middleware around the rest
+    `_run`              open the state of its key, and wait for the key's *turn*: the lock that one handler holds
+    `_invoke_within`    wait for a place among the ``at_once`` handlers that may run together
+    `_invoke`           run the handler
+
+Each method calls the next one that the call needs. An *endpoint* is a handler with its declaration, and a `BoundCall`
+is an endpoint with the checked arguments of one call. ``ns`` is the name of a service.
 
 Each stage may refuse the call, and a caller repeats a refused call elsewhere. Invariant: every refusal comes before
 `IncomingCall.begin`, and the handler after it, so a call that is repeated has not run. And a call holds nothing scarce
-while it is in a stage further left. The order is the design:
+while it is in an earlier stage. The order is the design:
 
     with middleware inside the turn                as it is
     call 1 takes the turn of key K                 call 1 waits in its middleware, and holds nothing
@@ -58,7 +69,7 @@ if TYPE_CHECKING:
     from swimring.ownership import Ownership
     from swimring.placement import Rebalancer
     from swimring.rpc import Forwarding, IncomingCall, LoadControl
-    from swimring.service import KeyedStates, KeyState, Middleware, Request, Service, SessionStream
+    from swimring.service import BaseEndpoint, KeyedStates, KeyState, Middleware, Request, Service, SessionStream
     from swimring.swim import StallReports
 
 T = TypeVar("T")
@@ -123,7 +134,7 @@ class RequestHandler:
         self._build_pipelines()
 
     def override_limits(self, settings: Mapping[str, object]) -> None:
-        """See `Node.override_limits`."""
+        """Replace rates and bounds of the services by those that an operator has set."""
         self._overrides = read_limit_overrides(settings)
         self._build_pipelines()
 
@@ -133,23 +144,23 @@ class RequestHandler:
         self._load.queue_for = {
             service.name: limits.queue_for for service, limits in self._limits.items() if limits.queue_for is not None
         }
-        self._pipelines = {
-            service.name: pipeline for service in self._services if (pipeline := self._pipeline_of(service)) is not None
-        }
+        self._pipelines = {service.name: self._pipeline_of(service) for service in self._services}
 
     def handles(self, message: Mapping[str, object]) -> bool:
         """Return whether a handler matches ``message``; its fields are not checked."""
         return self.dispatcher.handles(message)
 
-    def _pipeline_of(self, service: Service) -> _Pipeline | None:
-        """Return the optional stages of ``service``; None if it has none. No middleware can refuse swimring's own."""
-        middleware = () if isinstance(service, InternalService) else (*self._middleware, *service.functions_around)
-        limits = self._limits.get(service)
-        limits = limits if limits is not None and limits.has_any else None
-        stalls = self._stalls if self._stalls.reports.has_any and not isinstance(service, InternalService) else None
-        if not (service.owned or middleware or limits or stalls):
-            return None
-        return _Pipeline(service.owned or None, middleware, limits, stalls)
+    def _pipeline_of(self, service: Service) -> _Pipeline:
+        """Return the optional stages of ``service``. None of them can refuse swimring's own services."""
+        owned = service.owned or None
+        if isinstance(service, InternalService):
+            pipeline = _Pipeline(owned, (), None, None)
+        else:
+            middleware = *self._middleware, *service.functions_around
+            limits = self._limits[service] if self._limits[service].has_any else None
+            stalls = self._stalls if self._stalls.reports.has_any else None
+            pipeline = _Pipeline(owned, middleware, limits, stalls)
+        return _NO_STAGES if pipeline == _NO_STAGES else pipeline
 
     def __call__(self, incoming: IncomingCall, *, here: bool = False) -> Awaitable[object]:
         """Answer one call when awaited. Refusals that need no waiting are raised at once.
@@ -163,73 +174,59 @@ class RequestHandler:
             return self._forward(incoming)
         ns = incoming.ns
         key = incoming.key
-        streams = incoming.streams
         # The caller has routed by its own ring, which may be older or newer than ours. If this node answered anyway,
-        # two nodes would serve the key. The refusal names the owner; the look-up here only spares owners that function
-        # call.
-        if key is not None and ((owner := self._rings.place(ns, key)[0]) is None or owner.name != self._me):
-            refuse_unless_owner(self._rings, self._me, incoming)
+        # two nodes would serve the key.
+        if key is not None:
+            owner = self._rings.place(ns, key)[0]
+            if owner is None or owner.name != self._me:
+                refuse_unless_owner(self._rings, self._me, incoming)
         # The keys whose handlers wait for this call. They travel on with the calls of this handler, so that a call back
         # to one of them is refused and does not deadlock.
         if incoming.turns:
             hold_turns(incoming.turns)
-        pipeline = self._pipelines.get(ns)
-        if incoming.size > _LARGE and ns not in self._load.built_in and self._takes_thread(incoming):
-            return self._pass_heavy(incoming, pipeline or _Pipeline(None, (), None, None))
-        if pipeline is not None:
-            if pipeline.stalls is not None:
-                pipeline.stalls.admit(incoming)
-            if pipeline.limits is not None:
-                pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
-            if pipeline.middleware:
-                return self._pass_middleware(incoming, pipeline)
-        bound = self.dispatcher.match(incoming.message, incoming.input_note)
-        if streams or bound.endpoint.has_items:  # one side expects streams, so the other has to agree
-            bound.check_streams(streams)
-        incoming.declare = bound.endpoint._describe_error  # noqa: SLF001 - programs have no use for it
-        if incoming.idempotent and not bound.endpoint.idempotent:
-            self._promises.check(incoming, bound.endpoint)
-        if pipeline is None and not bound.endpoint.once:  # `_run` refuses `once` without a state to keep the answer in
-            return self._invoke(incoming, bound, None, None)  # nearly every call of a service without state ends here
-        return self._run(incoming, bound, pipeline)
-
-    def _takes_thread(self, incoming: IncomingCall) -> bool:
-        # Beyond the bound a message is read on the event loop, which then takes no further ones from the sockets.
-        return self._thread.statistics().tasks_waiting < _MOST_WAITING and _is_heavy(incoming)
-
-    async def _read_in_thread(self, read: Callable[[], T]) -> T:
-        result = await trio.to_thread.run_sync(read, limiter=self._thread)
-        # Trio ignores a cancellation while the thread runs. The caller may have given up meanwhile and made a newer
-        # write, which this handler would overwrite.
-        await trio.lowlevel.checkpoint_if_cancelled()
-        return result
-
-    async def _pass_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
-        """Answer a call with a heavy message. It waits before the turn of its key, as it may in middleware."""
+        pipeline = self._pipelines.get(ns, _NO_STAGES)
         if pipeline.stalls is not None:
             pipeline.stalls.admit(incoming)
-        message = await self._read_in_thread(lambda: incoming.message)
-        if pipeline.limits is not None:
-            pipeline.limits.admit(incoming, self.dispatcher.find(message))
-        return await self._pass_middleware(incoming, pipeline, is_heavy=True)
+        if incoming.size > _LARGE and ns not in self._load.built_in and self._takes_thread(incoming):
+            return self._read_heavy(incoming, pipeline)
+        return self._dispatch(incoming, pipeline)
 
-    async def _match_heavy(self, message: Mapping[str, Any], input_note: bytes) -> BoundCall:
-        # The handler is found on the event loop, since a predicate in a pattern is code of the program.
-        found = self.dispatcher.find(message)
-        load = partial(found.load_arguments, message, input_note)
-        return BoundCall(found, load() if found.runs_program_code else await self._read_in_thread(load))
+    async def _read_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
+        await self._read_in_thread(lambda: incoming.message)  # the property decodes the message, and keeps it
+        return await self._dispatch(incoming, pipeline, is_heavy=True)
+
+    def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> Awaitable[object]:
+        if pipeline.limits is not None:
+            pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
+        # The arguments are checked later if middleware may change them first, or if that takes a thread.
+        if is_heavy:
+            return self._pass_middleware(incoming, pipeline, is_heavy=True)
+        if pipeline.middleware:
+            return self._pass_middleware(incoming, pipeline)
+        # The note says which arguments come from a caller that has only the service's contract, and need conversion.
+        bound = self.dispatcher.match(incoming.message, incoming.input_note)
+        self._check_caller(incoming, bound.endpoint)
+        if pipeline is _NO_STAGES and not bound.endpoint.once:  # `_run` would only pass it on
+            return self._invoke(incoming, bound, None, None)
+        return self._run(incoming, bound, pipeline)
+
+    def _check_caller(self, incoming: IncomingCall, endpoint: BaseEndpoint[...]) -> None:
+        """Refuse a caller that declares the handler differently: with other streams, or as safe to repeat."""
+        if incoming.streams or endpoint.has_items:
+            check_streams(endpoint, incoming.streams)
+        # From here on, the errors that the handler declares reach the caller as their own classes.
+        incoming.declare = endpoint._describe_error  # noqa: SLF001 - programs have no use for it
+        if incoming.idempotent and not endpoint.idempotent:
+            self._promises.check(incoming, endpoint)
 
     async def _pass_middleware(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> object:
         """Answer a call through the middleware around its handler."""
         message = incoming.message
         streams = incoming.streams
         endpoint = self.dispatcher.find(message)
-        check_streams(endpoint, streams)
-        incoming.declare = endpoint._describe_error  # noqa: SLF001 - programs have no use for it
-        if incoming.idempotent and not endpoint.idempotent:
-            self._promises.check(incoming, endpoint)
-        # A reminder has no caller whose login middleware could check. Only this node may skip the middleware so, or any
-        # peer could by naming the command.
+        self._check_caller(incoming, endpoint)
+        # A reminder, the timer of a key, is a call of this node to itself. It skips the middleware, since it has no
+        # login to check. The same command from a peer must not.
         if incoming.peer == self._me and pipeline.runs_reminder(incoming.cmd):
             return await self._run(incoming, self.dispatcher.match(message), pipeline)
         has_run = False
@@ -248,13 +245,7 @@ class RequestHandler:
             has_run = True
             return await self._run(incoming, bound, pipeline, request)
 
-        self._enter_handler(incoming.ns)
-        if incoming.traceparent is not None:
-            enter_trace(Trace.read(incoming.traceparent))
-        request = make_request(
-            self._node, incoming.key, message, incoming.peer, incoming.deadline, _named_streams(streams), None,
-            incoming.caller,
-        )  # fmt: skip
+        request = self._enter_request(incoming, None)
         try:
             chain = Chain(pipeline.middleware, handle, is_stream=endpoint.has_items) if pipeline.middleware else handle
             return await chain(request)
@@ -264,14 +255,14 @@ class RequestHandler:
             raise
 
     def _run(
-        self, incoming: IncomingCall, bound: BoundCall, pipeline: _Pipeline | None, request: Request | None = None
+        self, incoming: IncomingCall, bound: BoundCall, pipeline: _Pipeline, request: Request | None = None
     ) -> Awaitable[object]:
         """Run the handler with the state of the key, if it has one. ``request`` is what middleware passed on."""
         key = incoming.key
         streams = incoming.streams
-        kinds, limits = (None, None) if pipeline is None else (pipeline.owned, pipeline.limits)
+        limits = pipeline.limits
         invoke = self._invoke if limits is None else partial(self._invoke_within, limits)
-        if kinds is None or key is None or (owned := kinds.find(key)) is None:  # this key has no state
+        if pipeline.owned is None or key is None or (owned := pipeline.owned.find(key)) is None:  # it has no state
             if bound.endpoint.once:
                 raise InvalidRequest(f"{bound.endpoint} takes effect once, so it needs a key with state", key=key)
             return invoke(incoming, bound, request, None)
@@ -295,23 +286,11 @@ class RequestHandler:
             call_id=incoming.once,
             errors=endpoint.errors,
             name=incoming.cmd,
-            # If the key moves, `end_by` cancels the scope of the whole call, which saves a scope. Middleware is inside
-            # that scope and has to see the loss as an error, and streams have to be ended, so these get their own.
+            # If the key moves, its handler has to end. `end_by` does that by cancelling the whole call. Without
+            # it, only the handler is cancelled, so that middleware sees an error and streams are ended.
             end_by=incoming.end_by if request is None and not streams else None,
             call=incoming,
         )
-
-    def _enter_service(self, service: str) -> Node:
-        self._enter_handler(service)
-        return self._node
-
-    async def _forward(self, incoming: IncomingCall) -> object:
-        relayed = await self._forwarding.forward(incoming)
-        if relayed is not None:
-            return relayed
-        # This node is the owner itself. The check was left out while the call might still go elsewhere.
-        incoming.check_handler_load()
-        return await self(incoming, here=True)
 
     def _invoke_within(
         self,
@@ -327,29 +306,56 @@ class RequestHandler:
     def _invoke(
         self, incoming: IncomingCall, bound: BoundCall, passed: Request | None, own: KeyState[Any] | None
     ) -> Awaitable[object]:
+        """Run the handler. ``passed`` is the request from middleware, if any, and ``own`` the state of the key."""
         streams = incoming.streams
-        if passed is None:
-            request = make_request(
-                self._node,
-                incoming.key,
-                incoming.message,
-                incoming.peer,
-                incoming.deadline,
-                _named_streams(streams) if streams else streams,
-                own,
-                incoming.caller,
-            )
-            self._enter_handler(incoming.ns)
-            if incoming.traceparent is not None:
-                enter_trace(Trace.read(incoming.traceparent))
-        else:  # `_pass_middleware` has entered the context of the handler already
-            request = replace(passed, own=own)
+        request = self._enter_request(incoming, own) if passed is None else replace(passed, own=own)
         if self._instruments.traced and incoming.span is None:  # middleware that retries gets one span for all runs
             span = handler_span(incoming, self._node.me.address)
             if self._instruments.begin(span):
                 incoming.span = span
         incoming.begin(declare=incoming.declare)
         return bound.invoke(request, streams) if streams else bound.endpoint.run(request, bound.arguments)
+
+    # ------------------------------------------------------------------------------------------- beside the stages
+
+    def _enter_request(self, incoming: IncomingCall, own: KeyState[Any] | None) -> Request:
+        """Set the context variables for the program's code, its service and its trace, and return its request."""
+        self._enter_handler(incoming.ns)
+        if incoming.traceparent is not None:
+            enter_trace(Trace.read(incoming.traceparent))
+        streams = incoming.streams and _named_streams(incoming.streams)
+        return make_request(
+            self._node, incoming.key, incoming.message, incoming.peer, incoming.deadline, streams, own, incoming.caller
+        )
+
+    def _enter_service(self, service: str) -> Node:
+        self._enter_handler(service)
+        return self._node
+
+    async def _forward(self, incoming: IncomingCall) -> object:
+        relayed = await self._forwarding.forward(incoming)
+        if relayed is not None:
+            return relayed
+        # This node is the owner itself. Its overload was not checked while the call might still go elsewhere.
+        incoming.check_handler_load()
+        return await self(incoming, here=True)
+
+    def _takes_thread(self, incoming: IncomingCall) -> bool:
+        # Beyond the bound a message is read on the event loop, which then takes no further ones from the sockets.
+        return self._thread.statistics().tasks_waiting < _MOST_WAITING and _is_heavy(incoming)
+
+    async def _read_in_thread(self, read: Callable[[], T]) -> T:
+        result = await trio.to_thread.run_sync(read, limiter=self._thread)
+        # Trio ignores a cancellation while the thread runs. The caller may have given up meanwhile and made a newer
+        # write, which this handler would overwrite.
+        await trio.lowlevel.checkpoint_if_cancelled()
+        return result
+
+    async def _match_heavy(self, message: Mapping[str, Any], input_note: bytes) -> BoundCall:
+        # The handler is found on the event loop, since a predicate in a pattern is code of the program.
+        found = self.dispatcher.find(message)
+        load = partial(found.load_arguments, message, input_note)
+        return BoundCall(found, load() if found.runs_program_code else await self._read_in_thread(load))
 
 
 @value_class(kw_only=False)
@@ -373,6 +379,9 @@ class _Pipeline:
         if self.owned is None or not cmd.startswith(REMINDER_COMMAND):
             return False
         return cmd.removeprefix(REMINDER_COMMAND) in self.owned.reminders
+
+
+_NO_STAGES: Final = _Pipeline(None, (), None, None)
 
 
 def _is_heavy(incoming: IncomingCall) -> bool:
