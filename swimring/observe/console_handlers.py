@@ -1,23 +1,44 @@
 """Find the program's log handlers that write to stdout or stderr, where swimring would write their lines again.
 
 A handler of an unknown kind counts as writing elsewhere. So a mistake here doubles a line, and loses none.
+
+A filter may count or sample its records, so only its own handler calls it. swimring leaves a line to the program's
+handlers, watches their verdicts, and writes the line itself when the last of them has refused it.
 """
 
 from __future__ import annotations
 
-import copy
 import inspect
 import logging
 import re
 import sys
 import threading
+from collections import deque
 from functools import lru_cache
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
+
+from swimring._internal.fallbacks import note_fallback
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
 
 _DEVICES: Final = frozenset({"/dev/stdout", "/dev/stderr", "/dev/fd/1", "/dev/fd/2"})
 _CONSOLE_SINK: Final = re.compile(r"level=(\d+), sink=(?:<stdout>|<stderr>)\)")
 """In the `repr` of loguru's logger, which has no other public list of its sinks."""
+_REFUSALS_KEPT: Final = 1024
+
+_Path = tuple[logging.Handler, ...]
+"""A handler of a logger, and those behind it, up to one that writes to the console."""
+
+
+class OwnFilter(logging.Filter):
+    """The base of the filter by which swimring's handler is recognised."""
+
+
+def is_own_handler(handler: logging.Handler) -> bool:
+    """Return whether ``handler`` is the one of swimring."""
+    return any(isinstance(one, OwnFilter) for one in handler.filters)
 
 
 def is_console_handler(handler: logging.Handler) -> bool:
@@ -31,35 +52,67 @@ def is_console_handler(handler: logging.Handler) -> bool:
     return stream is not None and stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
 
 
-def reaches_console(record: logging.LogRecord, *, without: logging.Handler) -> bool:
-    """Return whether a handler other than ``without`` brings ``record`` to the console."""
+def leave_to_program(record: logging.LogRecord, *, write: Callable[[logging.LogRecord], None]) -> bool:
+    """Return whether a handler of the program leads to the console. If filters refuse there, ``write`` follows."""
+    is_left = False
+    for path in _paths_to_console(record):
+        unwatched = [one for one in path if one.filters and not isinstance(one.filter, _WatchedFilter)]
+        for handler in unwatched:
+            handler.filter = _WatchedFilter(handler, write)  # type: ignore[method-assign]
+        # The handler of a named logger has run already. Had it accepted the record, it would have formatted it.
+        # If another handler has formatted it, this one refusal is missed.
+        has_run_unwatched = path[0] in unwatched and path[0] not in logging.getLogger().handlers
+        is_left |= hasattr(record, "message") or not has_run_unwatched
+    return is_left
+
+
+class _WatchedFilter:
+    """Takes the place of the method ``filter`` of one handler, and changes none of its verdicts."""
+
+    def __init__(self, handler: logging.Handler, write: Callable[[logging.LogRecord], None]) -> None:
+        self._handler = handler
+        self._filter = handler.filter
+        self._write = write
+        self.refused = deque[object](maxlen=_REFUSALS_KEPT)
+
+    def __call__(self, record: logging.LogRecord) -> Any:
+        verdict = self._filter(record)
+        if not verdict:
+            self.refused.appendleft(_identity(record))
+            paths = _paths_to_console(record)
+            was_left = any(self._handler in path for path in paths)
+            if was_left and all(_is_refused(record, path) for path in paths):
+                self._write(record)
+        return verdict
+
+
+def _identity(record: logging.LogRecord) -> object:
+    """Return what a record shares with the copy that a queue makes of it."""
+    return record.created, record.thread, record.name, record.lineno
+
+
+def _is_refused(record: logging.LogRecord, path: _Path) -> bool:
+    return any(isinstance(one.filter, _WatchedFilter) and _identity(record) in one.filter.refused for one in path)
+
+
+def _paths_to_console(record: logging.LogRecord) -> list[_Path]:
+    """Return the program's ways to the console, whatever their filters say; none if the root logger gets no record."""
+    paths: list[_Path] = []
     logger: logging.Logger | None = logging.getLogger(record.name)
     while logger is not None:
+        if logger.parent is not None and not logger.propagate:
+            return []
         for handler in logger.handlers:
-            if handler is not without and record.levelno >= handler.level and _shows(handler, record):
-                return True
+            if record.levelno >= handler.level and not is_own_handler(handler):
+                paths += _paths_from(handler, record)
         logger = logger.parent
-    return False
+    return paths
 
 
-def _shows(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    leads_to_console = (
-        is_console_handler(handler)
-        or any(_shows(target, record) for target in _targets_of(handler, record))
-        or _loguru_shows(handler, record)
-    )
-    return leads_to_console and _passes_filters(handler, record)
-
-
-def _passes_filters(handler: logging.Handler, record: logging.LogRecord) -> bool:
-    """Return whether the filters of ``handler`` accept ``record`` when the handler itself asks them.
-
-    They get a copy, because a filter may edit its record. They are asked twice, because a filter against repetitions
-    accepts only the first question, and then refuses the line itself.
-    """
-    if not handler.filters:
-        return True
-    return all(handler.filter(copy.copy(record)) for _ in range(2))
+def _paths_from(handler: logging.Handler, record: logging.LogRecord) -> list[_Path]:
+    if is_console_handler(handler) or _loguru_shows(handler, record):
+        return [(handler,)]
+    return [(handler, *rest) for target in _targets_of(handler, record) for rest in _paths_from(target, record)]
 
 
 def _targets_of(handler: logging.Handler, record: logging.LogRecord) -> list[logging.Handler]:
@@ -67,6 +120,8 @@ def _targets_of(handler: logging.Handler, record: logging.LogRecord) -> list[log
     if isinstance(handler, MemoryHandler) and handler.target is not None:
         return [handler.target]
     if isinstance(handler, QueueHandler):
+        if not hasattr(threading.main_thread(), "_target"):
+            note_fallback("Python", "log lines that pass a queue may be written twice")
         for thread in threading.enumerate():  # a handler need not refer to the listener of its queue
             listener = getattr(getattr(thread, "_target", None), "__self__", None)
             if isinstance(listener, QueueListener) and listener.queue is handler.queue:

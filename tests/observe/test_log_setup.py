@@ -272,3 +272,38 @@ def test_a_filter_of_the_program_neither_loses_a_line_nor_edits_it_twice(capsys,
     logging.getLogger("shop").info("paid")
     written = capsys.readouterr().err
     assert (written.count("paid"), written.count("acme")) == (1, prefixes)
+
+
+@pytest.mark.parametrize("passes", [0, 1])
+@pytest.mark.parametrize("name", [None, "shop"])
+def test_a_filter_of_the_program_is_called_once_for_each_record(capsys, monkeypatch, name, passes):
+    def one_in_two(record):
+        seen.append(record.msg)
+        return len(seen) % 2 == passes
+
+    seen = []
+    lines = [str(number) for number in range(10)]
+    logging.getLogger().handlers.clear()
+    set_up_logging("info", form="json")
+    console = logging.StreamHandler(sys.stdout)
+    console.addFilter(one_in_two)
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.getLogger(name), "handlers", [*logging.getLogger(name).handlers, console])
+        for one in lines:
+            logging.getLogger("shop").info(one)
+    out, err = capsys.readouterr()
+    assert seen == lines
+    assert out.split() == lines[1 - passes :: 2]
+    assert [json.loads(each)["msg"] for each in err.splitlines()] == lines[passes::2]
+
+
+def test_swimring_writes_only_the_lines_that_all_console_handlers_refuse(capsys):
+    set_up_logging("info", form="json")
+    for name in "shop", "bank":
+        console = logging.StreamHandler(sys.stdout)
+        console.addFilter(logging.Filter(name))
+        logging.getLogger().addHandler(console)
+    for name in "shop", "bank", "other":
+        logging.getLogger(name).info(name)
+    out, err = capsys.readouterr()
+    assert (out.split(), json.loads(err)["msg"]) == (["shop", "bank"], "other")
