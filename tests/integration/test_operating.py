@@ -16,7 +16,7 @@ from swimring import Service, open_node
 from swimring.builtin import describe
 from swimring.swim import Profile
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import in_terminal, running, swimring, swimring_json, three
+from tests.support.system.processes import in_terminal, running, started, swimring, swimring_json, three
 
 if TYPE_CHECKING:
     from tests.support.system.processes import Running
@@ -167,3 +167,19 @@ async def test_a_setting_for_all_is_set_listed_and_unset(cluster: str) -> None:
             for name, doubt in [("rate/helo", "no node offers helo"), ("rate/hello/visit", "not a command")]:
                 assert doubt in (await swimring("config", "set", name, "0", *via))[1]
             assert (await swimring("config", "unset", "weight", *via))[0] == 1
+
+
+async def test_drain_waits_longer_than_other_commands_and_writes_its_progress_to_a_pipe(cluster: str) -> None:
+    options = {"cluster": cluster, "listen": "127.0.0.1:0"}
+    with trio.fail_after(HANGS):
+        async with (
+            open_node(Service("app"), name="a", join=[], **options) as a,
+            open_node(Service("app"), name="b", join=[a.me.address], **options) as b,
+        ):
+            await a.wait_ring("app", nodes=2)
+            async with started("drain", "b", "--join", str(a.me.address)) as drain:
+                while drain.said.count("draining b: 0 of 0 keys handed over") < 2:  # which takes 10 s
+                    await drain.wait_more()
+                b.hand_off.finish()
+                await b.leave()
+                assert await drain.wait_ended() == 0, drain.said

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 import anyio
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn
 
-from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.admin.options.client_options import DEFAULT_CLIENT, DEFAULT_DRAIN, AsJson, ClientOptions, DrainOptions
 from swimring.builtin import describe
 from swimring.cli.common.client import open_client, run_with_client
 from swimring.cli.common.completers import MemberName
 from swimring.cli.common.output import print_json, print_text, report
 from swimring.errors import CallError, ConfigError, ConnectionLost, NotJoined, Unreachable
 from swimring.service import builtin_api
+from swimring.service.recipe_interface import run_beside
 from swimring.swim import LAST_INCARNATION, Status
 
 if TYPE_CHECKING:
@@ -24,6 +27,11 @@ if TYPE_CHECKING:
     from swimring.client import Mesh
     from swimring.service import Endpoint
     from swimring.swim import Member
+
+_LINE_INTERVAL: Final = 5.0
+"""Seconds between two lines about the progress of a drain, where no bar can be shown."""
+_GONE_WITHIN: Final = 320.0
+"""Seconds from the last report of a draining node until it has to be gone: a whole drain with default settings."""
 
 
 def cordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
@@ -64,7 +72,7 @@ def evict(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
     _run_with_cluster(run, client)
 
 
-def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
+def drain(node: MemberName, /, *, client: DrainOptions = DEFAULT_DRAIN, as_json: AsJson = False) -> None:
     """Make a node hand off its keys and leave; show the progress."""
 
     async def run(cluster: _Cluster) -> None:
@@ -74,13 +82,17 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
         with _ProgressBar(node) as bar:
             done = False
             try:
-                async with cluster.connect(member) as mesh, mesh.open(builtin_api.drain) as progress:
+                async with (
+                    cluster.connect(member) as mesh,
+                    run_beside(mesh.event_loop, bar.write_lines),
+                    mesh.open(builtin_api.drain) as progress,
+                ):
                     async for hand_off in progress:
                         bar.update(hand_off)
                 done = True
             except ConnectionLost:
                 pass  # the node left before it could report its end, or it died: the other members know
-            gone = await cluster.mesh.wait_gone(node)
+        gone = await cluster.wait_left(node)
         seconds = round(anyio.current_time() - began, 3)
         status = Status.DEAD.word
         try:
@@ -98,7 +110,11 @@ def drain(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_jso
         if left:
             report(f"warning: no other node has confirmed {left} of the keys of {node}: its log has the cause")
 
-    _run_with_cluster(run, client)
+    if client.within < math.inf:
+        _run_with_cluster(run, client)
+    else:  # the node bounds its drain, and keep-alive ends the connection to a node that hangs
+        connecting = replace(client, within=DEFAULT_CLIENT.within)
+        run_with_client(lambda mesh: run(_Cluster(mesh, connecting)), connecting, endless=True)
 
 
 def _counts(hand_off: builtin_api.KeysLeft) -> dict[str, int]:
@@ -130,7 +146,7 @@ def departed_status(name: str, gone: Member | None, *, done: bool) -> str:
 
 
 class _ProgressBar:
-    """Number of keys handed off, as a bar on stderr if that is a terminal."""
+    """Number of keys handed off, on stderr: as a bar if that is a terminal, else as lines."""
 
     def __init__(self, name: str) -> None:
         console = Console(stderr=True)
@@ -148,6 +164,12 @@ class _ProgressBar:
     def update(self, hand_off: builtin_api.KeysLeft) -> None:
         total = hand_off["total"]
         self._progress.update(self._task, total=total or None, completed=total - hand_off["left"])
+
+    async def write_lines(self, _cancel_block: object) -> None:
+        while self._progress.disable:
+            await anyio.sleep(_LINE_INTERVAL)
+            [task] = self._progress.tasks
+            report(f"{task.description}: {task.completed:.0f} of {task.total or 0:.0f} keys handed over")
 
 
 class _Cluster:
@@ -172,6 +194,12 @@ class _Cluster:
             names = ", ".join(member.name for member in self.active)
             raise ConfigError("node", name, f"name one that takes part in cluster {self.mesh.cluster}: {names}")
         return member
+
+    async def wait_left(self, name: str) -> Member | None:
+        """Return what `Mesh.wait_gone` does; raise `CallError` if the member stays for longer than a drain takes."""
+        with anyio.move_on_after(max(_GONE_WITHIN, self._client.within)):
+            return await self.mesh.wait_gone(name)
+        raise CallError(f"the connection to {name} has ended, but it has not left: see its log", maybe_executed=True)
 
     async def wait_spread(self, record: builtin_api.MemberRow) -> None:
         """Wait until the reporting node shows the share of keys in ``record``, which a member has just answered.
