@@ -177,3 +177,37 @@ trio.run(main)
 async def test_a_forked_child_of_a_web_program_ends_at_a_signal():
     done = await trio.run_process([sys.executable, "-c", LIFESPAN], capture_stdout=True)
     assert done.stdout.decode().splitlines() == [CHILDREN]
+
+
+IN_POOLS = """
+import multiprocessing, os, trio
+from concurrent.futures import ProcessPoolExecutor
+
+def primes_below(limit):
+    os.killpg(0, signal.SIGTERM)
+    return limit
+
+@app.on("count_in_executor")
+async def count_in_executor(request: Request, below: int) -> int:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), {advice}) as pool:
+        return await trio.to_thread.run_sync(pool.submit(primes_below, below).result)
+"""
+
+
+@pytest.mark.parametrize("handler", ["count", "count_in_executor"])
+async def test_a_call_in_a_pool_of_the_manual_survives_a_sigterm_to_the_group(cluster, tmp_path, pytestconfig, handler):
+    page = (pytestconfig.rootpath / "docs/howto/run-blocking-work.md").read_text()
+    example = re.search(r"(?s)```python\n(.*?)```", page)[1]
+    advice = re.search(r"`(initializer=.*?)`", page)[1]
+    (tmp_path / "primes.py").write_text(example + IN_POOLS.format(advice=advice))
+    in_own_group = sys.executable, "-c", "import os, sys; os.setsid(); os.execv(sys.argv[1], sys.argv[1:])"
+    with trio.fail_after(HANGS):
+        options = "--cluster", cluster, "--join", "127.0.0.1:1", "--drain-within", "60"
+        async with nodes(*options, workers=1, prefix=in_own_group, target="primes:app") as (node, pids):
+            answer = await swimring("call", "primes", handler, "below=7", "--join", *pids.values(), "--within", "60")
+            assert answer == (0, "7\n", "")
+            assert await node.wait_ended() == 0
+
+
+def test_the_unit_of_systemd_signals_only_the_main_process(pytestconfig):
+    assert "KillMode=mixed" in (pytestconfig.rootpath / "examples/deploy/swimring@.service").read_text().splitlines()
