@@ -14,6 +14,7 @@ from types import FunctionType, MethodType, ModuleType
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.ownership.leases.resting_first_states import RestingFirstStates
+from swimring.state.copy_memory import RESCUE_SHARE
 
 if TYPE_CHECKING:
     from swimring.service import OwnedKeys
@@ -23,9 +24,6 @@ OPEN_KEY_BYTES: Final = 3_072
 """The memory of an open key besides its state."""
 LEAST_SHARE: Final = 1 / 4
 """The part of ``state_memory`` that open keys may take even if the copies have used it up."""
-RESCUE_SHARE: Final = 1.5
-"""The part of its bounds that an owner may fill to save the states of a draining node. Without a limit, the last nodes
-of a cluster that shrinks too far would be killed for their memory, and lose their own states as well."""
 _MAX_RATIO: Final = 64.0
 """A state may refer to a large object that it shares with others."""
 _SAMPLE_EVERY: Final = 256

@@ -17,7 +17,7 @@ from swimring.ownership.replicated.peer_handlers import PeerHandlers
 from swimring.ownership.replicated.state_transfer import StateTransfer
 from swimring.placement import gradual_join
 from swimring.service import builtin_api
-from swimring.state import CopyFlag, StateCopy
+from swimring.state import CopyFlag, ReplicaStore, StateCopy
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.planted_source import plant
 
@@ -37,6 +37,12 @@ AT_ONCE = 3
 async def touch(request: Request) -> None:
     owned = counters if request.key_text.startswith("idle") else kept_open
     owned.of(request).state += 1
+
+
+@app.on("grow", once=True)
+async def grow(request: Request) -> None:
+    owned = counters if request.key_text.startswith("idle") else kept_open
+    owned.of(request).state += 1000
 
 
 @app.on("read", idempotent=True)
@@ -247,6 +253,32 @@ async def test_a_state_that_its_owner_and_its_replica_decline_is_reported_as_los
 
 
 @simulated
+async def test_existing_keys_store_their_answers_while_one_of_three_nearly_full_nodes_is_away(stage):
+    leaver, *others = await stage.start(3, state_memory=1000 * COPY)
+    keys = [f"idle{number}" for number in range(40)]
+    await leaver.call_many(touch, keys)
+    for node in leaver, *others:
+        store_copies(node, 150, state=bytes(5 * COPY - 392))
+    await leave(leaver)
+    assert min(node.ownership.store.size for node in others) > 1000 * COPY
+    for key in keys:
+        await others[0].call(touch, key)
+    assert {await others[0].call(read, key) for key in keys} == {2}
+
+
+def test_only_answers_grow_beyond_the_bound_and_only_by_half():
+    def put(sequence, *, state, answers):
+        fields = {"state_key": ("app", b"copy0000"), "fence": Fence(1, "a"), "replicas": 0}
+        return store.put(StateCopy(sequence=sequence, state=bytes(state), answers=bytes(answers), **fields)).name
+
+    store = ReplicaStore(capacity=COPY)
+    assert (put(1, state=608, answers=0), store.size) == ("HELD", COPY)
+    assert put(2, state=609, answers=10) == "FULL"
+    assert put(3, state=608, answers=500) == "HELD"
+    assert put(4, state=608, answers=501) == "FULL"
+
+
+@simulated
 async def test_no_bound_is_exceeded_for_a_cordon(stage):
     [cordoned] = await stage.start(1)
     [other] = await stage.start(1, state_memory=10 * COPY)
@@ -297,7 +329,7 @@ async def test_keys_whose_writes_an_overfull_node_refuses_do_not_stay_open(stage
     await leaver.drain()
     for key in keys:
         with pytest.raises(Overloaded):
-            await leaver.call(touch, key)  # the answer for a further caller would make the copy grow
+            await leaver.call(grow, key)
     await trio.sleep(1)
     assert other.ownership_statistics().scopes == 0
     assert {await other.call(read, key) for key in keys} == {1}
@@ -312,7 +344,7 @@ async def test_a_refused_write_leaves_no_further_encoding_of_the_state(stage):
     store_copies(caller, 10)
     await caller.drain()
     with pytest.raises(Overloaded):
-        await caller.call(touch, key)
+        await caller.call(grow, key)
     [lease] = full.ownership._leases
     assert lease.holder.log.last is lease.holder.log.committed
 
