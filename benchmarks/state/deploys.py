@@ -4,8 +4,9 @@
     python -m benchmarks.state.deploys memory --padding 50000   # the same with large states
     python -m benchmarks.state.deploys latency                  # calls during a drain, beside release 0.8
 
-``memory`` fails if a key is lost, or a process grows by more than 1.5 times its ``state_memory``. ``latency`` fails if
-the 99th percentile is more than 1.2 times that of the other release. It needs a quiet machine.
+``memory`` fails if a key is lost, or a process grows by more than 1.5 times its ``state_memory`` (twice with two
+nodes). ``latency`` fails if the 99th percentile is more than 1.2 times that of the other release. It needs a quiet
+machine.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -35,6 +36,8 @@ COPY_BYTES = 450
 """What a copy counts besides its padding."""
 OPEN_KEY_BYTES = 3_072
 MOST_GROWTH = 1.5
+MOST_GROWTH_OF_TWO = 2.0
+"""The manual's figure for sizing. One of two nodes takes all states, which can fill it to its hard bound."""
 MOST_SLOWDOWN = 1.2
 
 
@@ -108,7 +111,7 @@ async def roll_full_nodes(given, options):
     print(f"{wrong} of {keys:,} keys are lost or wrong")
     print(f"{load.added.total():,} calls were answered; failed: {dict(load.failures)}")
     print(f"a node grew by at most {growth:.2f} times its state_memory, from {empty / MIB:.0f} MiB")
-    return not wrong and growth <= MOST_GROWTH
+    return not wrong and growth <= (MOST_GROWTH_OF_TWO if given.nodes == 2 else MOST_GROWTH)
 
 
 async def time_calls_in_drain(source, given, options):
