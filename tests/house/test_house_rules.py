@@ -120,7 +120,7 @@ MAY_TAKE_DEFAULT_THREAD = {
     "swimring/client/loop_thread.py: anyio.to_thread.run_sync": "the event loop is the client's own",
     "swimring/client/threads.py: anyio.getaddrinfo": "for a resolver of the program",
     "swimring/net/look_ups.py: trio.socket.getaddrinfo": "for a resolver of the program",
-    "swimring/node/node_process.py: trio.lowlevel.open_process": "a supervisor has no handlers",
+    "swimring/net/platforms.py: trio.lowlevel.open_process": "a supervisor has no handlers",
 }
 
 
