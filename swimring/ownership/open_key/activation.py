@@ -46,6 +46,7 @@ from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turn
 from swimring.service import REMINDER_COMMAND, KeyState, Reply
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
+from .abandoned_writes import AbandonedWrites
 from .assignments import assign_state, set_first_state
 from .cast_line import CastLine
 from .change_feed import Changes
@@ -106,6 +107,14 @@ def _deadline_of(call: IncomingCall | None) -> float:
     return min(trio.current_effective_deadline(), math.inf if call is None else call.deadline)
 
 
+def _sole_loss_in(error: BaseException) -> BaseException | None:
+    """Return one `OwnershipLost` of a group that holds nothing else. A follower goes on only after that error."""
+    if not isinstance(error, ExceptionGroup) or error.split(OwnershipLost)[1] is not None:
+        return None
+    first: Exception = error.exceptions[0]
+    return _sole_loss_in(first) or first
+
+
 class KeyTable(ABC):
     """The parts of `Activations` that each of its keys uses."""
 
@@ -151,9 +160,9 @@ class Activation:
     """
 
     __slots__ = (
-        "_casts", "_moving", "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running", "_table", "_turns",
-        "backend", "callers", "failure", "followers", "has_lease", "idle_since", "kept", "key", "lease", "log",
-        "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
+        "_abandoned", "_casts", "_moving", "_offered", "_own", "_pinned", "_pipelined", "_reminding", "_running",
+        "_table", "_turns", "backend", "callers", "failure", "followers", "has_lease", "idle_since", "kept", "key",
+        "lease", "log", "opening", "owned", "owned_in", "state_key", "streams", "used_at", "view",
     )  # fmt: skip
 
     lease: Lease
@@ -194,6 +203,7 @@ class Activation:
         """The last write in the state that followers cannot skip: see `OwnedKeys.is_window_full`."""
         self._pipelined = 0
         """Calls that have passed their turn on, and wait until their writes are committed."""
+        self._abandoned: AbandonedWrites | None = None
         self._own: KeyState[Any] | None = None
         self.view: Any = None
         """The committed state that shared handlers have read last."""
@@ -633,14 +643,24 @@ class Activation:
                     is_valid = leases.holds(lease) or await leases.wait_confirmed(lease)
                 finally:
                     del running[end_by]  # only after the check: the end of the last call closes a key that moves
+                    if self.kept.abandoned_by is not None:
+                        self._commit_abandoned()
                     self._finish_if_empty()
         except BaseException as error:
-            if is_valid:
-                raise
-            raise self._instead_of(error) from None
+            if not is_valid:
+                raise self._instead_of(error) from None
+            if (lost := _sole_loss_in(error)) is not None:
+                raise lost from None
+            raise
         if not is_valid:
             raise self._cut_off()
         return value
+
+    def _commit_abandoned(self) -> None:
+        """Finish the commit that the current call has left behind, if it has."""
+        if self.kept.take_abandoned() and self.lease.end_cause is None:
+            self._abandoned = self._abandoned or AbandonedWrites(self.kept)
+            self._abandoned.commit_soon(self._table.context.nursery, self._wait_open)
 
     def _expect_streams(self, count: int) -> None:
         """Let a key with a budget wait for the streams of a reply, which begin only when that reply has left.
@@ -892,6 +912,8 @@ class Activation:
         if self._moving is not None:
             self._moving.set()
         self._dismiss_queue()
+        if self._abandoned is not None:
+            self._abandoned.cancel()
         if self._load is not None:
             self._load.cancel()
         if self.kept.feed is not None:

@@ -27,7 +27,10 @@ from __future__ import annotations
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 
+import trio
+
 from swimring.errors import LocalProtocolError, Overloaded, OwnershipLost
+from swimring.rpc import current_handler
 from swimring.state import NO_STATE, MissingKeyLog, WriteLog
 
 from .answers import KeyAnswers
@@ -50,7 +53,7 @@ class KeptState(CheckedState):
     `CheckedState` refuses one that cannot be stored.
     """
 
-    __slots__ = ("_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "feed")
+    __slots__ = ("_answers", "_before_storing", "_is_committing", "_now", "_waiting_writes", "abandoned_by", "feed")
 
     def __init__(self, owned: OwnedKeys[Any], key: Key, lease: Lease, now: Callable[[], float]) -> None:
         """Begin with the stored state that this node has found when it took ``lease``."""
@@ -66,6 +69,8 @@ class KeptState(CheckedState):
         """Whether a leader has a commit in flight."""
         self._waiting_writes: WaitingWrites | None = None
         """The writers that wait for the leader, if any do."""
+        self.abandoned_by: trio.lowlevel.Task | None = None
+        """The last handler that was cancelled while it waited for a commit, until `take_abandoned` at its end."""
         self._before_storing: Callable[[bytes], None] | None = None
         """Gets each state that is about to go to the backend. `calling_before_storing` sets it."""
         self.feed: ChangeFeed[Any] | None = None
@@ -110,7 +115,11 @@ class KeptState(CheckedState):
         if self._is_committing:
             self._waiting_writes = self._waiting_writes or WaitingWrites()
             write_number = self.log.begun
-            is_committed = await self._waiting_writes.wait(write_number, self._has_leader)
+            try:
+                is_committed = await self._waiting_writes.wait(write_number, self._has_leader)
+            except trio.Cancelled:
+                self._note_abandoned()
+                raise
             if is_committed:  # else this task was woken to lead the next commit
                 return
         self._is_committing = True
@@ -124,6 +133,8 @@ class KeptState(CheckedState):
         except BaseException as error:
             if isinstance(error, Overloaded):
                 self._fail_refused_writes(error)
+            elif not isinstance(error, Exception):
+                self._note_abandoned()
             self._pass_lead()
             raise
         last_committed_write = self.log.acknowledge(copy)
@@ -178,6 +189,29 @@ class KeptState(CheckedState):
     def count_checkpoints(self) -> int:
         """Return the number of the last write: see `KeyState.checkpoints`."""
         return max(self.log.begun, self.lease.sequence)
+
+    # ------------------------------------------------------------------------ cancelled writers: `abandoned_writes.py`
+
+    def _note_abandoned(self) -> None:
+        self.abandoned_by = current_handler() or self.abandoned_by
+
+    def take_abandoned(self) -> bool:
+        """Return whether the current handler, which has ended, leaves a write that no task waits for."""
+        if self.abandoned_by is not current_handler():
+            return False
+        self.abandoned_by = None
+        return self.log.is_pending
+
+    async def commit_if_current(self) -> None:
+        """Wait as `wait_committed` does, but lead no commit of a write that its handler may have taken back."""
+        if self._is_committing:
+            self._waiting_writes = self._waiting_writes or WaitingWrites()
+            if await self._waiting_writes.wait(self.log.begun, self._has_leader):
+                return
+        if self.log.is_current(self.encoded_outside_transaction):
+            await self.wait_committed()
+        else:
+            self._pass_lead()
 
     # --------------------------------------------------------------------------------------------- observers of commits
 

@@ -1,0 +1,23 @@
+"""Callers give up on their writes to a real PostgreSQL."""
+
+import pytest
+
+from swimring.ownership.open_key.kept_state import KeptState
+from swimring.recipes import KeyValue
+from tests.support.databases.fail_over import open_nodes
+from tests.support.state.impatient_callers import check_impatient_callers
+
+pytestmark = [pytest.mark.slow, pytest.mark.costly]
+
+
+async def test_a_history_in_which_callers_give_up_is_linearizable(postgres, seed, monkeypatch):
+    async def note_commit(kept, commit=KeptState.commit_if_current):
+        await commit(kept)
+        finished.append(kept)
+
+    finished = []
+    monkeypatch.setattr(KeptState, "commit_if_current", note_commit)
+    store = KeyValue("kv", int, durable=True)
+    async with open_nodes(2, store, storage=postgres.url(postgres.new_database())) as nodes:
+        await check_impatient_callers(store, nodes, seed=seed, keys=40)
+    assert finished, "no caller has given up during a commit"
