@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeAlias, TypeVar
 
 from swimring.errors import RemoteProtocolError
 
-from .stream_positions import is_position, take_position
+from .stream_positions import CallPositions, is_position
 
 if TYPE_CHECKING:
     from .item_stream import ItemStream
@@ -58,6 +58,7 @@ class VersionedSender(Generic[T]):
         self._mark = [True] if snapshots and not _has_middleware.get() else []
         self._items = items
         self._entries = entries
+        self._positions = CallPositions()
         self._taken: float = -1
         """The greatest number of an item that the caller has taken; `math.inf` if it does not say."""
 
@@ -70,7 +71,7 @@ class VersionedSender(Generic[T]):
         version = _read.get()
         number = self._items.begun
         _read.set(None)
-        position = take_position()
+        position = self._positions.take()
         unversioned = [number, None] if position is None else [number, None, position]
         await self._entries.send(unversioned if version is None else [number, [*version], *self._mark])
         await self._items.send(item)
