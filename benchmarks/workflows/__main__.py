@@ -1,4 +1,4 @@
-"""Workflows of 3 and of 13 empty steps on one PostgreSQL: swimring beside DBOS.
+"""Workflows of 3 and of 13 empty steps, and of 50 parallel ones, on one PostgreSQL: swimring beside DBOS.
 
 Each system is one process, which starts runs and waits for their results. The systems take turns, each on a new
 database. DBOS runs with threads, its quicker way, and comes from the Python package index if it is missing.
@@ -19,8 +19,8 @@ from benchmarks.rpc.installation import LAST_RELEASE, ROOT, last_release_in, pip
 from tests.support.databases.postgres_server import run_postgres
 
 DBOS = "dbos==3.9.0"
-CASES = ((3, 1), (3, 32), (13, 1))
-"""The steps of a run, and the runs at a time."""
+CASES = (("3", 1), ("3", 32), ("13", 1), ("50 parallel", 1))
+"""The steps of a run, and the runs at a time. Only swimring is measured with parallel steps."""
 
 
 def processor_time_of(server):
@@ -39,7 +39,7 @@ def processor_time_of(server):
 def measure(server, system, source, *, steps, callers, seconds):
     """Return the runs a second, and the milliseconds of Python and of PostgreSQL for each run."""
     command = [sys.executable, Path(__file__).with_name("systems.py"), system, server.url(server.new_database())]
-    command += [str(callers), str(seconds), str(steps)]
+    command += [str(callers), str(seconds), *steps.split()]
     environment = {**os.environ, "PYTHONPATH": str(source)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=environment) as process:
         assert process.stdout.readline() == "warm\n"
@@ -54,6 +54,8 @@ def compare(server, systems, *, rounds, seconds):
     for _ in range(rounds):
         for steps, callers in CASES:
             for name, (system, source) in systems.items():
+                if system == "dbos" and "parallel" in steps:
+                    continue
                 figures = measure(server, system, source, steps=steps, callers=callers, seconds=seconds)
                 found[steps, callers, name].append(figures)
     print(f"medians of {rounds} rounds; {versions('psycopg', 'dbos')}\n")

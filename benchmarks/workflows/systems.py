@@ -1,4 +1,7 @@
-"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS STEPS``."""
+"""One measurement of one system: ``python -m benchmarks.workflows.systems SYSTEM URL CALLERS SECONDS STEPS``.
+
+For swimring, ``parallel`` may follow.
+"""
 
 # ruff: noqa: T201, TID251 - a program that measures time, prints, and imports only the system that it measures
 import json
@@ -39,7 +42,7 @@ def phases(seconds, steps):
     print(runs.report(), flush=True)
 
 
-def swimring(url, callers, seconds, steps):
+def swimring(url, callers, seconds, steps, shape="in a row"):
     import trio
 
     from swimring import open_node
@@ -57,10 +60,18 @@ def swimring(url, callers, seconds, steps):
             number = await run.step(add, number)
         return number
 
+    @flows.workflow("fan")
+    async def fan(run: WorkflowRun) -> int:
+        async with trio.open_nursery() as nursery:
+            for number in range(steps):
+                nursery.start_soon(run.step, add, number)
+        return steps
+
     async def call(node, runs):
+        workflow = fan if shape == "parallel" else count
         for run_id in runs:
-            await count.start(node, run_id)
-            runs.add(await count.result(node, run_id))
+            await workflow.start(node, run_id)
+            runs.add(await workflow.result(node, run_id))
 
     async def main():
         async with open_node(flows, storage=url, listen="127.0.0.1:0", join=["127.0.0.1:1"], expect=1) as node:
@@ -103,5 +114,5 @@ def dbos(url, callers, seconds, steps):
 
 if __name__ == "__main__":
     system = {one.__name__: one for one in (swimring, dbos)}[sys.argv[1]]
-    system(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]))
+    system(sys.argv[2], int(sys.argv[3]), float(sys.argv[4]), int(sys.argv[5]), *sys.argv[6:])
     os._exit(0)  # the threads of DBOS would keep the process
