@@ -12,11 +12,13 @@ from typing import TYPE_CHECKING, Any
 from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring.calls import FollowedStream
+from swimring.calls.fair_queue import FairLock as FairLock
 from swimring.calls.isolation import run_apart as run_apart
 from swimring.calls.task_beside import TaskBeside as TaskBeside
 from swimring.calls.task_beside import run_beside as run_beside
 from swimring.errors import CallError, StorageError
 
+from .callers.paged_items import PagedItems as PagedItems
 from .callers.typed_caller import TypedCaller
 from .host_interfaces import Turn
 from .keys.lost_assignments import fields_of

@@ -85,6 +85,35 @@ class FeedLog:
             raise error.with_traceback(trace)
 
 
+class BlockWaits:
+    """The waits of the tasks that iterate in one block. They end with it, although other blocks read the same log."""
+
+    def __init__(self, changed: trio.lowlevel.ParkingLot) -> None:
+        self._changed = changed
+        self._waiting = 0
+        self._has_ended = False
+
+    async def wait_changed(self) -> None:
+        """Wait until the log may have changed; raises `LocalProtocolError` after the end of the block."""
+        if self._has_ended:
+            raise _block_ended()
+        self._waiting += 1
+        try:
+            await self._changed.park()
+        finally:
+            self._waiting -= 1
+
+    def close(self) -> None:
+        """End the block."""
+        self._has_ended = True
+        if self._waiting:  # else each block that ends would wake the readers of all others
+            self._changed.unpark_all()
+
+
+def _block_ended() -> LocalProtocolError:
+    return LocalProtocolError("this iterator has ended with its block: iterate inside the block")
+
+
 L = TypeVar("L", bound=FeedLog)
 
 
@@ -184,7 +213,7 @@ class FeedHub(Generic[L]):
             log.readers -= 1
             if not log.readers:
                 self._remove(log)
-                log.fail(LocalProtocolError("this iterator has ended with its block: iterate inside the block"))
+                log.fail(_block_ended())
 
     def _add(self, filters: frozenset[str]) -> L:
         log = self._logs[filters] = self._make_log(filters)

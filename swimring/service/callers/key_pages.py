@@ -11,6 +11,8 @@ from swimring.identity import key_bytes
 from swimring.service.builtin_api import collect_keys, send
 from swimring.service.keys.keyed_state import OwnedKeys
 
+from .paged_items import PagedItems
+
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable
 
@@ -18,24 +20,37 @@ if TYPE_CHECKING:
     from swimring.service.service import Service
 
 
-async def list_keys(
+def list_keys(
     request: Callable[..., Awaitable[Any]], service: OwnedKeys[Any] | Service | str, *, prefix: KeyLike
 ) -> AsyncIterator[Key]:
-    """Iterate over the keys of a service: see `TypedCaller.keys`."""
-    owned = service if isinstance(service, OwnedKeys) else None
-    name = _service_name(service)
-    start = key_bytes(prefix)
-    after: bytes | None = b""
-    may_repeat = set[bytes]()  # durable keys that were still in memory
-    while after is not None:
-        page = await send(partial(request, idempotent=True), collect_keys, name, after, start)
-        after = page.after
-        new = [key for key in page.keys if key not in may_repeat]
+    """Iterate over the keys of a service, in one task: see `TypedCaller.keys`."""
+    return PagedItems(KeyPages(request, service, prefix=prefix).read_next, None)
+
+
+class KeyPages:
+    """The pages of one listing."""
+
+    def __init__(
+        self, request: Callable[..., Awaitable[Any]], service: OwnedKeys[Any] | Service | str, *, prefix: KeyLike
+    ) -> None:
+        self._request = partial(request, idempotent=True)
+        self._service = service
+        self._prefix = prefix
+        self._after: bytes | None = b""
+        self._may_repeat = set[bytes]()
+        """Durable keys that were still in memory."""
+
+    async def read_next(self) -> list[Key] | None:
+        """Return the keys of the next page; None after the last."""
+        if self._after is None:
+            return None
+        service = self._service
+        page = await send(self._request, collect_keys, _service_name(service), self._after, key_bytes(self._prefix))
+        self._after = page.after
+        new = [key for key in page.keys if key not in self._may_repeat]
         if page.may_repeat:
-            may_repeat.update(new)
-        for key in map(to_key, new):
-            if owned is None or owned.has(key):
-                yield key
+            self._may_repeat.update(new)
+        return [key for key in map(to_key, new) if not isinstance(service, OwnedKeys) or service.has(key)]
 
 
 def _service_name(service: OwnedKeys[Any] | Service | str) -> str:

@@ -28,8 +28,9 @@ from swimring.service.handlers.endpoint import (
 )
 from swimring.service.handlers.streaming_endpoints import StreamingEndpoint
 
-from .key_pages import list_keys
+from .key_pages import KeyPages
 from .many_calls import ManyCalls
+from .paged_items import PagedItems
 from .searches import count, find
 from .typed_calls import wrap_open_call
 
@@ -251,7 +252,7 @@ class TypedCaller:
 
         Each key that exists the whole time comes exactly once, in the order of the ring, also while nodes come and go.
         A key exists from its first checkpoint on. Keys are read from all nodes in pages, so leaving the loop early
-        saves the rest. A key comes as text unless it is not UTF-8.
+        saves the rest. A key comes as text unless it is not UTF-8. The iteration goes on after a cancelled step.
 
         Args:
             service: an `own_keys`, or a service for the keys of all its states.
@@ -263,7 +264,7 @@ class TypedCaller:
             CallError: as for `call`.
             NodeClosed: as for `call`.
         """
-        return list_keys(self.request, service, prefix=prefix)
+        return PagedItems(KeyPages(self.request, service, prefix=prefix).read_next, self.event_loop)
 
     async def find(
         self,

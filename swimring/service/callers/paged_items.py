@@ -1,0 +1,54 @@
+"""An iterator over items that are fetched in pages."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from swimring.calls.fair_queue import FairLock
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable
+
+    from swimring.calls import EventLoop
+
+T = TypeVar("T")
+
+
+class PagedItems(AsyncGenerator[T, None]):
+    """Has the methods of an async generator, but goes on after a step that was cancelled or has failed.
+
+    A real generator would end in silence after such a step, and its reader would take half of a listing for the whole.
+    """
+
+    def __init__(self, read_page: Callable[[], Awaitable[Iterable[T] | None]], event_loop: EventLoop | None) -> None:
+        """``read_page`` returns the next page, or None after the last. It must not move on unless it returns.
+
+        With an ``event_loop``, several tasks can read at once.
+        """
+        self._read_page = read_page
+        self._reading = FairLock(event_loop)
+        self._items = deque[T]()
+        self._is_closed = False
+
+    async def asend(self, _value: None, /) -> T:
+        """Return the next item."""
+        if not self._reading.acquire_nowait():
+            await self._reading.acquire()
+        try:
+            while not self._is_closed:
+                if self._items:
+                    return self._items.popleft()
+                page = await self._read_page()
+                if page is None:
+                    break
+                self._items += page
+        finally:
+            self._reading.release()
+        raise StopAsyncIteration
+
+    async def athrow(self, kind: Any, error: Any = None, trace: Any = None, /) -> T:
+        """End the iteration, and raise the error. ``aclose`` does that, too."""
+        self._is_closed = True
+        return await super().athrow(kind, error, trace)  # the base class raises it

@@ -1,0 +1,59 @@
+"""A subscriber reads the retained messages of a topic."""
+
+import pytest
+import trio
+
+from swimring import LocalProtocolError
+from swimring.recipes import Subscription, Topics
+from tests.support.suite.planted_bugs import is_found
+from tests.support.suite.planted_source import plant
+
+RETAINED = 50
+news = Topics("news", int, keep=RETAINED, durable=True)
+
+
+async def start_with_messages(cluster):
+    [one] = await cluster.start(1, news)
+    for number in range(RETAINED):
+        await news.publish(one.node, "k", number)
+    return one.node
+
+
+async def test_a_backlog_takes_no_iteration_of_the_event_loop_for_each_message(cluster):
+    async def count():
+        while True:
+            iterations.append(await trio.lowlevel.checkpoint())
+
+    iterations = []
+    node = await start_with_messages(cluster)
+    async with news.subscribe(node, "k", last=RETAINED) as messages, trio.open_nursery() as nursery:
+        await anext(messages)
+        with trio.move_on_after(0):
+            await anext(messages)  # as from a channel, a cancelled task takes nothing
+        nursery.start_soon(count)
+        for number in range(1, RETAINED):
+            assert (await anext(messages)).payload == number
+        nursery.cancel_scope.cancel()
+    assert len(iterations) < 5
+
+
+def test_a_planted_checkpoint_for_each_message_is_caught(monkeypatch):
+    plant(monkeypatch, Subscription.__anext__, "checkpoint_if_cancelled()", "checkpoint()")
+    assert is_found(test_a_backlog_takes_no_iteration_of_the_event_loop_for_each_message, by=AssertionError)
+
+
+async def test_the_read_of_a_backlog_outlives_a_wait_but_not_its_block(cluster):
+    node = await start_with_messages(cluster)
+    with cluster.slow_storage(1, 1):
+        async with news.subscribe(node, "k", last=1) as messages:
+            found = []
+            for _ in range(30):
+                with trio.move_on_after(0.1):
+                    found.append((await anext(messages)).payload)
+        assert found == [RETAINED - 1]
+        async with news.subscribe(node, "k", last=1) as messages:
+            with trio.move_on_after(0.1):
+                await anext(messages)
+        with pytest.raises(LocalProtocolError, match="ended with its block"):
+            await anext(messages)
+    await cluster.nothing_left(after=3)
