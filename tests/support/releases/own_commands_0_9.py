@@ -90,6 +90,7 @@ class NodeReport(typing.TypedDict):
     schema: typing.NotRequired[str | None]
     traffic: typing.NotRequired[list[dict[str, typing.Any]]]
     load: typing.NotRequired[list[dict[str, typing.Any]]]
+    library_fallbacks: typing.NotRequired[list[str]]
 
 
 class MergedSettings(typing.TypedDict):
