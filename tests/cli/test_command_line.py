@@ -7,7 +7,7 @@ import json
 import os
 import subprocess
 import sys
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import pytest
 from rich.console import Console
@@ -28,9 +28,6 @@ from swimring.errors import (
     Unreachable,
 )
 from tests.support.system.command_runner import Run, run
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 __all__ = ["run"]
 
@@ -292,12 +289,16 @@ def test_help_ends_without_a_traceback_when_stdout_is_closed() -> None:
         assert process.wait() == 1
 
 
+needs_full_device = pytest.mark.skipif(not Path("/dev/full").exists(), reason="this system has no /dev/full")
+
+
 def _in_shell(redirection: str, *command: str) -> subprocess.CompletedProcess[str]:
     """Run Python with standard streams that a shell has redirected."""
     arguments = ["sh", "-c", f'exec "$@" {redirection}', "sh", sys.executable, *command]
     return subprocess.run(arguments, capture_output=True, text=True, check=False)
 
 
+@needs_full_device
 def test_output_that_a_full_disk_cuts_off_is_a_failure_of_one_line() -> None:
     done = _in_shell(">/dev/full", "-m", "swimring", "schema", "examples/hello.py:app")
     assert (done.returncode, done.stderr) == (1, "swimring: the output is incomplete: No space left on device\n")
@@ -323,7 +324,7 @@ def test_an_unbuffered_node_writes_at_once() -> None:
     assert (done.stdout, done.stderr) == ("serves\n", "warns\n")
 
 
-@pytest.mark.parametrize("place", ["/dev/full", "&-"])
+@pytest.mark.parametrize("place", [pytest.param("/dev/full", marks=needs_full_device), "&-"])
 def test_a_node_goes_on_without_output_that_cannot_be_written(place: str) -> None:
     program = (
         "import os, sys\n"

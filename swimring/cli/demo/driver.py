@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _NODES = 3
 _FILES_AT_ONCE = 16
-_RING_WITHIN = 30.0
+_RING_WITHIN = 180.0  # at the first start, each process compiles its modules, perhaps on a busy laptop
 _DONE_WITHIN = 900.0
 _STOP_WITHIN = 5.0
 _MEND_ROUNDS = 20

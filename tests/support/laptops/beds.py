@@ -146,7 +146,8 @@ class WindowsBed(Bed):
             "PIP_FIND_LINKS": f"Z:{self.folder / 'wheels'}",
             "PYTHONTZPATH": "",  # conda's Python has time zones, and that of python.org has none
             "WINEDEBUG": "-all",
-            "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=",
+            # No dialogues, and the C runtime of Microsoft that comes with Python: that of Wine is too small for numpy.
+            "WINEDLLOVERRIDES": "mscoree,mshtml,winemenubuilder.exe,winedbg.exe=;ucrtbase=n,b",
             "WINEPATH": f"Z:{self._home};Z:{self._home}/Library/bin".replace("/", "\\"),
             "WINEPREFIX": str(self.folder / "wine"),
         }

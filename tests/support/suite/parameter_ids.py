@@ -7,4 +7,4 @@ import re
 
 def parameter_id(value: object) -> str:
     """Return the ``repr`` of a parameter without memory addresses."""
-    return re.sub(r"( object)? at 0x[0-9a-f]+", "", repr(value))
+    return re.sub(r"( object)? at 0x[0-9a-fA-F]+", "", repr(value))

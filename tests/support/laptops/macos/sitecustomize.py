@@ -4,7 +4,7 @@ Put this folder into ``PYTHONPATH``. ``kernel.sh`` adds the rules that need name
 """
 
 import _socket
-import ctypes.util  # before the system changes its name, or it would load modules that only macOS has
+import ctypes  # before the system changes its name: on macOS it parses the version of the kernel
 import errno
 import os
 import resource
@@ -168,7 +168,8 @@ for module, names in ONLY_ON_LINUX.items():
 vars(select).update(kqueue=Kqueue, kevent=Kevent, KQ_EV_ADD=ADD, KQ_EV_DELETE=DELETE, KQ_EV_ONESHOT=ONE_SHOT)
 vars(select).update(KQ_FILTER_READ=READ, KQ_FILTER_WRITE=WRITE, KQ_FILTER_PROC=PROCESS, KQ_NOTE_EXIT=1 << 31)
 sys.modules.pop("selectors", None)  # `socket` has imported it, and it has chosen epoll
-ctypes.util.find_library = lambda _name: None  # Trio would call a function of Linux with the arguments of macOS
+libraries = sys.modules["ctypes.macholib.dyld"] = types.ModuleType("dyld")  # Debian's Python lacks it
+libraries.dyld_find = lambda _name: None
 
 proxies = sys.modules["_scproxy"] = types.ModuleType("_scproxy")  # for urllib
 proxies._get_proxies = dict

@@ -1,0 +1,41 @@
+"""The plugin that fits the suite to macOS and Windows. On Linux it does nothing.
+
+The suite is written for Unix. Windows runs the tests of `ON_WINDOWS`, and skips the others with a reason.
+`nox -s laptops` checks these lists.
+"""
+
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+TESTS = Path(__file__).parents[2]
+ON_WINDOWS = ("",)
+"""Beginnings of paths below `TESTS`. Other files are not imported, since they may need modules of Unix."""
+NOT_ON_WINDOWS = {}
+"""Parts of the ids of tests in those files, by what the tests need."""
+
+
+def pytest_configure():
+    if sys.platform == "darwin":  # its temporary folder leaves too few of the 103 bytes in the path of a Unix socket
+        os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
+
+
+class UnixModule(pytest.Module):
+    def collect(self):
+        pytest.skip("these files of tests are written for Linux, macOS or WSL")
+
+
+def pytest_pycollect_makemodule(module_path, parent):
+    if sys.platform != "win32" or module_path.as_posix().removeprefix(f"{TESTS.as_posix()}/").startswith(ON_WINDOWS):
+        return None
+    return UnixModule.from_parent(parent, path=module_path)
+
+
+def pytest_itemcollected(item):
+    if sys.platform != "win32":
+        return
+    for need, parts in NOT_ON_WINDOWS.items():
+        if any(part in item.nodeid for part in parts):
+            item.add_marker(pytest.mark.skip(f"it needs {need}: run it on Linux, macOS or WSL"))
