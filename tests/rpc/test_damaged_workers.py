@@ -1,11 +1,12 @@
 """The answer of a handler that leaves a cancel scope open, and the calls that are queued behind it."""
 
 import math
+from contextlib import suppress
 
 import pytest
 import trio
 
-from swimring import HandlerFailed
+from swimring import CallError, HandlerFailed
 from swimring.rpc import OutgoingCall
 from tests.support.calls.rpc_endpoints import Witness, two_ends
 
@@ -50,3 +51,16 @@ async def test_a_handler_that_its_own_open_scope_cancels_fails_with_advice(autoj
             await (await a.to(b)).request(OutgoingCall("s", "c", None, {"pause": 2}))
     assert caught.value.maybe_executed
     assert len(reported) == 1
+
+
+async def test_a_damaged_call_with_streams_does_not_fail_the_end_of_its_pool(autojump_clock, reported):
+    async def call():
+        with suppress(CallError):
+            async with peer.open(OutgoingCall("s", "c", None, {"pause": 2}, streams={"data": None})) as handle:
+                await handle.result()
+
+    async with trio.open_nursery() as callers, two_ends(serve) as (a, b, _):
+        peer = await a.to(b)
+        callers.start_soon(call)
+        await trio.sleep(0.5)
+    assert ["as_safe_channel" in text for text in reported] == [True]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from swimring.calls.slices import run_at_once
 from swimring.ownership import Own
 from swimring.testing.runtime.call_sites import runs_code_of_user
 
@@ -59,6 +60,7 @@ def end_waits_in(node: Node) -> None:
     loopback.close()
     for connection in (*pool.connections, *filter(None, [loopback._calling])):
         connection._end()
+        run_at_once(connection._last_steps)
     node.ownership.close()
     node.ownership.stop()
     leases = node.ownership._leases
