@@ -558,16 +558,16 @@ class Activation:
             # A key without any use so far would look unused since the boot, and could end at once.
             self.used_at = self.used_at or self._table.context.boot_time()
         if self.owned.options.streams_finish:
-            self._take_budget_of_follower()
+            self._take_budget()  # a follower never ends by itself
         return Changes(self.kept.open_feed(self._lost))
 
-    def _take_budget_of_follower(self) -> None:
-        """Let the current call end at once when the key moves: it never would by itself, and goes on elsewhere."""
+    def _take_budget(self) -> None:
+        """Let the current call end at once when the key moves. It goes on at the next owner."""
         running = self._running or {}
-        for end_by, (task, _) in reversed(running.items()):  # it has usually just begun
+        for end_by, (task, had_budget) in reversed(running.items()):  # it has usually just begun
             if is_below(task):
                 running[end_by] = task, False
-                if not self.is_open:  # `end_soon` has run already, when this call still had its budget
+                if had_budget and self.lease.end_cause is not None:  # `end_soon` has run already
                     end_by(trio.current_time() + STREAM_ENDS_WITHIN, self._lost())
                 return
 
@@ -855,6 +855,7 @@ class Activation:
                 is_sole=self._is_sole_owner,
                 turn=partial(self.turn, is_call=False),
                 transact=partial(self._table.transact, self),
+                take_budget=self._take_budget,
             )
         return self._reminding
 

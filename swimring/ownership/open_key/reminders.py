@@ -85,6 +85,7 @@ class KeyReminders:
         is_sole: Callable[[], bool],
         turn: Callable[[], AbstractAsyncContextManager[None]],
         transact: Callable[[Callable[..., Awaitable[object]], str, Callable[[], bool]], Awaitable[Snapshot | None]],
+        take_budget: Callable[[], None],
     ) -> None:
         """Begin with the reminders that the key was opened with.
 
@@ -94,9 +95,11 @@ class KeyReminders:
             is_sole: whether the lease is beyond doubt.
             turn: runs a block in a turn of the key.
             transact: runs a handler with ``once=True`` under the id of its reminder: see `ReminderChange.run`.
+            take_budget: lets the current call end at once when the key moves.
         """
         self._key = key
         self._transact = transact
+        self._take_budget = take_budget
         self.starts: Final = KeyStarts(key, context, turn)
         self._context = context
         self._is_sole = is_sole
@@ -347,7 +350,17 @@ class KeyReminders:
             had_changed=begun.has_changed or begun.began is None,
             has_changed=self._look_for_change,
             on_ambiguous=partial(self._warn_of_ambiguity, begun.name),
+            on_call=partial(self._note_call, begun),
         )
+
+    def _note_call(self, begun: StoredReminder, call: OutgoingCall) -> None:
+        """Keep a shared reminder from holding up the move that its own call waits for.
+
+        A call of a moving key waits at the next owner until the key has closed here, and the key closes when its
+        reminder has ended. The same cycle forms between two moving keys whose reminders call each other.
+        """
+        if self._is_shared(begun) and call.ns == self._key.owned.service:
+            self._take_budget()
 
     def _watch_changes(self) -> None:
         """Mark the running reminder in the first commit that has a change of its handler: the node may crash next."""

@@ -150,6 +150,46 @@ async def test_it_cannot_write_and_a_lost_change_is_logged(cluster, caplog):
     assert logged(caplog, "shared.changed")
 
 
+@each_kind
+@pytest.mark.parametrize("calls", ["during the move", "before the move", "another service"])
+async def test_it_has_the_budget_of_a_move_unless_it_may_wait_for_that_move(cluster, caplog, kind, calls):
+    app, mail, attempts = Service("outbox"), Service("mail"), []
+    keys = app.own_keys(int, budget=20, **KINDS[kind])
+    mail.own_keys(int)
+
+    @app.on("post", once=True)
+    async def post(request: Request) -> None:
+        await keys.of(request).remind("send", after=0)
+
+    @keys.on_reminder("send", shared=True)
+    async def send(request: Request, reminder: Reminder) -> None:
+        attempts.append(reminder.attempt)
+        if calls == "before the move":
+            await request.node.call(add, "a", 0)
+        await request.node.call(deliver, "b")
+        if calls != "another service":
+            await request.node.call(add, "a", 1)
+
+    @app.on("add", once=True)
+    async def add(request: Request, count: int) -> int:
+        keys.of(request).state += count
+        return keys.of(request).state
+
+    @mail.on("deliver", once=True)
+    async def deliver(request: Request) -> None:
+        await trio.sleep(4)
+
+    node = await start(cluster, 1, mail)
+    await start(cluster, 2, app)
+    await node.call(post, "a")
+    await trio.sleep(0.5)
+    with trio.fail_after(10):
+        await cluster.owner_of("a", service="outbox").drain()
+    await trio.sleep(6)
+    assert (await node.call(add, "a", 0), attempts) == ((0, [1]) if calls == "another service" else (1, [1, 2]))
+    assert [one.getMessage() for one in caplog.records if "reminder" in one.getMessage()] == []
+
+
 async def test_it_keeps_up_with_a_busy_key_in_order(cluster):
     outbox = Outbox(takes=0)
     node = await outbox.begin(cluster)
