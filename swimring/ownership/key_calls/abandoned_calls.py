@@ -23,6 +23,8 @@ from swimring.errors import DeadlineExceeded
 from swimring.identity import FIRST_NAMED
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from swimring.identity import CallId, Key
     from swimring.ownership.leases.table import LeaseTable
     from swimring.ownership.open_key.activation import Activation
@@ -31,7 +33,7 @@ if TYPE_CHECKING:
     from .repeated_calls import OnceCall
 
 REPEATED_WITHIN: Final = 10.0
-"""Seconds in which a caller that has only lost its connection sends the call again."""
+"""Seconds in which a caller that has only lost its connection, or has named its call, sends the call again."""
 _WARNING_INTERVAL: Final = 60.0
 _CUT_SHORT: Final = (trio.Cancelled, trio.TooSlowError, TimeoutError, DeadlineExceeded)
 
@@ -44,9 +46,11 @@ class AbandonedCalls:
     def __init__(self, leases: LeaseTable, nursery: trio.Nursery) -> None:
         self._leases = leases
         self._nursery = nursery
+        self.is_explorer: Callable[[str], bool] = lambda _: False
+        """Whether a peer makes the calls of an explored test. It names and repeats calls that a user would give up."""
         self._quiet_until: dict[str, float] = {}
-        self._expected: set[tuple[StateKey, bytes, int]] = set()
-        """The calls that ran when their connection was lost, for `REPEATED_WITHIN` seconds."""
+        self._expected: dict[tuple[StateKey, bytes, int], CallId] = {}
+        """The last undone attempt of each call that may yet be repeated, for `REPEATED_WITHIN` seconds."""
 
     def note_undone(self, key: Activation, call: OnceCall, error: BaseException) -> None:
         """Judge a handler that has ended with ``error`` after it has sent an inner call."""
@@ -57,20 +61,22 @@ class AbandonedCalls:
         if call.incoming is None or not is_cut_short or is_derived or goes_to_next_owner:
             return
         handler = f"{key.owned.service} {call.incoming.cmd}"
-        if call.incoming.is_lost:
-            self._expected.add(_name(key, call.id))
+        may_be_of_reminder = call.id.is_named and not self.is_explorer(call.incoming.peer)
+        if call.incoming.is_lost or may_be_of_reminder:
+            self._expected[_name(key, call.id)] = call.id
             start_clean(self._nursery, self._warn_unless_repeated, key, call.id, handler, name="swimring lost caller")
         else:
             self._warn(handler, key.key)
 
     def note_arrival(self, key: Activation, call: CallId) -> None:
         """Note a call that may be a repetition."""
-        self._expected.discard(_name(key, call))
+        if self._expected:
+            self._expected.pop(_name(key, call), None)
 
     async def _warn_unless_repeated(self, key: Activation, call: CallId, handler: str) -> None:
         await trio.sleep(REPEATED_WITHIN)
-        if _name(key, call) in self._expected:
-            self._expected.remove(_name(key, call))
+        if self._expected.get(_name(key, call)) is call:  # a later attempt has its own wait
+            del self._expected[_name(key, call)]
             if not key.lease.moved:  # else the repetition has gone to another node
                 self._warn(handler, key.key)
 

@@ -85,9 +85,9 @@ async def run_once(
             answer = call.find_answer(key)
         else:
             answer = await call.look_up_answer(key)
-            abandoned.note_arrival(key, call.id)
             if answer is None and not key.log.is_usable:
                 raise DeletedMeanwhile
+        abandoned.note_arrival(key, call.id)
         if answer is not None:
             return await call.repeat(key, answer, passed_turn=passed_turn)
         outer = derive_ids(call.id)

@@ -18,7 +18,7 @@ class Wallets:
     def __init__(self):
         app = self.app = Service("wallets")
         wallets = self.keys = app.own_keys(int, durable=True)
-        tried = set()
+        tried = self.tried = set()
 
         @app.on("add", once=True)
         async def add(request: Request, coins: int, takes: float = 0) -> int:
@@ -86,11 +86,26 @@ async def test_only_the_outermost_handler_is_logged(cluster, caplog, is_named):
     wallets = Wallets()
     node = await start(cluster, 2, wallets.app)
     await give_up((node.repeated_as("order") if is_named else node).call, wallets.forward, "till")
+    await trio.sleep(10 if is_named else 0)
     assert warned(caplog) == ["wallets forward of key 'till'"]
 
 
-@pytest.mark.parametrize("work", ["reminder", "step", "run.call"])
-async def test_a_call_that_swimring_repeats_is_not_logged(cluster, caplog, work):
+async def test_each_repetition_of_a_named_call_puts_the_warning_off(cluster, caplog):
+    wallets = Wallets()
+    node = await start(cluster, 1, wallets.app)
+    for _ in range(3):
+        wallets.tried.clear()
+        await give_up(node.repeated_as("order").call, wallets.pay, "ada")
+        await trio.sleep(6)
+    assert not warned(caplog)
+    await trio.sleep(5)
+    assert warned(caplog) == ["wallets pay of key 'ada'"]
+
+
+@pytest.mark.parametrize(
+    ("work", "name"), [("reminder", ""), ("reminder", "order"), ("step", ""), ("step", "order"), ("run.call", "")]
+)
+async def test_a_call_that_swimring_repeats_is_not_logged(cluster, caplog, work, name):
     wallets = Wallets()
     flows = Workflows("flows")
 
@@ -100,10 +115,10 @@ async def test_a_call_that_swimring_repeats_is_not_logged(cluster, caplog, work)
 
     @wallets.keys.on_reminder("pay", shared=True)
     async def pay_later(request: Request, reminder: Reminder) -> None:
-        await request.node.within(1).call(wallets.pay, "ada")
+        await (request.node.repeated_as(name) if name else request.node).within(1).call(wallets.pay, "ada")
 
     async def pay(step: Step) -> None:
-        await step.node.within(1).call(wallets.pay, "ada")
+        await (step.node.repeated_as(name) if name else step.node).within(1).call(wallets.pay, "ada")
 
     @flows.workflow("order")
     async def order(run: WorkflowRun) -> None:
