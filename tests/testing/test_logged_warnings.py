@@ -86,3 +86,43 @@ def test_the_mistake_of_a_reminder_is_reported_and_a_test_that_expects_it_sees_i
     search = explore(test, only="no such fault", is_strict=True)
     assert (search.failure, search.runs_only_once) == (None, False)
     assert f"warns without a fault\n    {event}: " in "\n".join(search.summary())
+
+
+def notes_about_one_post(*, reminder_is_shared=False, receiver_is_shared=False, to="b", accepted=(), **options):
+    posts = Service("posts")
+    walls = posts.own_keys(int, durable=True, keys=re.compile(r"^.$"), **options)
+    posts.own_keys(int, durable=True, keys=re.compile(r"^inbox"))
+
+    @posts.on("post", once=True)
+    async def post(request: Request) -> None:
+        await walls.of(request).remind("send", after=0)
+
+    @walls.on_reminder("send", shared=reminder_is_shared)
+    async def send(request: Request, reminder: Reminder) -> None:
+        await (request.node.call_many(receive, to) if isinstance(to, list) else request.node.call(receive, to))
+
+    @posts.on("receive", idempotent=True, shared=receiver_is_shared)
+    async def receive(request: Request) -> None: ...
+
+    async def test(cluster):
+        await (await start(cluster, posts)).call(post, "a")
+        await trio.sleep(1)
+
+    search = explore(test, only="no such fault", is_strict=True, accepted=accepted)
+    assert search.failure is None
+    return "\n".join(search.notes())
+
+
+@pytest.mark.parametrize("to", ["b", ["b", "c"]])
+def test_an_outbox_that_can_jam_is_reported_although_no_trial_closes_a_cycle(to):
+    notes = notes_about_one_post(to=to)
+    assert notes.count("turn.deadlock: the reminder 'send' holds its turn while it calls posts receive") == 1
+    assert "shared=True" in notes
+    assert "warns" not in notes_about_one_post(to=to, accepted=re.findall(r'swimring_accept\("(.*)"', notes))
+
+
+@pytest.mark.parametrize(
+    "options", [{"reminder_is_shared": True}, {"receiver_is_shared": True}, {"to": "inbox"}, {"one_at_a_time": False}]
+)
+def test_an_outbox_that_cannot_jam_is_not_reported(options):
+    assert "warns" not in notes_about_one_post(**options)

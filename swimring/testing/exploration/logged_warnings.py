@@ -49,6 +49,8 @@ class LoggedWarnings:
             _log.removeFilter(take)
         if self._expected is None:
             self._expected = {event for event, _ in lines}
+        for handler, jam in run.jams.items():
+            lines.setdefault(("turn.deadlock", handler), jam)
         for (event, handler), line in lines.items():
             self._found.setdefault((event, handler), [*_describe(run), f"{event}: {line}"])
         return errors
