@@ -94,6 +94,30 @@ async def test_a_transfer_that_is_repeated_after_minutes_and_a_power_cut_credits
     assert found == [wallets.Wallet(99), wallets.Wallet(109)]
 
 
+@pytest.mark.parametrize("trouble", ["raises", "hangs"])
+async def test_a_refunded_transfer_stays_refused_when_the_other_wallet_could_take_it(cluster, trouble):
+    wallets, mended = program_of(PAGE, "# wallets.py"), trio.Event()
+
+    @wallets.app.middleware
+    async def lose_the_answer_of_the_refund(request, call_next):
+        answer = await call_next(request)
+        if request.message["cmd"] == "settle" and request.key == "ada" and not mended.is_set():
+            if trouble == "hangs":
+                await trio.sleep_forever()
+            raise ConnectionError
+        return answer
+
+    [one] = await cluster.start(1, wallets.app)
+    await one.node.call(wallets.pay, "ada", "bob", 40)
+    for _ in range(3):
+        await trio.sleep(40)
+        await one.node.call(wallets.pay, "bob", "eve", 5)
+    await cluster.power_cut()
+    mended.set()
+    await trio.sleep(400)
+    assert [(await one.node.call(wallets.show, user)).coins for user in ("ada", "bob", "eve")] == [100, 85, 115]
+
+
 async def test_the_day_finds_a_planted_payment_that_credits_from_its_handler(cluster):
     wallets = program_of(PAGE, "# wallets.py")
     wallets.LIMIT = 10_000
