@@ -22,7 +22,18 @@ MAX_FIELDS: Final = 32
 
 
 class Pattern:
-    """An immutable pattern. Patterns are equal if they have the same fields, in any order."""
+    """An immutable pattern. Patterns are equal if they have the same fields, in any order.
+
+    As text, ``"ns:kv,cmd:put"`` is short for ``{"ns": "kv", "cmd": "put"}``. There ``true``, ``false``, ``null``,
+    numbers and ``...`` have their usual meaning, braces hold a nested pattern (``user:{role:admin}``), and any other
+    value is text.
+
+    An enum member stands for its value. The type ``int`` matches neither ``True`` nor ``False``. A regular expression
+    of bytes matches bytes. A predicate that raises does not match, and an async predicate always matches.
+
+    Put a literal into every pattern, to keep the search for a handler quick. Patterns that all have the same literals
+    have to be tried one by one.
+    """
 
     __slots__ = ("_fields", "_identity", "specificity")
 

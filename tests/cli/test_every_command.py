@@ -150,12 +150,10 @@ def test_each_client_command_refuses_an_invalid_time_limit(run: Run, name: str, 
     assert "seconds above 0" in err
 
 
-def test_the_documentation_lists_the_exit_statuses_of_all_commands() -> None:
-    table = re.findall(r"^\| (`.+?`) \| (.+?) \| (.+?) \|$", PAGE.read_text().partition("## Exit status")[2], re.M)
-    rows = sorted((name.strip("`"), *reasons) for names, *reasons in table for name in names.split(", "))
-    assert [name for name, _, _ in rows] == sorted(COMMANDS)
-    assert {name for name, failed, _ in rows if failed != "-"} == set(ONE)
-    assert {name for name, _, unreached in rows if unreached != "-"} == set(ASKING) - {"doctor"}
+def test_the_documentation_lists_the_exit_statuses_of_all_commands(run: Run) -> None:
+    helps = {name: run(*name.split(), "--help")[1] for name in COMMANDS}
+    assert {name for name, text in helps.items() if "\nExit status 1: " in text} == set(ONE)
+    assert {name for name, text in helps.items() if "\nExit status 3: " in text} == set(ASKING) - {"doctor"}
     assert set(re.findall(r"^\| `swimring ([a-z]+)", PAGE.read_text(), re.M)) >= {
         name.split()[0] for name in COMMANDS if name != "uncordon"
     }
