@@ -58,7 +58,7 @@ class VersionedSender(Generic[T]):
         self._mark = [True] if snapshots and not _has_middleware.get() else []
         self._items = items
         self._entries = entries
-        self._positions = CallPositions()
+        self._positions = CallPositions(items._loop)  # noqa: SLF001 - `ItemStream` is public
         self._taken: float = -1
         """The greatest number of an item that the caller has taken; `math.inf` if it does not say."""
 
@@ -71,7 +71,7 @@ class VersionedSender(Generic[T]):
         version = _read.get()
         number = self._items.begun
         _read.set(None)
-        position = self._positions.take()
+        position = self._positions.take(item)
         unversioned = [number, None] if position is None else [number, None, position]
         await self._entries.send(unversioned if version is None else [number, [*version], *self._mark])
         await self._items.send(item)

@@ -342,8 +342,9 @@ class _Following(Generic[T]):
             if edge is not None or items:
                 self._span = self._span.behind(edge or items[-1][0], limit=self._span.limit)
             self._items += items
-        record = self._load(*self._items.popleft())
-        note_position(self._name, self._life, int(record.id))
+        place, raw = self._items.popleft()
+        record = self._load(place, raw)
+        note_position(self._name, self._life, int(record.id), forms=(record, record.value), size=len(raw))
         return record
 
 

@@ -33,19 +33,23 @@ async def through_a_safe_channel(request: Request) -> AsyncIterator[int]:
 
 
 @app.on("pumped", idempotent=True, shared=True)
-async def pumped(request: Request, buffer: int, *, has_ticks: bool = False) -> AsyncIterator[int]:
+async def pumped(
+    request: Request, buffer: int, *, has_ticks: bool = False, converts: bool = True
+) -> AsyncIterator[int | str]:
     async def pump():
         async for record in lines.of(request).follow():
-            await sender.send(record.value)
+            await sender.send(str(record.value) if converts else record.value)
 
     async def tick():
-        while has_ticks:
+        await trio.sleep(2)  # so the first tick finds records waiting
+        while True:
             await sender.send(0)
 
     sender, receiver = trio.open_memory_channel(buffer)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(pump)
-        nursery.start_soon(tick)
+        if has_ticks:
+            nursery.start_soon(tick)
         async for value in receiver:
             yield value
             await trio.sleep(1)
@@ -63,9 +67,9 @@ async def follow_across(cluster, fault, handler, *args, **kwargs):
             await trio.sleep(0.5)
             await node.call(say, "k", list(range(1, RECORDS + 1)))
             while RECORDS not in found:
-                if number := await anext(items):
+                if number := int(await anext(items)):
                     found.append(number)
-                if number == 3 and owner.running:
+                if number == 6 and owner.running:
                     await owner.drain() if fault == "drain" else owner.crash()
     return found, items.gaps
 
@@ -77,11 +81,16 @@ async def test_each_record_arrives_once_although_the_child_reads_ahead(cluster, 
 
 
 async def test_items_of_another_source_do_not_take_the_positions_of_waiting_records(cluster):
-    found, gaps = await follow_across(cluster, "crash", pumped, 5, has_ticks=True)
+    found, gaps = await follow_across(cluster, "crash", pumped, 1, has_ticks=True)
     assert (set(found), gaps) == (set(range(1, RECORDS + 1)), 1)
 
 
+async def test_unchanged_values_among_the_items_of_another_source_arrive_once(cluster):
+    found, _ = await follow_across(cluster, "drain", pumped, 1, has_ticks=True, converts=False)
+    assert found == list(range(1, RECORDS + 1))
+
+
 async def test_records_are_repeated_and_not_lost_if_the_child_is_too_far_ahead(cluster, monkeypatch):
-    monkeypatch.setattr(stream_positions, "_MAX_AHEAD", 5)
+    monkeypatch.setattr(stream_positions, "_MAX_AHEAD", 1000)
     found, gaps = await follow_across(cluster, "crash", pumped, 100)
     assert (set(found), gaps) == (set(range(1, RECORDS + 1)), 1)
