@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections import deque
 from contextlib import contextmanager
 from itertools import count
+from operator import attrgetter
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
@@ -202,16 +203,19 @@ class Rounds(trio.abc.Instrument):
 
 
 class _OrderedCoroutine:
-    """Stands for the coroutine of a task. It has all its attributes, so that the stack of the task can be read."""
+    """Stands for the coroutine of a task. It has the attributes by which the stack of a task is read."""
 
-    __slots__ = ("_rounds", "inner")
+    cr_await = property(attrgetter("inner.cr_await"))
+    cr_code = property(attrgetter("inner.cr_code"))
+    cr_frame = property(attrgetter("inner.cr_frame"))
+    cr_running = property(attrgetter("inner.cr_running"))
+    cr_suspended = property(attrgetter("inner.cr_suspended"))
 
     def __init__(self, inner: Any, rounds: Rounds) -> None:
         self.inner: Final = inner
         self._rounds = rounds
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.inner, name)
+        self.__name__ = getattr(inner, "__name__", "")
+        self.__qualname__ = getattr(inner, "__qualname__", "")
 
     def send(self, value: object) -> Any:
         return self._rounds.step(self.inner.send, value)
