@@ -51,6 +51,11 @@ _DETAILS: Final = {
         connect.
 
         Nodes that are not workers share the connections of one port only on Linux. On macOS one node gets them all.
+
+        Without a tracer provider of the program, `--tracing` creates one that sends OTLP over HTTP. `OTEL_SERVICE_NAME`
+        defaults to the names of the node's services. The `OTEL_` variables alone turn nothing on, but
+        `OTEL_TRACES_EXPORTER=none` turns that provider off. A collector that does not answer delays the node's exit by
+        at most 10 s (`OTEL_EXPORTER_OTLP_TIMEOUT`).
     """,
     "dev": """
         Keys take effect after a short pause in your typing, and a line of text is ignored. Each node keeps its ports

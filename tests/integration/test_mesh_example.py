@@ -50,7 +50,7 @@ def test_one_command_starts_the_services_and_makes_an_order():
     command = [sys.executable, MESH, "--port", str(free_port())]
     done = subprocess.run(command, capture_output=True, text=True, env=environment(), timeout=HANGS, check=False)
     assert (done.returncode, done.stdout.splitlines()) == (0, OUTPUT), done.stderr
-    assert OUTPUT[-1] in (MESH.parents[1] / "docs" / "howto" / "see-who-calls-whom.md").read_text()
+    assert OUTPUT[-1] in (MESH.parents[1] / "docs" / "reference" / "monitoring.md").read_text()
 
 
 @pytest.mark.parametrize("team", TEAMS)

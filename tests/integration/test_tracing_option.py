@@ -62,7 +62,7 @@ def test_one_trace_crosses_the_three_services_of_the_example():
                 yield from lines(child, its_service, depth + 1)
 
     tree = [line for service, span in spans if span.parent_span_id not in known for line in lines(span, service, 0)]
-    page = (EXAMPLES.parent / "docs" / "howto" / "see-who-calls-whom.md").read_text()
+    page = (EXAMPLES.parent / "docs" / "reference" / "monitoring.md").read_text()
     assert "\n".join(["```text", *tree, "```"]) in page, "\n".join(tree)
     assert len({span.trace_id for _, span in spans}) == 1
     assert {service for service, _ in spans} == {"inventory", "orders", "search"}

@@ -43,8 +43,7 @@ def lines() -> Iterator[tuple[str, ast.Call]]:
 
 def documented() -> set[str]:
     page = (ROOT / "docs" / "reference" / "monitoring.md").read_text()
-    table = page.partition("| event |")[2].partition("\n\n")[0]
-    return set(re.findall(r"`([a-z_]+\.[a-z_]+)`", table))
+    return set(re.findall(r"(?m)^- `([a-z_]+\.[a-z_]+)`", page.partition("## Log events")[2]))
 
 
 def test_every_log_line_from_info_on_has_an_event() -> None:
