@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from swimring.errors import DeadlineExceeded
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
     from contextlib import AbstractContextManager
 
     from .event_loop import EventLoop
@@ -74,19 +74,33 @@ class CallDeadlines:
         return soonest
 
 
-def time_limit(call: OutgoingCall, event_loop: EventLoop) -> AbstractContextManager[None]:
+def no_explanation(_call: OutgoingCall) -> str:
+    """Return no note for a time-out."""
+    return ""
+
+
+def with_note(error: Exception, note: str) -> Exception:
+    """Add ``note`` to a time-out. As its cause, the error of one attempt would mislead with ``maybe_executed``."""
+    if note:
+        error.add_note(note)
+    return error
+
+
+def time_limit(
+    call: OutgoingCall, event_loop: EventLoop, explain: Callable[[OutgoingCall], str] = no_explanation
+) -> AbstractContextManager[None]:
     """Cancel the block at the end of the time limit of ``call``, if it has one, and raise `EventLoop.too_slow`.
 
-    The limit begins here, unless `CallDeadlines.add` has begun it.
+    The limit begins here, unless `CallDeadlines.add` has begun it. ``explain`` returns a note for the error.
     """
-    return _NO_LIMIT if call.within == math.inf else _time_limit(call, event_loop)
+    return _NO_LIMIT if call.within == math.inf else _time_limit(call, event_loop, explain)
 
 
 _NO_LIMIT: Final = nullcontext()
 
 
 @contextmanager
-def _time_limit(call: OutgoingCall, event_loop: EventLoop) -> Iterator[None]:
+def _time_limit(call: OutgoingCall, event_loop: EventLoop, explain: Callable[[OutgoingCall], str]) -> Iterator[None]:
     if call.own_deadline == math.inf:
         call.own_deadline = event_loop.now() + call.within
     with event_loop.scope(deadline=call.own_deadline) as scope:
@@ -100,4 +114,4 @@ def _time_limit(call: OutgoingCall, event_loop: EventLoop) -> Iterator[None]:
         finally:
             event_loop._take_over(scope)  # noqa: SLF001 - of this package
     if scope.cancelled_caught:
-        raise event_loop.too_slow
+        raise with_note(event_loop.too_slow(), explain(call))

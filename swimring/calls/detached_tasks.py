@@ -10,7 +10,7 @@ from swimring.errors import NodeClosed
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-    from .event_loop import Event, EventLoop, Nursery
+    from .event_loop import EventLoop, Nursery
 
 
 class DetachedTasks:
@@ -21,15 +21,14 @@ class DetachedTasks:
         self._event_loop = event_loop
         self._nursery: Nursery | None = None
         self._has_ended = False
-        self._functions: dict[Event, Callable[[Nursery], None]] = {}  # each begins a task, by its end
-        self._awaited: dict[Event, None] = {}
+        self._early: list[Callable[[Nursery], None]] = []  # each begins a task that was started before `run_beside`
 
     async def run_beside(self, main: Callable[[], Awaitable[object]]) -> None:
         """Run the tasks, and ``main``, until cancelled."""
         try:
             async with self._event_loop.nursery() as self._nursery:
-                for begin in self._functions.values():  # detached before this task began
-                    begin(self._nursery)
+                while self._early:
+                    self._early.pop(0)(self._nursery)
                 try:
                     await main()
                 finally:
@@ -38,34 +37,19 @@ class DetachedTasks:
         finally:
             self._has_ended = True
 
-    def start(self, function: Callable[[], Awaitable[object]], *, name: str, is_awaited: bool = False) -> None:
-        """Run ``function`` in a task; raises `NodeClosed` when the node or client ends.
-
-        `wait` covers it only if it ``is_awaited``. The source of a call may wait for ever.
-        """
+    def start(self, function: Callable[[], Awaitable[object]], *, name: str) -> None:
+        """Run ``function`` in a task; raises `NodeClosed` when the node or client ends."""
         if self._has_ended:
             raise NodeClosed("this node or client has ended")
-        ended = self._event_loop.event()
         context = copy_context()
 
         async def run() -> None:
-            try:
-                await function()
-            finally:
-                del self._functions[ended]
-                self._awaited.pop(ended, None)
-                ended.set()
+            await function()
 
         def begin(nursery: Nursery) -> None:
             context.run(nursery.start_soon, run, name=name)
 
-        self._functions[ended] = begin
-        if is_awaited:
-            self._awaited[ended] = None
-        if self._nursery is not None:
+        if self._nursery is None:
+            self._early.append(begin)
+        else:
             begin(self._nursery)
-
-    async def wait(self) -> None:
-        """Wait until the awaited tasks have ended."""
-        while self._awaited and not self._has_ended:
-            await next(iter(self._awaited)).wait()

@@ -12,7 +12,8 @@ import asyncio
 import socket
 import sys
 import threading
-from contextlib import contextmanager, nullcontext
+from collections import deque
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -23,7 +24,7 @@ import anyio.to_thread
 from swimring.errors import ConfigError, NodeClosed
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterator
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 
 def check_interpreter() -> None:
@@ -38,8 +39,58 @@ def check_interpreter() -> None:
         raise ConfigError("threads", "patched after swimring.client was imported", remedy)
 
 
-def start_loop_thread(main: Callable[[], Awaitable[None]]) -> None:
-    """Run ``main`` on asyncio, in a new thread.
+class Doorbell(asyncio.BufferedProtocol):
+    """Lets any thread have a function called on the event loop.
+
+    ``call_soon_threadsafe`` ignores each `OSError` while it wakes the loop. It would swallow the `TimeoutError` of a
+    signal handler, and a handler most often runs just then, after a system call.
+    """
+
+    def __init__(self, writer: socket.socket) -> None:
+        self.thread: int | None = threading.get_ident()
+        """The thread of the event loop; None when that has ended."""
+        self._writer = writer
+        self._functions: deque[Callable[[], object]] = deque()
+        self._buffer = bytearray(1024)
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls) -> AsyncIterator[Doorbell]:
+        """Listen on the running event loop."""
+        reader, writer = socket.socketpair()
+        with writer:
+            writer.settimeout(0)
+            doorbell = cls(writer)
+            transport, _ = await asyncio.get_running_loop().connect_accepted_socket(lambda: doorbell, reader)
+            try:
+                yield doorbell
+            finally:
+                doorbell.thread = None
+                transport.abort()
+
+    def ring(self, function: Callable[[], object]) -> None:
+        """Have ``function`` called soon, unless the event loop has ended."""
+        self._functions.append(function)
+        try:
+            self._writer.send(b"!")
+        except BlockingIOError:
+            pass  # the unread bytes wake the loop
+        except OSError:
+            if self.thread is not None:
+                raise
+
+    def get_buffer(self, sizehint: int) -> bytearray:  # noqa: ARG002 - the bytes mean nothing
+        """Return the place for the bytes of `ring`."""
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:  # noqa: ARG002 - the same
+        """Call all functions that wait."""
+        while self._functions:
+            self._functions.popleft()()
+
+
+def start_loop_thread(main: Callable[[Doorbell], Awaitable[None]], *, on_end: Callable[[], None]) -> None:
+    """Run ``main`` on asyncio, in a new thread. That calls ``on_end`` last, also if it got no event loop.
 
     Raises:
         NodeClosed: the program ends, and Python starts no thread any more.
@@ -48,11 +99,15 @@ def start_loop_thread(main: Callable[[], Awaitable[None]]) -> None:
 
     async def run() -> None:
         asyncio.get_running_loop().getaddrinfo = _look_up  # type: ignore[method-assign]
-        await main()
+        async with Doorbell.open() as doorbell:
+            await main(doorbell)
 
     def serve() -> None:
         with _hide_loop_from_greenlets() if threading.get_native_id() == starter else nullcontext():
-            anyio.run(run)
+            try:
+                anyio.run(run)
+            finally:
+                on_end()
 
     try:
         # A daemon, because Python waits for other threads before it runs `atexit`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import anyio
 
@@ -42,3 +42,18 @@ def _is_in_event_loop() -> bool:
     except RuntimeError:
         return False
     return True
+
+
+def running_loop() -> Any:
+    """Return the token of Trio, or the running loop of asyncio, or None. It imports neither library."""
+    # Trio comes first, since it may be a guest of asyncio. Another thread may be in the middle of its import.
+    trio = sys.modules.get("trio.lowlevel")
+    if trio is not None and getattr(trio, "in_trio_task", bool)():
+        return trio.current_trio_token()
+    asyncio = sys.modules.get("asyncio")
+    return None if asyncio is None else asyncio._get_running_loop()  # noqa: SLF001 - exported for event loops
+
+
+def is_asyncio(loop: object) -> bool:
+    """Return whether a result of `running_loop` is a loop of asyncio."""
+    return hasattr(loop, "call_soon_threadsafe")

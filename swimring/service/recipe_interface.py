@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from swimring._internal.blocking_thread import BLOCKING_THREAD as BLOCKING_THREAD
 from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring.calls import FollowedStream

@@ -22,7 +22,7 @@ DIFFERENCES = {
     (_ManyCalls, ManyCalls): {},
     (BlockingCaller, TypedCaller): {"they belong to the event loop": FOR_RECIPES},
     (BlockingMesh, Mesh): {
-        "they belong to the event loop": f"{FOR_RECIPES} trace",
+        "they belong to the event loop": f"{FOR_RECIPES} aclose trace",
         "rarely needed, and `run` reaches them": "cluster counters replicas ring wait_changed wait_gone",
     },
     (ClusterNode, SimNode): {"only a simulation has them": "abort disk slow", "the cluster calls it": "live"},

@@ -45,7 +45,7 @@ from .message_schema import MessageSchema
 from .reply import Reply
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Sequence
+    from collections.abc import AsyncIterator, Awaitable, Collection, Iterable, Iterator, Sequence
     from contextlib import AbstractAsyncContextManager, AbstractContextManager
     from datetime import datetime
 
@@ -668,9 +668,12 @@ class BaseEndpoint(Generic[P]):
         signature = self.signature
         return any(map(runs_program_code, (*signature.fields.values(), signature.further, signature.receives)))
 
-    def with_streams(self, **sources: StreamSource) -> WithStreams[Self]:
-        """Return this endpoint with named streams for one call, each fed by its source: see `StreamSource`."""
-        return WithStreams(endpoint=self, streams=sources)
+    def with_streams(self, **sources: StreamSource | Iterator[bytes]) -> WithStreams[Self]:
+        """Return this endpoint with named streams for one call, each fed by its source: see `StreamSource`.
+
+        Only the blocking client also takes an ordinary iterator of bytes.
+        """
+        return WithStreams(endpoint=self, streams=cast("dict[str, StreamSource]", sources))
 
     async def run(
         self,

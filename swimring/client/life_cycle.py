@@ -1,0 +1,273 @@
+"""When a client connects and ends, on one event loop. The blocking client has this life cycle in its thread.
+
+A client can be older than its cluster, and on asyncio older than its own tasks, because a program that stops cancels
+all tasks that it finds:
+
+    the program                               the tasks of the client
+    cancels all other tasks                   end, and so do the connections
+    a worker's ``finally`` saves its work     begin again, because that call needs a connection
+
+Invariant (*lazy connection*): only a use makes an idle client connect. A client that restarted its tasks by itself
+would keep such a program from ending. An attempt runs in a task of the client, so all callers share it and none can
+cancel it. That task then holds the `Link` open.
+
+The loss of nodes is no event here. A link looks for other nodes by itself, while its calls wait.
+"""
+
+from __future__ import annotations
+
+import enum
+import logging
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import anyio
+
+from swimring.errors import NodeClosed, NotJoined, Unreachable
+
+from .connection import new_task_owner, running_event_loop
+from .outage_log import OutageLog
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator, Awaitable, Callable
+    from contextvars import Context
+
+    from .call_router import ClientRouter
+    from .link import Link, LinkOpener
+
+_TRY_EVERY: Final = 1.0
+"""Seconds between two attempts of a client that waits for its cluster."""
+
+_log = logging.getLogger("swimring.client")
+
+
+class State(enum.Enum):
+    """Where a client is in its life."""
+
+    IDLE = "not connected"
+    CONNECTING = "connecting"
+    CONNECTED = "connected"
+    CLOSED = "closed"
+
+
+class _Event(enum.Enum):
+    USED = "a call, a wait for members, or the begin of a block that is not lazy"
+    ANSWERED = "a node has listed the members"
+    LOST = "no node has answered, or the tasks were cancelled or have crashed"
+    CLOSED = "`aclose`, the end of the block, a crash in the block, or the program has dropped the client"
+
+
+_NEXT_STATE: Final = {
+    (State.IDLE, _Event.USED): State.CONNECTING,
+    (State.IDLE, _Event.CLOSED): State.CLOSED,
+    (State.CONNECTING, _Event.ANSWERED): State.CONNECTED,
+    (State.CONNECTING, _Event.LOST): State.IDLE,
+    (State.CONNECTING, _Event.CLOSED): State.CLOSED,
+    (State.CONNECTED, _Event.LOST): State.IDLE,
+    (State.CONNECTED, _Event.CLOSED): State.CLOSED,
+    (State.CLOSED, _Event.CLOSED): State.CLOSED,
+}
+
+
+@dataclass(slots=True, eq=False)
+class _Task:
+    """A task of the client."""
+
+    scope: anyio.CancelScope = field(default_factory=anyio.CancelScope)
+    ended: anyio.Event = field(default_factory=anyio.Event)
+
+
+@dataclass(slots=True, eq=False)
+class _Attempt(_Task):
+    """The task that opens one link and holds it."""
+
+    settled: anyio.Event = field(default_factory=anyio.Event)
+    released: anyio.Event = field(default_factory=anyio.Event)
+    """Lets the link deliver its casts and end."""
+    link: Link | None = None
+    error: Exception | None = None
+    logs_failure: bool = False
+
+
+class LifeCycle:
+    """The state of one client on the running event loop, and its tasks."""
+
+    def __init__(self, opener: LinkOpener, context: Context) -> None:
+        """Begin idle. Links run in ``context``, and so do not keep that of the first call."""
+        self.opener: Final = opener
+        self.event_loop: Final = running_event_loop()
+        self.state = State.IDLE
+        self.link: Link | None = None
+        """The latest link, also after its end."""
+        self.router: ClientRouter | None = None
+        """The router of `link` while the client is connected, which is all that a call has to read."""
+        self._context = context
+        self._attempt: _Attempt | None = None
+        self._tasks: dict[_Task, None] = {}
+        self._owner = new_task_owner(on_cancel=self._lose, on_loop_end=lambda: self._end(self._lose, delivers=True))
+        self._outage = OutageLog()
+        self._in_block = False
+        self._crash: Exception | None = None
+
+    def _move(self, event: _Event) -> None:
+        self.state = _NEXT_STATE[self.state, event]
+        self.router = self.link.router if self.link and self.state is State.CONNECTED else None
+        if self.state in {State.IDLE, State.CLOSED} and self._attempt is not None:
+            self._attempt.settled.set()
+            self._attempt.released.set()
+            self._attempt = None
+
+    def check_open(self) -> None:
+        """Raise `NodeClosed` if the client is closed."""
+        if self.state is State.CLOSED:
+            raise NodeClosed("this mesh is closed: the block of its connect() was left, or aclose() was called")
+
+    # ------------------------------------------------------------------------------------------------- connecting
+
+    async def connect(self, *, logs_failure: bool = False) -> ClientRouter:
+        """Return the router, after one attempt to connect if the client is not connected.
+
+        Raises:
+            NotJoined: no node answers.
+            ConfigError: a node answers, but its cluster or its secret is another one.
+            NodeClosed: the client is closed.
+        """
+        while self.router is None:
+            self.check_open()
+            attempt = self._attempt or self._begin_attempt()
+            attempt.logs_failure |= logs_failure
+            await attempt.settled.wait()
+            if attempt.error is not None:
+                raise attempt.error
+        return self.router
+
+    async def connect_for_call(self) -> ClientRouter:
+        """As `connect`, but raise `Unreachable` if no node answers, because callers catch `CallError`."""
+        try:
+            return await self.connect(logs_failure=True)
+        except NotJoined as error:
+            if self._in_block and self.link is not None:  # the program is most likely ending, so nothing shall retry
+                raise NodeClosed(f"the tasks of this client were cancelled, and {error}") from None
+            raise Unreachable(str(error)) from None
+
+    async def wait_connected(self) -> None:
+        """Make attempts until one succeeds. A closed client that has a `link` returns at once."""
+        if self.state is State.CLOSED and self.link is not None:
+            return
+        while True:
+            with suppress(Unreachable):
+                await self.connect_for_call()
+                return
+            await anyio.sleep(_TRY_EVERY)
+
+    def _begin_attempt(self) -> _Attempt:
+        attempt = self._attempt = _Attempt()
+        self._move(_Event.USED)
+        self._context.copy().run(self._start, attempt, lambda: self._hold_link(attempt))
+        return attempt
+
+    async def _hold_link(self, attempt: _Attempt) -> None:
+        try:
+            async with self.opener.open(self.link) as attempt.link:
+                if attempt is self._attempt:
+                    self.link = attempt.link
+                    self._move(_Event.ANSWERED)
+                    self._outage.report_answer(attempt.link.topology.cluster)
+                    attempt.settled.set()
+                await attempt.released.wait()
+        except Exception as error:
+            if attempt.link is not None:
+                raise
+            attempt.error = error
+            if attempt.logs_failure:  # here, because each caller may have given up by now
+                self._outage.report_failure(str(error), now=self.event_loop.now())
+
+    def _lose(self) -> None:
+        if self._attempt is not None:
+            self._move(_Event.LOST)
+
+    # ------------------------------------------------------------------------------------------------------ tasks
+
+    def detach(self, function: Callable[[], Awaitable[object]]) -> None:
+        """Run ``function`` in a task of the client. It needs no link, so it can release a lock over the next one."""
+        self.check_open()
+        self._start(_Task(), function)
+
+    def _start(self, task: _Task, function: Callable[[], Awaitable[object]]) -> None:
+        async def run() -> None:
+            try:
+                with task.scope:
+                    await function()
+            except Exception as error:  # noqa: BLE001 - the block raises it, or the log has it
+                self._report_crash(error)
+
+        def on_end() -> None:
+            del self._tasks[task]
+            task.ended.set()
+            if task is self._attempt:
+                self._lose()
+
+        self._owner.start(run, on_end)
+        self._tasks[task] = None
+
+    def _report_crash(self, error: Exception) -> None:
+        if self._in_block and self._crash is None:
+            self._crash = error
+            self.close_soon()
+            self._owner.cancel_block()
+        else:
+            _log.error("a task of the client has crashed", exc_info=error, extra={"event": "duty.crashed"})
+
+    # ----------------------------------------------------------------------------------------------------- ending
+
+    @asynccontextmanager
+    async def open_block(self, *, lazy: bool) -> AsyncIterator[None]:
+        """Connect unless ``lazy``, and close at the end. Only a block that ends well waits for its casts."""
+        self._in_block = True
+        try:
+            async with self._owner.open_block():
+                try:
+                    if not lazy:
+                        await self.connect()
+                    yield
+                except BaseException:
+                    await self._end(self.close_soon, delivers=False)
+                    raise
+                await self.aclose()
+        finally:
+            if self._crash is not None:
+                raise ExceptionGroup("a task of the client has crashed", [self._crash])
+
+    def close_soon(self) -> None:
+        """Take no more calls, and let the link end. It starts no task, for which the event loop may have no time."""
+        self._move(_Event.CLOSED)
+        self._owner.release()
+
+    async def aclose(self) -> None:
+        """Finish the detached tasks, deliver the casts, and close. No task is left, also after a cancellation."""
+        await self._end(self.close_soon, delivers=True)
+
+    async def _end(self, release_link: Callable[[], None], *, delivers: bool) -> None:
+        try:
+            if delivers:
+                with anyio.move_on_after(self.opener.limits.idle_patience):
+                    await self._wait_tasks(lambda task: not isinstance(task, _Attempt))
+                    release_link()
+                    await self._wait_tasks(lambda task: isinstance(task, _Attempt) and task.link is not None)
+        finally:
+            release_link()
+            if self.link is not None:
+                self.link.pool.close()  # first, so that calls which lose their connection do not dial again
+            cancelled = tuple(self._tasks)
+            for task in cancelled:
+                task.scope.cancel()
+            self._owner.release()
+            with anyio.CancelScope(shield=True):
+                for task in cancelled:
+                    await task.ended.wait()
+                await self._owner.wait_released()
+
+    async def _wait_tasks(self, is_awaited: Callable[[_Task], bool]) -> None:
+        while (task := next(filter(is_awaited, self._tasks), None)) is not None:
+            await task.ended.wait()

@@ -1,0 +1,198 @@
+"""What `connect` returns, and what its block gets.
+
+Connections belong to one event loop, but a global outlives each `asyncio.run`, and threads may run several at once. So
+a `SharedMesh` has one `LifeCycle` for each event loop. The `BlockMesh` of an ``async with`` has exactly one of them.
+"""
+
+from __future__ import annotations
+
+import weakref
+from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import copy_context
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, NoReturn
+
+from swimring._internal.override import override
+from swimring.errors import ConfigError, NotJoined
+from swimring.tracing import Trace, use_trace
+
+from .lazy_sender import LazySender
+from .life_cycle import LifeCycle, State
+from .mesh import Mesh
+from .same_loop import is_asyncio, running_loop, same_loop_check
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from contextlib import AbstractContextManager
+    from contextvars import Context
+    from types import TracebackType
+
+    from swimring.calls import CallSender, EventLoop, OutgoingCall
+
+    from .link import Link, LinkOpener
+
+_USAGE: Final = "write `async with connect(...) as mesh:`"
+
+
+class _NotConnected(NotJoined, AttributeError):
+    """Also an `AttributeError`, because mocks and debuggers read all properties of a global."""
+
+
+class _LazyMesh(Mesh):
+    """A client whose link comes from a `LifeCycle`."""
+
+    def _life(self) -> LifeCycle:
+        raise NotImplementedError
+
+    @override
+    def _link(self) -> Link:
+        link = self._life().link
+        if link is None:
+            raise _NotConnected("this client has not connected yet: make a call, or await its wait_ring")
+        return link
+
+    @override
+    async def _wait_connected(self) -> None:
+        await self._life().wait_connected()
+
+    @override
+    def _rights_in(self, service: str, identity: str) -> frozenset[str]:
+        certificates = self._life().opener.certificates
+        access = None if certificates is None else certificates.access
+        return frozenset() if access is None else access.limited_rights(identity or access.me, service)
+
+    @property
+    @override
+    def event_loop(self) -> EventLoop:
+        return self._life().event_loop
+
+    @override
+    def trace(self) -> AbstractContextManager[Trace | None]:
+        return use_trace(Trace.begin(self._life().opener.rng))
+
+    @override
+    def counters(self) -> dict[str, int]:
+        return {"calls": 0, "retries": 0} if self._life().link is None else super().counters()
+
+    @override
+    async def aclose(self) -> None:
+        self._router_for(None)  # refuses another event loop
+        await self._life().aclose()
+
+    def __repr__(self) -> str:
+        try:
+            return super().__repr__()
+        except (NotJoined, ConfigError):
+            return "<Mesh, not connected>"
+
+
+class BlockMesh(_LazyMesh):
+    """The client of one block, on the event loop of that block."""
+
+    def __init__(self, sender: LazySender, *, forward: bool) -> None:
+        self._sender = sender
+        self._forward = forward
+        self._check_loop = same_loop_check(sender.life.check_open)
+
+    @override
+    def _life(self) -> LifeCycle:
+        return self._sender.life
+
+    @override
+    def _router_for(self, call: OutgoingCall | None) -> CallSender:
+        self._check_loop()
+        if call is None:  # a followed stream or a detached task can outlive the link
+            return self._sender
+        return self._sender.life.router or self._sender
+
+
+class SharedMesh(_LazyMesh, AbstractAsyncContextManager[Mesh]):
+    """A `Mesh` that connects at its first use on each event loop of asyncio, and an async context manager."""
+
+    def __init__(self, prepare: Callable[[], LinkOpener], *, lazy: bool, forward: bool) -> None:
+        """Open nothing, and read no file: ``prepare`` does that for each event loop."""
+        self._prepare = prepare
+        self._lazy = lazy
+        self._forward = forward
+        self._context = copy_context()
+        self._senders: dict[Any, LazySender] = {}
+        self._blocks: dict[Any, AbstractAsyncContextManager[None]] = {}
+
+    @override
+    def _life(self) -> LifeCycle:
+        return self._router_for(None).life
+
+    @override
+    def _router_for(self, call: OutgoingCall | None) -> LazySender:  # noqa: ARG002 - a client holds no turns
+        loop = running_loop()
+        sender = self._senders.get(loop)
+        if sender is not None:
+            return sender
+        if loop is None:
+            raise _NotConnected("no event loop runs in this thread: use the client in async code, or connect_blocking")
+        if not is_asyncio(loop):
+            raise ConfigError("event loop", "Trio", f"there a block has to own the tasks of the client: {_USAGE}")
+        return self._begin_life(loop, self._context)
+
+    def _begin_life(self, loop: Any, context: Context) -> LazySender:
+        for other in self._senders.copy():
+            is_over = other.is_closed() if is_asyncio(other) else other not in self._blocks
+            if is_over:
+                self._senders.pop(other, None)
+        life = LifeCycle(self._prepare(), context)
+        sender = self._senders[loop] = LazySender(life)
+        if is_asyncio(loop):
+            weakref.finalize(sender, _close_dropped, loop, life).atexit = False
+        return sender
+
+    async def __aenter__(self) -> Mesh:
+        loop = running_loop()
+        if loop in self._blocks:
+            raise RuntimeError("the block of this client is open already: use the client without another `async with`")
+        sender = self._senders.get(loop)
+        if sender is None or sender.life.state is State.CLOSED:
+            sender = self._begin_life(loop, copy_context())
+        block = self._blocks[loop] = sender.life.open_block(lazy=self._lazy)
+        try:
+            await block.__aenter__()
+        except BaseException:
+            del self._senders[loop]  # a later use tries again
+            del self._blocks[loop]
+            raise
+        return BlockMesh(sender, forward=self._forward)
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        block = self._blocks.pop(running_loop(), None)
+        if block is not None:  # else the garbage collector closes a coroutine whose event loop has ended
+            await block.__aexit__(kind, error, trace)
+
+    def __call__(self, *function: Callable[..., Any]) -> Any:
+        """Run an async function inside a block of its own: ``@connect(...)`` above it."""
+        if not function:
+            raise TypeError(f"connect is no async function: {_USAGE}")
+
+        @wraps(function[0])
+        async def run(*args: Any, **kwargs: Any) -> Any:
+            async with SharedMesh(self._prepare, lazy=self._lazy, forward=self._forward):
+                return await function[0](*args, **kwargs)
+
+        return run
+
+    if not TYPE_CHECKING:  # type checkers report these mistakes only if they do not see the methods
+
+        def __await__(self) -> NoReturn:
+            raise TypeError(f"connect cannot be awaited: {_USAGE}")
+
+        def __enter__(self) -> NoReturn:
+            raise TypeError(f"connect needs `async with`: {_USAGE}")
+
+        def __exit__(self, *_: object) -> None: ...
+
+
+def _close_dropped(loop: Any, life: LifeCycle) -> None:
+    """Let a client end. The garbage collector calls this in any thread, so it takes no lock and does not wait."""
+    if life.state is not State.CLOSED:
+        with suppress(RuntimeError):  # the loop has closed
+            loop.call_soon_threadsafe(life.close_soon)

@@ -1,0 +1,255 @@
+"""An ``async with`` that stays open on the event loop of the blocking client, while threads use its value.
+
+Each such block, that of the client included, has a task that stays inside it and starts the *jobs* of the threads. So
+what a thread does with the value runs within the cancel scopes of that block, as it would in async code.
+
+A signal handler can raise between any two instructions of a waiting thread, as for Ctrl-C or the time limit of a job
+queue. Futures and portals do not survive that:
+
+    the waiting thread                            the thread of the event loop
+    takes the lock of the future's condition
+    is interrupted before its ``with`` begins     waits for that lock to set the result, and serves no thread again
+
+Invariant: the event loop never acquires a lock that a waiting thread can hold. Threads append to a queue and ring a
+`Doorbell`. Each wait has a lock of its own, which the event loop only releases.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+import os
+import sys
+import threading
+from collections import deque
+from contextlib import contextmanager
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+
+import anyio
+
+from swimring.errors import NodeClosed
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterator
+    from contextlib import AbstractAsyncContextManager
+
+    from anyio.abc import TaskGroup
+
+    from .loop_thread import Doorbell
+
+T = TypeVar("T")
+
+
+class Outcome:
+    """A value or an error that the event loop sets once, and for which any number of threads wait."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self.error: BaseException | None = None
+        self._value: Any = None
+        self._waiters: list[threading.Lock] = []
+
+    def set(self, value: object = None, *, error: BaseException | None = None) -> None:
+        """Wake all threads that wait. The first outcome counts."""
+        if self.is_set:
+            return
+        self._value = value
+        self.error = error
+        self.is_set = True
+        while self._waiters:
+            self._waiters.pop().release()
+
+    def wait(self) -> None:
+        """Wait for `set`."""
+        if self.is_set:
+            return
+        waiter = threading.Lock()
+        waiter.acquire()
+        self._waiters.append(waiter)
+        while not self.is_set:  # `set` may have run before the line above
+            waiter.acquire()
+
+    def result(self) -> Any:
+        """Wait, and return the value or raise the error."""
+        self.wait()
+        if self.error is not None:
+            raise self.error
+        return self._value
+
+
+class _Job:
+    """A function that runs on the event loop, with the context variables of the thread that asks for it."""
+
+    def __init__(self, function: Callable[[], Any], outcome: Outcome) -> None:
+        self._function = function
+        self._outcome = outcome
+        self._context = copy_context()
+        self._scope: anyio.CancelScope | None = None
+
+    def start(self, tasks: TaskGroup) -> None:
+        if (sniffio := sys.modules.get("sniffio")) is not None:  # the context of that thread may name Trio
+            self._context.run(sniffio.current_async_library_cvar.set, "asyncio")
+        self._scope = anyio.CancelScope()
+        self._context.run(tasks.start_soon, self._run, self._scope, name="swimring blocking call")
+
+    def cancel(self, _tasks: TaskGroup) -> None:
+        if self._scope is not None:
+            self._scope.cancel()
+
+    async def _run(self, scope: anyio.CancelScope) -> None:
+        if scope.cancel_called:
+            return
+        with scope:
+            try:
+                result = self._function()
+                self._outcome.set(await result if inspect.isawaitable(result) else result)
+            except BaseException as error:  # the thread raises it; SystemExit would end the event loop for all
+                is_cancelled = anyio.current_effective_deadline() == -math.inf
+                if is_cancelled and isinstance(error, asyncio.CancelledError):
+                    raise  # the thread has left, or gets the reason when the block has ended
+                self._outcome.set(error=error)
+
+
+class Block(Generic[T]):
+    """One such ``async with``. `hold` runs on the event loop, and all other methods in any thread."""
+
+    def __init__(self, opening: Callable[[], AbstractAsyncContextManager[T]]) -> None:
+        self.process: Final = os.getpid()
+        self.entered: Final = Outcome()
+        """The value of the block, or the error of its opening."""
+        self.ended: Final = Outcome()
+        """Whether the block has swallowed the error that it was left with; or the error that it raised."""
+        self._opening = opening
+        self._doorbell: Doorbell | None = None
+        self._task: object = None
+        """Keeps the garbage collector of a forked child from closing the block of its parent."""
+        self._steps: deque[Callable[[TaskGroup], None]] = deque()  # at most two for each call of `run`
+        self._has_steps = asyncio.Event()
+        self._awaited: set[Outcome] = {self.entered}
+        self._is_left = False
+        self._error: Exception | None = None
+
+    async def hold(self, doorbell: Doorbell) -> None:
+        """Enter the block, and stay inside until `leave`, or until the block cancels its body."""
+        self._doorbell = doorbell
+        self._task = asyncio.current_task()
+        error = None
+        try:
+            async with self._opening() as value:
+                await self._serve(value)
+                if (error := self._error) is not None:
+                    raise error
+        except Exception as failure:  # noqa: BLE001 - the thread that uses the block raises it
+            self.ended.set(error=failure)
+        else:
+            self.ended.set(error is not None)
+        finally:
+            self.fail(NodeClosed("the client was closed"))
+
+    def fail(self, error: Exception) -> None:
+        """Count as ended by ``error`` unless the block has ended before, and wake all threads that still wait."""
+        self.ended.set(error=error)
+        for outcome in self._awaited.copy():
+            outcome.set(error=self._why_ended())
+
+    async def _serve(self, value: T) -> None:
+        async with anyio.create_task_group() as tasks:
+            self.entered.set(value)
+            while not self._is_left:
+                await self._has_steps.wait()
+                self._has_steps.clear()
+                while self._steps:
+                    self._steps.popleft()(tasks)
+            tasks.cancel_scope.cancel()
+
+    def wait_entered(self) -> T:
+        """Return the value of the block, or raise what its opening raised."""
+        value: T = self.entered.result()
+        return value
+
+    def is_on_loop(self) -> bool:
+        """Return whether the current thread is that of the event loop."""
+        return self._doorbell is not None and self._doorbell.thread == threading.get_ident()
+
+    def run(
+        self, function: Callable[[], Any], wait: Callable[[Outcome], Any] = Outcome.result, into: Outcome | None = None
+    ) -> Any:
+        """Run ``function`` inside the block, await its result if that is awaitable, and put that ``into`` an outcome.
+
+        Return what ``wait`` returns for the outcome. If ``wait`` raises, cancel ``function``.
+        """
+        if self.process != os.getpid():
+            raise NodeClosed("this block was opened before the process was forked")
+        if self.is_on_loop():
+            raise RuntimeError("async code that a blocking client runs has to use the caller that it is given")
+        outcome = into or Outcome()
+        job = _Job(function, outcome)
+        try:
+            self._awaited.add(outcome)  # before the check, so that the end of the block cannot miss it
+            if self.ended.is_set:
+                raise self._why_ended()
+            self._post(job.start)
+            return wait(outcome)
+        except BaseException:
+            if not (outcome.is_set or self.ended.is_set):
+                self._post(job.cancel)  # after Ctrl-C, so that the owner cancels the handler
+            raise
+        finally:
+            self._awaited.discard(outcome)
+
+    def _post(self, step: Callable[[TaskGroup], None]) -> None:
+        self._steps.append(step)
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._doorbell is not None:
+            self._doorbell.ring(self._has_steps.set)
+
+    def _why_ended(self) -> BaseException:
+        return self.ended.error or NodeClosed("the client was closed, or the block was left")
+
+    @contextmanager
+    def enter(self, opening: Callable[[], AbstractAsyncContextManager[Any]]) -> Iterator[Block[Any]]:
+        """Hold a further block open inside this one."""
+        doorbell = self._doorbell
+        assert doorbell is not None
+        inner = Block(opening)
+        try:
+            self.run(lambda: inner.hold(doorbell), into=inner.entered)
+            try:
+                yield inner
+            except Exception as error:
+                inner.leave(error)
+                if not inner.has_swallowed():
+                    raise
+            except BaseException:
+                inner.leave()
+                raise
+            else:
+                inner.leave()
+                inner.has_swallowed()
+        finally:
+            inner.leave_soon()  # a signal handler may have raised between the steps above
+
+    def has_swallowed(self) -> bool:
+        """Return whether the block has swallowed the error that it was left with, or raise the error of its end."""
+        return self.ended.is_set and bool(self.ended.result())
+
+    def leave(self, error: Exception | None = None) -> None:
+        """Cancel what runs inside the block, and leave it with ``error``; wait until that is done.
+
+        A forked child does not wait, since it lacks the thread. Nor does that thread wait for itself, in which the
+        garbage collector may end an abandoned iteration.
+        """
+        self._error = error
+        self.leave_soon()
+        if self.process == os.getpid() and not self.is_on_loop():
+            self.ended.wait()
+
+    def leave_soon(self) -> None:
+        """Let the block end, now or as soon as it is open. It takes no lock and does not wait."""
+        self._is_left = True
+        if self.process == os.getpid() and not self.ended.is_set:
+            self._wake()
