@@ -31,7 +31,7 @@ from swimring._internal.control_characters import escape_control
 from swimring._internal.error_codes import ErrorCode, code_of, item_of
 from swimring._internal.platforms import O_BINARY
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.cli.common.client import open_client, run_with_client
+from swimring.cli.common.client import run_with_client
 from swimring.cli.common.completers import ServiceName
 from swimring.cli.common.key_lines import read_key
 from swimring.cli.common.output import print_json, print_text
@@ -39,7 +39,7 @@ from swimring.cli.common.standard_input import read_some
 from swimring.cli.standard_streams import is_of_stdout
 from swimring.codec import ShapeError, from_json, json_form, takes_only_as_text
 from swimring.codec.values.json_values import find_unknown_fields, takes_text
-from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError, NotJoined
+from swimring.errors import CallError, ConfigError, InvalidRequest, LocalProtocolError
 from swimring.service import (
     Channel,
     ChannelCall,
@@ -62,6 +62,10 @@ if TYPE_CHECKING:
 _CHUNK: Final = 64 * 1024
 _KEPT: Final = 1024 * 1024
 """Bytes of stdin that are kept. A node grants credit for more only after it has accepted the call."""
+_SCHEMA_WITHIN: Final = 1.0
+"""Seconds for which a call with --forward asks the owner for its schema, although that is probably out of reach."""
+_ADVISE_FORWARD: Final = "If only the node of --join is in reach, as behind a tunnel, add --forward"
+_NO_STREAMS_FORWARDED: Final = "Behind a tunnel, --forward serves only calls without items and files"
 _MOST_WARNINGS: Final = 100
 _PYTHON_WORDS: Final = {"True": True, "False": False, "None": None}
 
@@ -98,6 +102,9 @@ def call(
     follow: Annotated[
         bool, Parameter(negative="", help="Print items until Ctrl-C, and call again when the node leaves or dies.")
     ] = False,
+    forward: Annotated[
+        bool, Parameter(negative="", help="Have the node of --join hand the call on to its owner, as behind a tunnel.")
+    ] = False,
     client: ClientOptions = DEFAULT_CLIENT,
     as_json: AsJson = False,
 ) -> None:
@@ -113,7 +120,7 @@ def call(
         try:
             if plain or files.items is not None:
                 message = {**plain, "ns": service, "cmd": cmd, **({} if called is None else {"key": called})}
-                files.schema = await _fetch_schema(mesh, client, message)
+                files.schema = await _fetch_schema(mesh, message, forward=forward)
             arguments = parse_arguments(fields, files.schema)
             if follow:
                 async with mesh.follow(stubs.items, called, **arguments) as items:
@@ -130,22 +137,21 @@ def call(
                 raise ConfigError("file", original.filename, original.strerror or str(original)) from None
             raise files.with_line(original) from None
 
-    run_with_client(run, client, service=service, endless=follow)
+    advice = _NO_STREAMS_FORWARDED if forward or follow or file else _ADVISE_FORWARD
+    run_with_client(run, client, service=service, endless=follow, forward=forward, if_out_of_reach=advice)
 
 
-async def _fetch_schema(mesh: Mesh, options: ClientOptions, message: Mapping[str, Any]) -> Mapping[str, Any]:
+async def _fetch_schema(mesh: Mesh, message: Mapping[str, Any], *, forward: bool) -> Mapping[str, Any]:
     """Return what `describe` of the handler of ``message`` returns, with ``$defs``; nothing if no node tells."""
-
-    async def ask(node: Mesh) -> str | None:
-        return (await node.call(builtin_api.statistics, None, about=["schema"], of={"message": message})).get("schema")
-
+    of = {"message": message}
     found = None
-    with suppress(CallError, LocalProtocolError, NotJoined):  # the call itself will show what is wrong
-        found = await ask(mesh)
+    with suppress(CallError, LocalProtocolError):  # the call itself will show what is wrong
+        found = (await mesh.call(builtin_api.statistics, None, about=["schema"], of=of)).get("schema")
         if found is None and message["ns"] in mesh.services:  # the node that this client has joined does not offer it
             owner = mesh.lookup(message.get("key", ""), message["ns"])
-            async with open_client(options, owner, cluster=mesh.cluster) as direct:
-                found = await ask(direct)
+            direct = mesh._direct(owner)  # noqa: SLF001 - for commands
+            with anyio.move_on_after(_SCHEMA_WITHIN if forward else None):
+                found = (await direct.call(builtin_api.statistics, about=["schema"], of=of)).get("schema")
     schema: Mapping[str, Any] = json.loads(found or "{}")
     return schema
 

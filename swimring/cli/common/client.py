@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 
 from swimring.client import Mesh, connect
-from swimring.errors import CallError, NotJoined
+from swimring.errors import CallError, NotJoined, Unreachable
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -28,6 +28,8 @@ def run_with_client(
     service: str | None = None,
     endless: bool = False,
     late: str = "no answer within {:g} s",
+    forward: bool = False,
+    if_out_of_reach: str = "",
 ) -> None:
     """Connect to the cluster and await `use` with the client.
 
@@ -37,6 +39,8 @@ def run_with_client(
         service: the service that the command is about. It selects between clusters on this machine.
         endless: apply ``--within`` to the connecting only.
         late: the error text when the time is up.
+        forward: have the node that answers hand the calls on to their owners.
+        if_out_of_reach: advice for the case that this node answers, and another one does not.
 
     Raises:
         CallError: the command took longer than ``--within``.
@@ -44,14 +48,25 @@ def run_with_client(
     """
     options.check()
 
+    def with_advice(reason: str, mesh: Mesh) -> str:
+        has_connection = len(mesh._pool) > 0  # noqa: SLF001 - for commands
+        return f"{reason}. {if_out_of_reach}" if if_out_of_reach and has_connection else reason
+
     async def run() -> None:
         until = math.inf if endless else anyio.current_time() + options.within
-        try:
-            async with open_client(options, service=service) as mesh:
+        async with open_client(options, service=service, forward=forward) as mesh:
+            try:
                 with anyio.fail_after(until - anyio.current_time()):
                     await use(mesh)
-        except TimeoutError:
-            raise CallError(late.format(options.within), maybe_executed=True) from None
+            except TimeoutError:
+                reason = late.format(options.within)
+                if dials := mesh._pool.describe_dials():  # noqa: SLF001 - for commands
+                    reason = with_advice(f"{reason}: {dials}", mesh)
+                raise CallError(reason, maybe_executed=True) from None
+            except Unreachable as error:
+                if error.owner is not None:
+                    error.reason = with_advice(error.reason, mesh)
+                raise
 
     anyio.run(run)
 
@@ -77,7 +92,12 @@ async def ask_each(
 
 @asynccontextmanager
 async def open_client(
-    options: ClientOptions, member: Member | None = None, *, cluster: str | None = None, service: str | None = None
+    options: ClientOptions,
+    member: Member | None = None,
+    *,
+    cluster: str | None = None,
+    service: str | None = None,
+    forward: bool = False,
 ) -> AsyncIterator[Mesh]:
     """Connect to any node of the cluster, or to one `member` of the cluster with that name.
 
@@ -97,6 +117,7 @@ async def open_client(
                 secret_file=options.secret_file,
                 encrypt=options.encrypt,
                 tls=options.tls.settings(),
+                forward=forward,
             ) as mesh:
                 scope.deadline = math.inf
                 connected = True
