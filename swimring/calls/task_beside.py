@@ -59,10 +59,12 @@ async def run_beside(event_loop: EventLoop, task: TaskBeside, *, shield: bool = 
                     raise  # only the nursery can tell whether the cancellation is its own
                 errors.append(error)
             finally:
+                # The task's own scope has to catch this cancellation. If that of the nursery did, anyio would count it
+                # for the body's task, and could then swallow a `Task.cancel` of asyncio.
+                working.shield = True
                 working.cancel()
                 watching.cancel()
                 event_loop._take_over(nursery.cancel_scope)  # noqa: SLF001 - of this package
-                nursery.cancel_scope.cancel()
             # No cancellation has ended the body. Behind a shield, the nursery takes that of the task for its own.
             nursery.cancel_scope.shield = True
     except BaseExceptionGroup as group:

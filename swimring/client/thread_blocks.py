@@ -91,8 +91,8 @@ class _Job:
     def start(self, tasks: TaskGroup) -> None:
         if (sniffio := sys.modules.get("sniffio")) is not None:  # the context of that thread may name Trio
             self._context.run(sniffio.current_async_library_cvar.set, "asyncio")
-        self._scope = anyio.CancelScope()
-        self._context.run(tasks.start_soon, self._run, self._scope, name="swimring blocking call")
+        scope = self._scope = anyio.CancelScope()
+        tasks.create_task(self._run(scope), name="swimring blocking call", context=self._context)
 
     def cancel(self, _tasks: TaskGroup) -> None:
         if self._scope is not None:
@@ -146,6 +146,7 @@ class Block(Generic[T]):
         else:
             self.ended.set(error is not None)
         finally:
+            self._task = None  # freeing it runs a callback, which must not swallow the error of a signal handler
             self.fail(NodeClosed("the client was closed"))
 
     def fail(self, error: Exception) -> None:

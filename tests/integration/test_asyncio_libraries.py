@@ -285,3 +285,62 @@ async def test_a_use_of_the_node_or_of_trio_on_asyncio_names_the_cause_and_the_r
         with pytest.raises(HandlerFailed, match=r"runs on asyncio.*make the call in the handler"):
             await node.call(outer, "k")
         assert await node.call(inner, "k") == 1
+
+
+class Consumer(asyncio.Queue):
+    def __aiter__(self):
+        return self
+
+    async def __anext__(self):
+        return await self.get()
+
+
+async def test_what_asyncio_has_read_before_a_cancellation_reaches_it_is_not_lost(loop):
+    token = trio.lowlevel.current_trio_token()
+
+    async def take(item):
+        trio.from_thread.run_sync(scope.cancel, trio_token=token)
+        return item
+
+    async def generate():
+        yield await take(2)
+        yield 3
+
+    found = []
+    items = loop.iterate(generate)
+    for read in functools.partial(loop.run, take, 1), items.__anext__:
+        with trio.CancelScope() as scope:
+            found.append(await read())
+    assert found + [item async for item in items] == [1, 2, 3]
+
+
+async def test_a_cancelled_read_ends_a_generator_but_no_other_iterator(loop):
+    consumer = Consumer()
+
+    async def generate():
+        while True:
+            yield await consumer.get()
+
+    for items, after in (loop.iterate(aiter, consumer), 2), (loop.iterate(generate), "ended"):
+        async with aclosing(items):
+            await loop.run(consumer.put, 1)
+            assert await anext(items) == 1
+            for patience in 0.01, 0:
+                with pytest.raises(trio.TooSlowError), trio.fail_after(patience):
+                    await anext(items)
+            await loop.run(consumer.put, 2)
+            assert await anext(items, "ended") == after
+
+
+async def test_the_part_that_a_cancelled_function_returns_is_not_taken_for_the_whole(loop):
+    async def read_rows():
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return []
+
+    async def generate():
+        yield await read_rows()
+
+    for read in functools.partial(loop.run, read_rows), loop.iterate(generate).__anext__:
+        with pytest.raises(trio.TooSlowError), trio.fail_after(0.05):
+            await read()

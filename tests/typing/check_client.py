@@ -14,6 +14,8 @@ from .check_node import Line, chat, follow, live, total
 from .check_service import greet
 
 if TYPE_CHECKING:
+    from contextlib import AsyncExitStack
+
     from swimring.identity import Address
     from swimring.service import Caller
 
@@ -33,6 +35,14 @@ async def uses(address: Address) -> None:
         assert_type(await mesh.wait_ring("hello", nodes=3), HashRing)
         assert_type(mesh.replicas(b"k1", 2, "hello"), tuple[Member, ...])
         takes_a_caller(mesh)
+
+
+async def uses_a_global(stack: AsyncExitStack) -> None:
+    mesh = connect("10.0.0.7:7979", lazy=True)
+    takes_a_caller(mesh)
+    assert_type(await mesh.call(greet, "k1", "World"), str)
+    assert_type(await stack.enter_async_context(mesh), Mesh)
+    await mesh.aclose()
 
 
 async def wrong_uses(mesh: Mesh) -> None:
