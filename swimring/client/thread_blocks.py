@@ -1,7 +1,7 @@
 """An ``async with`` that stays open on the event loop of the blocking client, while threads use its value.
 
-Each such block, that of the client included, has a task that stays inside it and starts the *jobs* of the threads. So
-what a thread does with the value runs within the cancel scopes of that block, as it would in async code.
+Each such block, that of the client included, has a task that stays inside it, with a group for the threads' *jobs*.
+So what a thread does with the value runs within the cancel scopes of that block, as it would in async code.
 
 A signal handler can raise between any two instructions of a waiting thread, as for Ctrl-C or the time limit of a job
 queue. Futures and portals do not survive that:
@@ -10,7 +10,7 @@ queue. Futures and portals do not survive that:
     takes the lock of the future's condition
     is interrupted before its ``with`` begins     waits for that lock to set the result, and serves no thread again
 
-Invariant: the event loop never acquires a lock that a waiting thread can hold. Threads append to a queue and ring a
+Invariant: the event loop never acquires a lock that a waiting thread can hold. Threads only ring a
 `Doorbell`. Each wait has a lock of its own, which the event loop only releases.
 """
 
@@ -22,9 +22,9 @@ import math
 import os
 import sys
 import threading
-from collections import deque
 from contextlib import contextmanager
 from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import anyio
@@ -86,30 +86,30 @@ class _Job:
         self._function = function
         self._outcome = outcome
         self._context = copy_context()
-        self._scope: anyio.CancelScope | None = None
+        self._task: anyio.TaskHandle[None] | None = None
 
     def start(self, tasks: TaskGroup) -> None:
-        if (sniffio := sys.modules.get("sniffio")) is not None:  # the context of that thread may name Trio
-            self._context.run(sniffio.current_async_library_cvar.set, "asyncio")
-        scope = self._scope = anyio.CancelScope()
-        tasks.create_task(self._run(scope), name="swimring blocking call", context=self._context)
+        self._context.run(self._start_in_context, tasks)
+
+    def _start_in_context(self, tasks: TaskGroup) -> None:
+        # anyio asks sniffio, which finds no task here. Besides, the context of the thread may name Trio.
+        if (sniffio := sys.modules.get("sniffio")) is not None:
+            sniffio.current_async_library_cvar.set("asyncio")
+        self._task = tasks.create_task(self._run(), name="swimring blocking call")
 
     def cancel(self, _tasks: TaskGroup) -> None:
-        if self._scope is not None:
-            self._scope.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
-    async def _run(self, scope: anyio.CancelScope) -> None:
-        if scope.cancel_called:
-            return
-        with scope:
-            try:
-                result = self._function()
-                self._outcome.set(await result if inspect.isawaitable(result) else result)
-            except BaseException as error:  # the thread raises it; SystemExit would end the event loop for all
-                is_cancelled = anyio.current_effective_deadline() == -math.inf
-                if is_cancelled and isinstance(error, asyncio.CancelledError):
-                    raise  # the thread has left, or gets the reason when the block has ended
-                self._outcome.set(error=error)
+    async def _run(self) -> None:
+        try:
+            result = self._function()
+            self._outcome.set(await result if inspect.isawaitable(result) else result)
+        except BaseException as error:  # the thread raises it; SystemExit would end the event loop for all
+            is_cancelled = anyio.current_effective_deadline() == -math.inf
+            if is_cancelled and isinstance(error, asyncio.CancelledError):
+                raise  # the thread has left, or gets the reason when the block has ended
+            self._outcome.set(error=error)
 
 
 class Block(Generic[T]):
@@ -125,8 +125,8 @@ class Block(Generic[T]):
         self._doorbell: Doorbell | None = None
         self._task: object = None
         """Keeps the garbage collector of a forked child from closing the block of its parent."""
-        self._steps: deque[Callable[[TaskGroup], None]] = deque()  # at most two for each call of `run`
-        self._has_steps = asyncio.Event()
+        self._jobs: TaskGroup | None = None
+        """The group for jobs, while the block takes any."""
         self._awaited: set[Outcome] = {self.entered}
         self._is_left = False
         self._error: Exception | None = None
@@ -157,13 +157,13 @@ class Block(Generic[T]):
 
     async def _serve(self, value: T) -> None:
         async with anyio.create_task_group() as tasks:
-            self.entered.set(value)
-            while not self._is_left:
-                await self._has_steps.wait()
-                self._has_steps.clear()
-                while self._steps:
-                    self._steps.popleft()(tasks)
-            tasks.cancel_scope.cancel()
+            if not self._is_left:
+                self._jobs = tasks
+                try:
+                    self.entered.set(value)
+                    await anyio.sleep_forever()
+                finally:
+                    self._jobs = None
 
     def wait_entered(self) -> T:
         """Return the value of the block, or raise what its opening raised."""
@@ -201,12 +201,12 @@ class Block(Generic[T]):
             self._awaited.discard(outcome)
 
     def _post(self, step: Callable[[TaskGroup], None]) -> None:
-        self._steps.append(step)
-        self._wake()
-
-    def _wake(self) -> None:
         if self._doorbell is not None:
-            self._doorbell.ring(self._has_steps.set)
+            self._doorbell.ring(partial(self._take_step, step))
+
+    def _take_step(self, step: Callable[[TaskGroup], None]) -> None:
+        if self._jobs is not None:  # else the end of the block wakes the thread
+            step(self._jobs)
 
     def _why_ended(self) -> BaseException:
         return self.ended.error or NodeClosed("the client was closed, or the block was left")
@@ -253,4 +253,4 @@ class Block(Generic[T]):
         """Let the block end, now or as soon as it is open. It takes no lock and does not wait."""
         self._is_left = True
         if self.process == os.getpid() and not self.ended.is_set:
-            self._wake()
+            self._post(lambda jobs: jobs.cancel_scope.cancel())

@@ -36,7 +36,11 @@ def threads_named(name):
 def wait_ended(threads):
     assert threads
     for thread in threads:
-        thread.join(HANGS)
+        for _ in range(int(HANGS)):
+            thread.join(1)
+            if not thread.is_alive():
+                break
+            gc.collect()  # the traceback of a block that was left can keep its client
         assert not thread.is_alive()
 
 
@@ -96,9 +100,6 @@ def test_a_client_ends_when_its_last_part_is_dropped(lab):
         threads = threads_named("swimring") - before
     del callers, items
     assert len(threads) == 3
-    for thread in threads:
-        thread.join(0.1)  # lets the loop forget the block
-    gc.collect()
     wait_ended(threads)
 
 
