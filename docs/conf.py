@@ -1,5 +1,6 @@
 """How the documentation is built: Sphinx over Markdown pages, with the API reference from the docstrings."""
 
+import logging
 import sys
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from sphinx.ext.napoleon import Config, GoogleDocstring
 from swimring import __version__
 
 sys.path.insert(0, str(Path(__file__).parent))
+logging.getLogger("swimring").setLevel(logging.WARNING)  # the table of metrics runs a simulated node
 
 project = "swimring"
 release = __version__
