@@ -64,7 +64,8 @@ class NodeStorage:
 
     async def open_grants(self) -> dict[str, str]:
         """Return `BuiltinStorage.open_grants`, as they are at this moment. Raises `StorageError`."""
-        return await self.opened.open_grants() if isinstance(self.opened, BuiltinStorage) else {}
+        storage: object = self.opened
+        return await storage.open_grants() if isinstance(storage, BuiltinStorage) else {}
 
     async def _warn_of_grants(self, name: str) -> None:
         try:

@@ -36,6 +36,12 @@ def warn_of_skipped(kind: type, name: str, reason: object) -> None:
     _log_once(kind, name, text, {"event": "field.skipped"})
 
 
+def warn_of_import(setting: str, where: str) -> None:
+    """Warn that the input ``setting`` has an ``ImportString`` at ``where``."""
+    text = "%s: %s is an ImportString, so a caller chooses what this process imports. Use a Literal of allowed names"
+    _log.warning(text, setting, where, extra={"event": "field.imports"})
+
+
 def warn_of_kept(kind: type, names: Iterable[str]) -> None:
     """Warn that fields keep their stored values, although the constructor would change them."""
     text = (

@@ -31,13 +31,23 @@ from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
 
 from swimring.codec.native_choice import encode
 from swimring.codec.values.constraints import report
-from swimring.codec.values.containers import MAX_SET_MEMBERS
+from swimring.codec.values.containers import is_small
 from swimring.codec.values.converted import built_fields, has_mark
-from swimring.codec.values.hints import unwrap
-from swimring.codec.values.unknown_fields import AS_IS, MEMBERS, NOTES, VERSION, attach_unknown, attached_unknown
+from swimring.codec.values.hints import unwrap, without_arguments
+from swimring.codec.values.unknown_fields import (
+    AS_IS,
+    MEMBERS,
+    NOTES,
+    PYDANTIC,
+    VERSION,
+    attach_unknown,
+    attached_unknown,
+    is_serialized,
+)
 from swimring.codec.values.validator import (
     ANYTHING,
     ARRAY,
+    DECLARE_A_UNION,
     MAP,
     Convert,
     Drift,
@@ -55,10 +65,11 @@ from swimring.errors import LocalProtocolError
 
 from .field_code import PlainModel, object_reader, writer
 from .field_warnings import log_unstable, warn_of_kept, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
-from .upgrades import UpgradedMap, newer_version
+from .lost_attributes import LostAttributes, may_compare_attributes
+from .upgrades import UpgradedMap, newer_version, version_of
 
 if TYPE_CHECKING:
-    from collections.abc import Collection
+    from collections.abc import Callable, Collection
 
     from .struct_types import ClassType, Field
 
@@ -71,6 +82,31 @@ def subclass_error(found: ClassType, value: object) -> Violation:
     name, base = distinct_names(type(value), found.kind)
     advice = f"declare {base} | {name}, each with a tag such as `kind: Literal[{name.lower()!r}]`"
     return Violation(f"{name}, a subclass that would come back as {base}", f"{base} itself: {advice}")
+
+
+def refusing_subclasses(made: Validator, found: ClassType) -> Validator:
+    """Return the validator of a class, which refuses the objects of subclasses in every form."""
+    origin = without_arguments(found.kind)
+
+    def dump(value: object) -> object:
+        if type(value) is not found.kind and found.is_instance(value) and without_arguments(type(value)) is not origin:
+            raise Violation(subclass_error(found, value).found, f"{found.name} itself: {DECLARE_A_UNION}")
+        return made.dump(value)
+
+    return replace(made, dump=dump)
+
+
+def load_serialized(kind: type, wire: dict[str, Any], form: Form) -> object:
+    """Return the object of a map that pydantic's serializers wrote while ``kind`` was in a delegated part."""
+    try:
+        from swimring.codec.delegation.adapters import adapter_of  # noqa: PLC0415 - it imports pydantic
+        from swimring.codec.delegation.delegated import Delegated  # noqa: PLC0415 - the same
+    except ImportError as error:
+        raise ShapeError(f"a map with {PYDANTIC}", "one without it, unless pydantic is installed") from error
+    adapter = adapter_of(kind)
+    if adapter is None or adapter.imports or any(version_of(one) > 1 for one in adapter.classes - {kind}):
+        raise ShapeError(f"a map with {PYDANTIC}", f"one without it, since pydantic cannot read this {kind.__name__}")
+    return Delegated(adapter, kind, form).load(dict(wire))
 
 
 class _Parts:
@@ -97,9 +133,9 @@ class ObjectValidator:
     """Loads and dumps the objects of one class, in one form."""
 
     def __init__(
-        self, found: ClassType, fields: list[tuple[Field, Validator]], form: Form, *, versioned: Collection[str]
+        self, found: ClassType, fields: list[tuple[Field, Validator]], form: Form, *, versioned: Callable[[], list[str]]
     ) -> None:
-        """Take the ``fields`` whose types are supported. Those named in ``versioned`` hold classes with upgrades."""
+        """Take the ``fields`` whose types are supported. Those that ``versioned`` names hold classes with upgrades."""
         self._type = found
         self._form = form
         self._versioned = versioned
@@ -134,11 +170,14 @@ class ObjectValidator:
         self._is_built_without_note = not self._is_raw and (found.is_dataclass or found.is_root)
         has_rules = found.has_checks or bool(self._hidden and not form.complete)
         self._rebuilds = has_rules and (form.stored or (self._is_argument and not found.is_dataclass))
+        self._lost = LostAttributes(found, self.load) if form.stored and may_compare_attributes(found) else None
 
     def validator(self) -> Validator:
         """Return the validator."""
         if not self._type.is_root:
-            has_only_fields = not (self._type.takes_extra or self._enums or self._rebuilds or self._hidden)
+            has_only_fields = not (
+                self._type.takes_extra or self._enums or self._rebuilds or self._hidden or self._lost
+            )
             write = self._writer(general=self.dump) if has_only_fields else self.dump
             return Validator(allowed=self._type.name, load=self._reader(), dump=write, kinds=MAP)
         ((_field, root),) = self._visible
@@ -173,6 +212,8 @@ class ObjectValidator:
 
     def load(self, wire: Any) -> object:
         """Return the object of a wire value."""
+        if isinstance(wire, dict) and PYDANTIC in wire and self._form.trusted and is_serialized(wire):
+            return load_serialized(self._type.kind, wire, self._form)
         return self._load_parts(self._read(wire), wire)
 
     def _load_converted(self, wire: Any, values: dict[str, Any], unparsed: tuple[str, ...]) -> object:
@@ -276,8 +317,8 @@ class ObjectValidator:
     def _may_parse(self, name: str, item: object) -> bool:
         """Return whether the constructor gets a wire value that does not fit, since pydantic may convert it."""
         # pydantic would read a map of an earlier version without its upgrades, and ignore the old fields.
-        skips_upgrades = name in self._versioned and isinstance(item, (Mapping, list, tuple))
-        return self._type.parses and not skips_upgrades and _is_small(item)
+        skips_upgrades = isinstance(item, (Mapping, list, tuple)) and name in self._versioned()
+        return self._type.parses and not skips_upgrades and is_small(item)
 
     def _build(self, parts: _Parts, values: dict[str, Any], *, with_defaults: bool = False) -> object:
         """Run the constructor on copies of the containers, so that a change in place shows as a change.
@@ -354,12 +395,13 @@ class ObjectValidator:
 
     def _changed(self, made: object, values: Mapping[str, Any]) -> list[str]:
         get = self._type.get
-        return [name for name, value in values.items() if differs(get(made, name, value), value)]
+        return [name for name, one in values.items() if (now := get(made, name, one)) is not one and differs(now, one)]
 
     def _rewritten(self, made: object, values: Mapping[str, Any], changed: Collection[str]) -> list[str]:
         """Return the fields that the constructor has replaced by an equal value, as ``quantize`` does."""
-        equal = (name for name in values if name not in changed)
-        return [name for name in equal if differs_in_notation(self._type.get(made, name, None), values[name])]
+        get = self._type.get
+        equal = [name for name, one in values.items() if get(made, name, None) is not one and name not in changed]
+        return [name for name in equal if differs_in_notation(get(made, name, None), values[name])]
 
     def _misread(self, values: dict[str, Any], changed: Collection[str]) -> list[str]:
         """Return the fields to which an alias has given the value of another field."""
@@ -461,6 +503,8 @@ class ObjectValidator:
             if taken := self._reserved.intersection(more):  # a reader would take it for a note or a hidden field
                 raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (min(taken),))
         if more:
+            if PYDANTIC in more and is_serialized(more):  # a reader would take it for the note
+                raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (PYDANTIC,))
             done.update({name: item for name, item in more.items() if name not in done})
         if self._enums and (members := [name for name in self._enums if self._is_member(getattr(value, name))]):
             done[MEMBERS] = members
@@ -469,6 +513,8 @@ class ObjectValidator:
             self._dump_hidden(value, done, rebuilt)
         if form.stored and not is_exact and differs(self.load(done), value):
             raise subclass_error(found, value)
+        if self._lost is not None:
+            self._lost.check(value, done, rebuilt)
         return done
 
     def _is_member(self, item: object) -> bool:
@@ -553,10 +599,3 @@ def _is_plainer(copied: object, original: object) -> bool:
     if isinstance(copied, deque):
         return copied.maxlen is None and isinstance(original, deque)
     return type(copied) is dict and type(original) is not dict
-
-
-def _is_small(wire: object) -> bool:
-    """Return whether pydantic can make no set or map of ``wire`` that is too large: see `MAX_SET_MEMBERS`."""
-    if not isinstance(wire, (list, tuple, set, frozenset, dict)):
-        return True
-    return len(wire) <= MAX_SET_MEMBERS and all(map(_is_small, wire.values() if isinstance(wire, dict) else wire))

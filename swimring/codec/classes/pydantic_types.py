@@ -234,12 +234,12 @@ class ModelType(_PydanticType):
     """A BaseModel or a RootModel."""
 
     def __init__(self, kind: Any, where: str) -> None:
+        if kind is pydantic.BaseModel:
+            raise ConfigError(where, kind, "a reader could not tell the class: name the model, or a union of models")
         try:
             kind.model_rebuild()
         except (pydantic.PydanticUndefinedAnnotation, pydantic.PydanticUserError) as error:
             raise ConfigError(kind.__name__, error.message, "a model that is fully defined") from error
-        if kind.__pydantic_generic_metadata__["parameters"]:
-            raise ConfigError(where, kind, "a generic type needs its arguments")
         infos = kind.model_fields
         fields = [
             _with_info(Field(name, _hint(_without_references(one.annotation, kind), one), required=True), one)

@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_origin
 from swimring.codec.values.hints import class_hints
 from swimring.codec.values.ordered_sets import PLAIN_KINDS
 from swimring.codec.values.validator import Convert, ShapeError, Violation, check_exit, show
-from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -212,6 +211,34 @@ class DataclassType(ClassType):
         self.descriptors = _described_fields(kind, self.fields)
 
 
+class AssembledDataclassType(DataclassType):
+    """A dataclass with ``init=False`` that has no constructor for its fields, so that a reader has to assign them."""
+
+    def build(self, values: dict[str, Any], unknown: Mapping[str, Any]) -> object:  # noqa: ARG002 - as the base class
+        """Return an object with these values, and with the defaults of the other fields."""
+        made: object = object.__new__(self.kind)
+        for field in self.fields:
+            if field.name in values:
+                self.assign(made, field.name, values[field.name])
+            elif field.factory is not None:
+                self.assign(made, field.name, field.factory())
+            elif field.default is not NO_DEFAULT:
+                self.assign(made, field.name, field.default)
+        return made
+
+
+def dataclass_type(hint: Any, where: str) -> DataclassType:
+    """Describe a dataclass; raises as `dataclass_fields`."""
+    found = DataclassType(hint, where)
+    kind = found.kind
+    has_own_code = found.has_checks or kind.__new__ is not object.__new__ or inspect.isfunction(type(kind).__call__)
+    if kind.__dataclass_params__.init or has_own_code:
+        return found
+    taken = inspect.signature(kind).parameters
+    takes_all = all(one.name in taken for one in found.fields if not one.hidden)
+    return found if takes_all else AssembledDataclassType(hint, where)
+
+
 def _has_setter(kind: Any) -> bool:
     """Return whether a class has a ``__setattr__`` in Python. The constructors of attrs bypass those that it adds."""
     return inspect.isfunction(kind.__setattr__) and kind.__setattr__.__globals__.get("__package__") != "attr"
@@ -228,12 +255,10 @@ def dataclass_fields(hint: Any, where: str) -> list[Field]:
     """Return the fields of a dataclass.
 
     Raises:
-        ConfigError: an annotation cannot be resolved, or is an InitVar.
+        ConfigError: an annotation cannot be resolved.
     """
     kind = get_origin(hint) or hint
     hints = class_hints(hint, where)
-    if any(get_origin(part) is dataclasses.InitVar or isinstance(part, dataclasses.InitVar) for part in hints.values()):
-        raise ConfigError(kind.__name__, "InitVar", "a dataclass that is sent keeps all it was built from")
     found = []
     for one in dataclasses.fields(kind):
         factory = None if one.default_factory is dataclasses.MISSING else one.default_factory

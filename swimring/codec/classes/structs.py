@@ -13,21 +13,23 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import copy
 from decimal import Decimal
-from functools import partial
+from functools import cache, lru_cache, partial
 from typing import Any, Final, TypeAlias, get_args, get_origin
 
 from swimring.codec.values.constraints import constraints_in
 from swimring.codec.values.containers import LISTS, MAPS, SETS, like_default, positions
-from swimring.codec.values.hints import is_from, split, unwrap
+from swimring.codec.values.hints import Seen, class_hints, is_from, split, unwrap
 from swimring.codec.values.shortcuts import shortcuts_of, with_shortcuts
 from swimring.codec.values.times import with_zones
 from swimring.codec.values.unknown_fields import (
     NOTES,
+    PYDANTIC,
     VERSION,
     ExtendedDict,
     FieldNames,
     attach_unknown,
     attached_unknown,
+    is_serialized,
 )
 from swimring.codec.values.validator import (
     ARRAY,
@@ -35,6 +37,7 @@ from swimring.codec.values.validator import (
     Convert,
     Form,
     ShapeError,
+    Tuples,
     UnknownName,
     Validator,
     differs,
@@ -46,8 +49,18 @@ from .descriptors import refusing_drift
 from .drawn_fields import reporting_drawn
 from .field_code import dataclass_reader, writer
 from .field_warnings import warn_of_renamed
-from .objects import ObjectValidator, subclass_error
-from .struct_types import AttrsType, ClassType, DataclassType, Field, NamedTupleType, StructType, TypedDictType
+from .lost_attributes import LostAttributes, may_compare_attributes
+from .objects import ObjectValidator, load_serialized, subclass_error
+from .struct_types import (
+    AttrsType,
+    ClassType,
+    DataclassType,
+    Field,
+    NamedTupleType,
+    StructType,
+    TypedDictType,
+    dataclass_type,
+)
 from .upgrades import WHERE_ALLOWED, newer_version, upgraded, version_of, with_upgrades, writes_older_version
 
 _Fields: TypeAlias = list[tuple[Field, Validator]]
@@ -59,18 +72,64 @@ def struct_type(hint: object, where: str) -> StructType | None:
     """Describe a type with named fields, or a generic one with its arguments; None for any other type.
 
     Raises:
-        ConfigError: an annotation cannot be resolved, or a field cannot be passed to the constructor.
+        ConfigError: an annotation cannot be resolved, or the fields do not say all about the values of the type.
     """
+    found = _described(hint, where)
+    if found is None:
+        return None
+    kind = found.kind
+    of_model = getattr(kind, "__pydantic_generic_metadata__", None)
+    parameters = of_model["parameters"] if of_model else getattr(kind, "__parameters__", ())
+    if parameters and not get_args(hint):
+        raise ConfigError(where, kind, "a generic type needs its arguments")
+    if init_vars(kind):
+        raise ConfigError(found.name, "InitVar", "a dataclass that is sent keeps all it was built from")
+    return found
+
+
+def loose_struct_type(hint: object) -> StructType | None:
+    """Return the `struct_type`, also of a type that only pydantic can read; None if its annotations have no value."""
+    try:
+        return _described(hint, "")
+    except ConfigError:
+        return None
+
+
+def init_vars(kind: Any) -> list[str]:
+    """Return the names that the constructor of a dataclass takes and does not keep."""
+    is_plain = not dataclasses.is_dataclass(kind) or len(kind.__dataclass_fields__) == len(dataclasses.fields(kind))
+    if is_plain or hasattr(kind, "__pydantic_root_model__"):
+        return []
+    return [name for name, part in class_hints(kind, "").items() if isinstance(part, dataclasses.InitVar)]
+
+
+def _described(hint: object, where: str) -> StructType | None:
     kind: Any = get_origin(hint) or hint
     if not isinstance(kind, type):
         return None
+    if hint is not kind:
+        return _describe(hint, where)
+    try:
+        return _cached(kind, version_of(kind), vars(kind).get("__pydantic_validator__"))
+    except (ConfigError, TypeError):  # the error has to name the place, and a metaclass may have no hash
+        return _describe(kind, where)
+
+
+@lru_cache(maxsize=4096)
+def _cached(kind: type, *_revision: object) -> StructType | None:
+    """Describe a class once, until it gets an upgrade or is rebuilt. Those of one SDK are met thousands of times."""
+    return _describe(kind, kind.__name__)
+
+
+def _describe(hint: object, where: str) -> StructType | None:
+    kind: Any = get_origin(hint) or hint
     is_model = is_from(kind, "pydantic") and hasattr(kind, "__pydantic_root_model__")
     if is_model or (dataclasses.is_dataclass(kind) and "__pydantic_validator__" in vars(kind)):
         from .pydantic_types import ModelType, PydanticDataclassType  # noqa: PLC0415 - it imports pydantic
 
         return ModelType(kind, where) if is_model else PydanticDataclassType(hint, where)
     if dataclasses.is_dataclass(kind):
-        return DataclassType(hint, where)
+        return dataclass_type(hint, where)
     if hasattr(kind, "__attrs_attrs__"):
         return AttrsType(hint, where)
     if issubclass(kind, dict) and hasattr(kind, "__required_keys__"):
@@ -80,7 +139,7 @@ def struct_type(hint: object, where: str) -> StructType | None:
 
 def field_names(hint: object) -> FieldNames:
     """Return the field names of a `struct_type`, to find the unknown fields of its values."""
-    found = struct_type(unwrap(hint), str(hint))
+    found = loose_struct_type(unwrap(hint))
     if found is None or found.is_root or found.takes_extra:
         return FieldNames(None)
     if not found.as_map:
@@ -89,26 +148,31 @@ def field_names(hint: object) -> FieldNames:
     return FieldNames(names, partial(upgraded, found.kind) if version_of(found.kind) > 1 else None)
 
 
-def _parts_of(annotation: object) -> Iterator[tuple[Any, StructType | None]]:
-    """Yield the types in an annotation and in the fields of its classes, each once, with its `struct_type`."""
+def parts_of(
+    annotation: object, describe: Callable[[object], StructType | None] = loose_struct_type
+) -> Iterator[tuple[Any, StructType | None]]:
+    """Yield the types in an annotation and in the fields of its classes, each once, with its description."""
     left = [annotation]
-    seen = []
+    seen = Seen()
     while left:
         hint = unwrap(left.pop())
-        described = None
-        if hint in seen:  # a list, because a part of an annotation may have no hash
+        if not seen.add(hint):
             continue
-        seen.append(hint)
         left += get_args(hint)
-        with suppress(ConfigError):  # a registered class, or the type of a hidden field that is not stored
-            if (described := struct_type(hint, "")) is not None:
-                left += (field.hint for field in described.fields)
+        if (described := describe(hint)) is not None:
+            left += (field.hint for field in described.fields)
         yield hint, described
+
+
+def _compiled_type(hint: object) -> StructType | None:
+    with suppress(ConfigError):  # a registered or delegated class, or the type of a hidden field that is not stored
+        return struct_type(hint, "")
+    return None
 
 
 def classes_in(annotation: object) -> list[StructType]:
     """Return the types with named fields in an annotation, and those in their fields."""
-    return [described for _hint, described in _parts_of(annotation) if described is not None]
+    return [described for _hint, described in parts_of(annotation) if described is not None]
 
 
 def allows_anything(annotation: object) -> bool:
@@ -117,7 +181,7 @@ def allows_anything(annotation: object) -> bool:
         hint in (Any, object)
         or ((get_origin(hint) or hint) in (*LISTS, *SETS, *MAPS, tuple, deque) and not get_args(hint))
         or (described is not None and described.takes_extra)
-        for hint, described in _parts_of(annotation)
+        for hint, described in parts_of(annotation)
     )
 
 
@@ -126,7 +190,7 @@ def upgrade_versions(annotation: object) -> tuple[tuple[str, int], ...]:
 
     What a program has derived from stored values, such as an index, is out of date when this changes.
     """
-    versions = {(one.name, version_of(one.kind)) for one in classes_in(annotation)}
+    versions = {(one.name, version_of(one.kind)) for _hint, one in parts_of(annotation, _compiled_type) if one}
     return tuple(sorted(one for one in versions if one[1] > 1))
 
 
@@ -139,7 +203,9 @@ def struct(found: StructType, fields: _Fields, form: Form) -> Validator:
     fields = [(one, _with_default(like_default(part, one.hint, one.factory), one, found)) for one, part in fields]
     dated = [field.name for field, part in fields if part.has_datetimes]
     if not found.as_map:
-        return dataclasses.replace(_named_tuple(found.kind, fields, form), has_datetimes=bool(dated))
+        return dataclasses.replace(
+            _named_tuple(found.kind, fields, form), has_datetimes=bool(dated), tuples=Tuples(len(fields))
+        )
     made = _object(found, fields, form) if isinstance(found, ClassType) else _typed_dict(found.kind, fields, form)
     if found.is_root:
         return made
@@ -166,7 +232,8 @@ def _object(found: ClassType, fields: _Fields, form: Form) -> Validator:
     if type(found) is DataclassType and not found.has_checks and not any(field.hidden for field in found.fields):
         made = _plain_dataclass(found, fields, form)
     else:
-        versioned = [field.name for field, _part in fields if found.parses and upgrade_versions(field.hint)]
+        # Only a value that does not fit needs this search, which is slow in a large model.
+        versioned = cache(lambda: [one.name for one, _part in fields if found.parses and upgrade_versions(one.hint)])
         made = ObjectValidator(found, fields, form, versioned=versioned).validator()
     return refusing_drift(made, found, fields, form) if found.descriptors and is_stored_or_result else made
 
@@ -226,6 +293,8 @@ def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator
         found.check_exit(error, value)
 
     def load(value: Any) -> object:
+        if isinstance(value, dict) and PYDANTIC in value and form.trusted and is_serialized(value):
+            return load_serialized(kind, value, form)
         arguments = load_fields(value)
         try:
             made = kind(**arguments)
@@ -248,10 +317,11 @@ def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator
             raise subclass_error(found, value)
         return done
 
+    write = writer(kind, dumps, general=_with_unknown(dump) if form.keeps_unknown else dump)
     return Validator(
         allowed=found.name,
         load=dataclass_reader(kind, [(field, part.load) for field, part in fields], general=load, refuse=refuse),
-        dump=writer(kind, dumps, general=_with_unknown(dump) if form.keeps_unknown else dump),
+        dump=LostAttributes(found, load).watching(write) if stored and may_compare_attributes(found) else write,
         kinds=MAP,
     )
 

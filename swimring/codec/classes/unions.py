@@ -42,6 +42,10 @@ _PRECISE: Final = (Violation, Namesake)
 _TAG: Final = 'a field with a Literal tag, such as `kind: Literal["cat"]`'
 
 
+class LookAlike(ConfigError):
+    """Two members of a union have the same form on the wire."""
+
+
 def optional(some: Validator) -> Validator:
     """Return the validator of None or one type with parts, whose own error is more precise than that of a union."""
     load = _unless_none(some.load)
@@ -76,13 +80,15 @@ def alternatives(
     allowed = " | ".join(member.allowed for member in members)
     kinds = frozenset().union(*(member.kinds for member in members))
     by_kind = {kind: _choose([member for member in members if kind in member.kinds], kind) for kind in kinds}
-    overlaps = (able for able in by_kind.values() if len(able) > 1 and not all(one.transparent for one in able))
-    alike = None if may_overlap else next(overlaps, None)
-    if alike and not form.in_model:
-        names = " and ".join(member.allowed for member in alike)
-        raise ConfigError(where, hint, f"{names} look alike on the wire: wrap one of them, or use two parameters")
+    overlaps = [able for able in by_kind.values() if len(able) > 1 and not all(one.transparent for one in able)]
+    alike = [] if may_overlap else overlaps
+    # A hidden field that is not stored has to stay so.
+    unclear = [able for able in alike if form.in_hidden or not _differ_in_length(able)]
+    if unclear and not form.in_model:
+        names = " and ".join(member.allowed for member in unclear[0])
+        raise LookAlike(where, hint, f"{names} look alike on the wire: wrap one of them, or use two parameters")
     load_other = _first([member.load for member in members], allowed)
-    loaders = {kind: _first([member.load for member in able], allowed) for kind, able in by_kind.items()}
+    loaders = {kind: _loader(able, allowed) for kind, able in by_kind.items()}
 
     def load(value: object) -> object:
         return loaders.get(type(value), load_other)(value)
@@ -104,6 +110,37 @@ def alternatives(
         has_datetimes=any(member.has_datetimes for member in members),
         weak_hash=any(member.weak_hash for member in members),
     )
+
+
+def _differ_in_length(able: list[Validator]) -> bool:
+    return len({member.tuples.length for member in able if member.tuples}) == len(able)
+
+
+def _loader(able: list[Validator], allowed: str) -> Convert:
+    """Return `load` for one type of wire values. A NamedTuple of the exact length comes before the other ones."""
+    in_order = _first([member.load for member in able], allowed)
+    all_tuples = dict.fromkeys(member.tuples for member in able if member.tuples)
+    if len(all_tuples) < 2:
+        return in_order
+    choices = []
+    for tuples in all_tuples:
+        exact = [member.load for member in able if member.tuples in (None, tuples)]
+        others = [member.load for member in able if member.tuples not in (None, tuples)]
+        choices.append((tuples.length, tuples.depth, _first(exact + others, allowed)))
+
+    def load(value: object) -> object:
+        for length, depth, load_exact_first in choices:
+            if _has_length(value, length, depth):
+                return load_exact_first(value)
+        return in_order(value)
+
+    return load
+
+
+def _has_length(wire: object, length: int, depth: int) -> bool:
+    if not isinstance(wire, (list, tuple)):
+        return False
+    return any(_has_length(one, length, depth - 1) for one in wire) if depth else len(wire) == length
 
 
 def _choose(able: list[Validator], kind: type[object]) -> list[Validator]:
@@ -177,7 +214,7 @@ def tagged(found: list[tuple[StructType, Validator]], hint: object, where: str, 
     """
     union = _TaggedUnion([_Member(*one) for one in found], form)
     if union.alike and not form.in_model:
-        raise ConfigError(where, hint, f"{union.alike} look alike on the wire: give each {_TAG}")
+        raise LookAlike(where, hint, f"{union.alike} look alike on the wire: give each {_TAG}")
     dump = _read_back(union.dump, union.load, f"a union whose members have {_TAG}") if union.alike else union.dump
     return Validator(allowed=union.allowed, load=union.load, dump=dump, kinds=MAP)
 

@@ -11,18 +11,16 @@ text in an `Annotated`, so that every release can import a contract that has the
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple, get_args, get_origin
 
 from swimring.codec.classes.input_validators import is_validator
 from swimring.codec.classes.struct_types import ClassType
-from swimring.codec.classes.structs import struct_type
+from swimring.codec.classes.structs import loose_struct_type
 from swimring.codec.classes.web_answers import is_withheld
 from swimring.codec.compiler import marked_form, registered_schema
 from swimring.codec.values.constraints import is_field_info
-from swimring.codec.values.hints import is_from, options_of, split
+from swimring.codec.values.hints import Seen, is_from, options_of, split
 from swimring.codec.values.validator import ARGUMENT
-from swimring.errors import ConfigError
 
 from .program_code import is_of_program
 
@@ -50,17 +48,15 @@ class _Part(NamedTuple):
 def _parts(annotation: object, enters: Callable[[Field, StructType], bool] | None = None) -> Iterator[_Part]:
     """Yield the types in an annotation and in the fields of its classes; ``enters`` selects among those fields."""
     left = [(annotation, ARGUMENT)]
-    seen = []  # a list, because a part of an annotation may have no hash
+    seen = Seen()
     while left:
         annotation, form = left.pop()
         hint, metadata = split(annotation)
         form = marked_form(form, metadata)
         struct = None  # also for a class that was yielded before
-        if (hint, form) not in seen and registered_schema(hint) is None:
-            seen.append((hint, form))
+        if registered_schema(hint) is None and seen.add((hint, form)):
             left += ((one, form) for one in get_args(hint))
-            with suppress(ConfigError):  # the type of a hidden field that is not sent
-                struct = struct_type(hint, "")
+            struct = loose_struct_type(hint)
         if struct is not None:
             left += ((one.hint, form) for one in struct.fields if enters is None or enters(one, struct))
         yield _Part(hint, metadata, struct, form)
@@ -189,7 +185,7 @@ def _serialized_names(kind: type) -> Iterator[str]:
     for name, field in getattr(kind, "__dataclass_fields__", {}).items():
         if field.metadata.get("exclude") or field.metadata.get("exclude_if"):
             yield name
-    members = (one for base in kind.__mro__ for one in vars(base).values())
+    members = [one for base in kind.__mro__ for one in vars(base).values()]  # a look at one may build a deferred model
     decorators = [getattr(one, "decorator_info", None) for one in members if is_from(type(one), "pydantic")]
     if (methods := getattr(kind, "__pydantic_decorators__", None)) is not None:
         decorators += [one.info for one in (methods.field_serializers | methods.model_serializers).values()]

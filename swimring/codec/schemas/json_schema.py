@@ -21,7 +21,7 @@ from typing import Any, Final, Literal, TypeAlias, Union, get_args, get_origin
 from uuid import UUID
 
 from swimring.codec.classes.struct_types import ClassType, Field, StructType
-from swimring.codec.classes.structs import has_unchecked_default, struct_type
+from swimring.codec.classes.structs import has_unchecked_default, loose_struct_type
 from swimring.codec.classes.upgrades import upgrades_of, version_of
 from swimring.codec.classes.web_answers import is_excluded, is_withheld
 from swimring.codec.compiler import Compiler, compile_validator, registered_schema
@@ -109,7 +109,7 @@ class Schemas:
             return {"type": "integer", **self._for_comparison(flagBits=bits, members=_values_by_name(hint))}
         if isinstance(hint, type) and issubclass(hint, enum.Enum):
             return _choice(tuple(hint)) | self._for_comparison(members=_values_by_name(hint))
-        struct = struct_type(hint, str(hint))
+        struct = loose_struct_type(hint)
         if struct is not None:
             return self._reference(hint, struct)
         is_container = (origin or hint) in (*LISTS, *SETS, *MAPS, tuple, deque)
@@ -129,9 +129,8 @@ class Schemas:
     def _compiled(self, hint: object) -> Validator:
         try:
             return self._compiler.compile(hint, "annotation", self._form)
-        except ConfigError:
-            self._compiler = Compiler()
-            raise
+        except ConfigError:  # it is inside a delegated part
+            return self._compiler.compile(Any, "annotation", self._form)
 
     def _container(self, hint: object) -> JsonSchema:
         origin = get_origin(hint) or hint

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal, get_args, get_origin
 from swimring.codec.classes.structs import struct_type
 from swimring.codec.classes.upgrades import version_of
 from swimring.codec.compiler import registered_schema
-from swimring.codec.values.hints import split
+from swimring.codec.values.hints import Seen, split
 from swimring.errors import ConfigError
 
 _LIBRARIES: Final = frozenset({*sys.stdlib_module_names, "annotated_types", "attr", "pydantic", "typing_extensions"})
@@ -27,15 +27,14 @@ _PLAIN_FACTORIES: Final = (None, list, dict, set)
 def runs_program_code(annotation: object) -> bool:
     """Return False only if reading and writing values of ``annotation`` certainly calls no code of the program."""
     left = [annotation]
-    seen = []
+    seen = Seen()
     while left:
         hint, marks = split(left.pop())
         if any(map(_has_hooks, [*marks, *(inner for one in marks for inner in getattr(one, "metadata", ()))])):
             return True
         kind: Any = get_origin(hint) or hint
-        if hint in seen or kind is Literal:  # a list, because a part of an annotation may have no hash
+        if kind is Literal or not seen.add(hint):
             continue
-        seen.append(hint)
         left += get_args(hint)
         if not isinstance(kind, type):
             continue

@@ -34,7 +34,7 @@ from swimring.codec.classes.upgrades import upgrades_of, version_of
 from swimring.codec.classes.web_answers import is_excluded
 from swimring.codec.compiler import Compiler, KeepUnknown, Stored, compile_validator, registered_schema
 from swimring.codec.values.constraints import Constraint, constraints_in, is_field_info
-from swimring.codec.values.hints import resolve_hints, split, unwrap
+from swimring.codec.values.hints import is_from, resolve_hints, split, unwrap
 from swimring.codec.values.validator import HIDDEN_FIELD, Form, ShapeError
 from swimring.errors import ConfigError
 
@@ -157,7 +157,9 @@ class TypeSource:
 
     def _annotated(self, annotation: object) -> str:
         hint, metadata = split(annotation)
-        plain = self._plain(hint)
+        if (alias := self._shared_alias(annotation)) is not None:
+            return alias
+        plain = self._discriminated(annotation) or self._plain(hint)
         marks = [self._bound(one) for one in constraints_in(metadata) if one.name not in ("func", "tz")]
         for one in (one() if one is Stored or one is KeepUnknown else one for one in metadata):
             if isinstance(one, KeepUnknown):
@@ -173,6 +175,42 @@ class TypeSource:
         if has_serializer(annotation, is_copied=self.is_copied(get_origin(hint) or hint)):
             marks.append(quoted(SERIALIZED))
         return f"{self.name('typing', 'Annotated')}[{', '.join([plain, *dict.fromkeys(marks)])}]" if marks else plain
+
+    def _is_delegated(self, annotation: object) -> bool:
+        with suppress(ConfigError):
+            return self._compiler.compile(annotation, "a contract", Form()).is_delegated
+        return False
+
+    def _shared_alias(self, annotation: object) -> str | None:
+        """Return the name that a shared module has for a delegated annotation, whose marks may be code."""
+        if not self._shared or isinstance(annotation, type) or not self._is_delegated(annotation):
+            return None
+        for module in sorted(name for name in sys.modules if f"{name}.".startswith(self._shared)):
+            for name, one in getattr(sys.modules[module], "__dict__", {}).items():
+                if one is annotation and is_bare(name):
+                    return self.name(module, name)
+        return None
+
+    def _discriminated(self, annotation: object) -> str | None:
+        """Return a delegated union with its discriminator; None for other annotations, or if callers lack its code."""
+        hint, metadata = split(annotation)
+        given = [found for one in metadata if (found := getattr(one, "discriminator", None))]
+        if not given or get_origin(hint) not in (Union, types.UnionType) or not self._is_delegated(annotation):
+            return None
+        chooser = getattr(given[-1], "discriminator", given[-1])  # a Field may hold a Discriminator
+        source = quoted(chooser) if isinstance(chooser, str) else self._imported(chooser)
+        if source is None:
+            return None
+        union = " | ".join(map(self._tagged, get_args(hint)))
+        return f"{self.name('typing', 'Annotated')}[{union}, {self.name('pydantic', 'Discriminator')}({source})]"
+
+    def _tagged(self, member: object) -> str:
+        source = self._annotated(member)
+        for one in split(member)[1]:
+            if is_from(type(one), "pydantic") and hasattr(one, "tag"):
+                tag = f"{self.name('pydantic', 'Tag')}({quoted(one.tag)})"
+                return f"{self.name('typing', 'Annotated')}[{source}, {tag}]"
+        return source
 
     def _bound(self, constraint: Constraint) -> str:
         bound = self._needed(constraint.bound, "a bound")
@@ -337,7 +375,10 @@ class TypeSource:
         name = self._class_name(hint, where)
         self._names.append((hint, name))
         self._unfinished.add(name)
-        found = struct_type(hint, where)
+        try:
+            found = struct_type(hint, where)
+        except ConfigError as error:
+            raise ConfigError(where, "a class that only pydantic can read", _ADVICE) from error
         if issubclass(kind, enum.Enum):
             source = self._enum(kind, name)
         elif issubclass(kind, BaseException):
@@ -511,7 +552,7 @@ def _default_of(field: Field) -> object:
 def _fits(default: object, hint: object, compiler: Compiler) -> bool:
     try:
         compiler.compile(unwrap(hint), "a default", Form(in_model=True, keeps_unknown=True, trusted=True)).dump(default)
-    except ShapeError:
+    except (ShapeError, ConfigError):  # the second for a type that pydantic reads only with its marks
         return False
     return not (type(default) is tuple and get_origin(unwrap(hint)) is list)  # the codec takes it, type checkers do not
 

@@ -56,6 +56,8 @@ def container(hint: object, where: str, compile_part: Compile, *, sorts_sets: bo
         return parts[-1]
 
     made = _container(hint, where, compile_noted, sorts_sets=sorts_sets)
+    if made and made.kinds == ARRAY and len(parts) == 1 and (inner := parts[0].tuples):
+        made = replace(made, tuples=inner._replace(depth=inner.depth + 1))
     return made and replace(made, has_datetimes=any(part.has_datetimes for part in parts))
 
 
@@ -88,6 +90,13 @@ def map_arguments(hint: object) -> tuple[Any, Any]:
 def can_collide(member: Validator) -> bool:
     """Return whether a sender can make the hashes of such values collide, so that `MAX_SET_MEMBERS` applies."""
     return member.weak_hash or not member.kinds <= _HASHED_WITH_A_SECRET
+
+
+def is_small(wire: object) -> bool:
+    """Return whether pydantic can make no set or map of ``wire`` that is too large: see `MAX_SET_MEMBERS`."""
+    if not isinstance(wire, (list, tuple, set, frozenset, dict)):
+        return True
+    return len(wire) <= MAX_SET_MEMBERS and all(map(is_small, wire.values() if isinstance(wire, dict) else wire))
 
 
 def _convert_items(value: Iterable[object], convert: Convert) -> list[Any]:

@@ -15,6 +15,26 @@ _QUALIFIERS: Final = frozenset({"Final", "Required", "NotRequired", "ReadOnly"})
 """By name, because typing_extensions has its own."""
 
 
+class Seen:
+    """A set of annotations, some of which have no hash."""
+
+    def __init__(self) -> None:
+        """Begin empty."""
+        self._hashed: set[object] = set()
+        self._others: list[object] = []
+
+    def add(self, hint: object) -> bool:
+        """Add ``hint``, and return whether it is new."""
+        try:
+            is_new = hint not in self._hashed
+            self._hashed.add(hint)
+        except TypeError:
+            is_new = hint not in self._others
+            if is_new:
+                self._others.append(hint)
+        return is_new
+
+
 def split(hint: Any) -> tuple[Any, list[object]]:
     """Return the type in an annotation, without qualifiers, NewType and `type` aliases, and its `Annotated` parts."""
     metadata: list[object] = []
@@ -43,6 +63,11 @@ def is_from(kind: object, package: str) -> bool:
     return any(base.__module__.partition(".")[0] == package for base in getattr(kind, "__mro__", ()))
 
 
+def without_arguments(kind: type) -> type:
+    """Return ``Page`` for the model ``Page[int]``, which is a class of its own. Any other class stays."""
+    return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
+
+
 def options_of(kind: object, default: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return pydantic's options of a class. Outside of models, ``model_config`` is an ordinary field."""
     return getattr(kind, "model_config" if is_from(kind, "pydantic") else "__pydantic_config__", default)
@@ -67,7 +92,7 @@ def class_hints(hint: object, where: str) -> dict[str, Any]:
     """Return the annotations of a class, with the arguments of a generic one in the place of its type variables.
 
     Raises:
-        ConfigError: a reference has no value, or the arguments are missing.
+        ConfigError: a reference has no value.
     """
     kind: Any = get_origin(hint) or hint
     hints = resolve_hints(kind, kind.__name__)
@@ -75,9 +100,7 @@ def class_hints(hint: object, where: str) -> dict[str, Any]:
     parameters = getattr(kind, "__parameters__", ())
     if not parameters:
         return hints
-    arguments = get_args(hint)
-    if not arguments:
-        raise ConfigError(where, kind, "a generic type needs its arguments")
+    arguments = get_args(hint) or [Any] * len(parameters)
     given = dict(zip(parameters, arguments, strict=True))
     return {name: _substitute(part, given) for name, part in hints.items()}
 

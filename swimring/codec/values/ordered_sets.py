@@ -71,14 +71,15 @@ def in_stored_order(plain: Validator, load_member: Convert) -> Validator:
 
 def with_sorted_sets(anything: Validator) -> Validator:
     """Return the validator for ``Any``, in whose loaded values each set is sorted. Others are returned unchanged."""
-    return dataclasses.replace(anything, load=_sort_sets) if anything.load is as_is else anything
+    return dataclasses.replace(anything, load=sort_sets) if anything.load is as_is else anything
 
 
-def _sort_sets(wire: Any) -> object:
+def sort_sets(wire: Any) -> object:
+    """Return a wire value whose sets iterate in a sorted order."""
     if type(wire) is dict:
-        return {name: _sort_sets(item) for name, item in wire.items()}
+        return {name: sort_sets(item) for name, item in wire.items()}
     if type(wire) is list:
-        return [_sort_sets(item) for item in wire]
+        return [sort_sets(item) for item in wire]
     return _ordered(wire, ()) if isinstance(wire, set | frozenset) else wire
 
 

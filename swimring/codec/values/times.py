@@ -116,13 +116,13 @@ def with_zones(fields: Validator, names: Sequence[str] | None, *, written: bool)
     def load(value: Any) -> object:
         if type(value) is dict and ZONES in value:
             value = dict(value)
-            value = _in_zones(value, value.pop(ZONES))
+            value = in_zones(value, value.pop(ZONES))
         return load_fields(value)
 
     def dump(value: object) -> object:
         done = dump_fields(value)
         for name in list(done) if names is None else names:
-            if zones := _zones_of(done.get(name)):
+            if zones := zones_of(done.get(name)):
                 done.setdefault(ZONES, {})[name] = zones
         return done
 
@@ -135,7 +135,7 @@ def warning_of_zones(made: Validator, setting: str) -> Validator:
 
     def dump(value: object) -> object:
         done = dump_value(value)
-        if setting not in _warned and (zone := _first_zone(_zones_of(done))):
+        if setting not in _warned and (zone := _first_zone(zones_of(done))):
             _warned.add(setting)
             text = (
                 "%s: a datetime in %s comes back with a fixed offset. "
@@ -154,14 +154,14 @@ def _first_zone(note: object) -> str:
     return note if isinstance(note, str) and note != "UTC" and not note.startswith("Etc/") else ""
 
 
-def _zones_of(wire: object) -> object:
+def zones_of(wire: object) -> object:
     """Return the note for a wire value: empty for a fixed offset, None if the value has no datetime."""
     if isinstance(wire, datetime):
         return getattr(wire.tzinfo, "key", "")
     if type(wire) is list:
-        parts = {str(index): _zones_of(item) for index, item in enumerate(wire)}
+        parts = {str(index): zones_of(item) for index, item in enumerate(wire)}
     elif type(wire) is dict and ZONES not in wire:  # else it has a note of its own
-        parts = {key: _zones_of(item) for key, item in wire.items()}
+        parts = {key: zones_of(item) for key, item in wire.items()}
     else:
         return None
     found = [zones for zones in parts.values() if zones is not None]
@@ -170,16 +170,18 @@ def _zones_of(wire: object) -> object:
     return {key: zones for key, zones in parts.items() if zones} if found else None
 
 
-def _in_zones(wire: Any, zones: object) -> Any:
+def in_zones(wire: Any, zones: object) -> Any:
+    """Return a wire value with its datetimes in the zones of a note."""
+
     def note(key: object) -> object:
         return zones.get(key) if isinstance(zones, dict) else zones
 
     if not zones:
         return wire
     if type(wire) is list:
-        return [_in_zones(item, note(str(index))) for index, item in enumerate(wire)]
+        return [in_zones(item, note(str(index))) for index, item in enumerate(wire)]
     if type(wire) is dict and ZONES not in wire:
-        return {key: _in_zones(item, note(key)) for key, item in wire.items()}
+        return {key: in_zones(item, note(key)) for key, item in wire.items()}
     return _in_zone(wire, zones) if isinstance(wire, datetime) and isinstance(zones, str) else wire
 
 

@@ -28,6 +28,12 @@ MEMBERS: Final = "$members"
 VERSION: Final = "$upgraded"
 """Note in a map: the version of its class, from 2 on. See `upgrades`."""
 NOTES: Final = frozenset({ZONES, AS_IS, MEMBERS, VERSION})
+PYDANTIC: Final = "$pydantic"
+"""Note in a map, if it has the value `SERIALIZED`: only pydantic can read the map. See `delegation`.
+
+It is none of `NOTES`, because stored values of earlier releases may have a field of this name.
+"""
+SERIALIZED: Final = "swimring: serialized"
 
 _table: Final[dict[int, tuple[weakref.ref[Any], Mapping[str, Any]]]] = {}
 IDS_WITH_UNKNOWN: Final[Mapping[int, object]] = _table
@@ -44,6 +50,11 @@ class BrokenRules:
 
 class ExtendedDict(dict[str, Any]):
     """A TypedDict with unknown fields. Unlike a plain dict, it can have weak references."""
+
+
+def is_serialized(wire: object) -> bool:
+    """Return whether a wire value has the note `PYDANTIC`."""
+    return isinstance(wire, dict) and wire.get(PYDANTIC) == SERIALIZED
 
 
 def attach_unknown(value: object, fields: Mapping[str, Any]) -> None:
@@ -79,6 +90,8 @@ class FieldNames:
         if isinstance(self._names, int):
             return tuple(wire[self._names :]) if isinstance(wire, list) else ()
         if self._names is None or not isinstance(wire, Mapping) or self._names.issuperset(wire):
+            return ()
+        if is_serialized(wire):  # its other names may be aliases, or attributes of the object
             return ()
         return {name: item for name, item in wire.items() if name not in self._names}
 

@@ -11,13 +11,15 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 from swimring.errors import SwimringError, is_exit
 
 Convert: TypeAlias = Callable[[Any], Any]
 Compile: TypeAlias = Callable[[object, str], "Validator"]
 
+DECLARE_A_UNION: Final = "declare a union of all classes that may occur, such as LangChain's AnyMessage"
+"""The advice for an object that would come back as one of another class."""
 _SHOWN: Final = 40
 
 
@@ -97,6 +99,8 @@ class Form:
     """Whether pydantic checks the constraints, when it validates the surrounding model."""
     enum_values: bool = False
     """Whether the surrounding model holds the values of enums instead of their members."""
+    open_dicts: bool = False
+    """Whether the surrounding model allows extra fields, which pydantic then also keeps in TypedDicts."""
     orders_sets: bool = False
     """Whether a loaded set iterates alike in every process: see `ordered_sets`."""
     web: bool = False
@@ -143,6 +147,14 @@ WEB_RESULT: Final = Form(complete=True, trusted=True, web=True)
 DIGEST: Final = Form(trusted=True, for_digest=True)
 
 
+class Tuples(NamedTuple):
+    """The length of a NamedTuple, by which a union chooses it. A shorter one would ignore the further items."""
+
+    length: int
+    depth: int = 0
+    """The number of lists around it."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Validator:
     """A compiled annotation."""
@@ -161,6 +173,10 @@ class Validator:
     """Whether its wire values may contain datetimes whose zones the surrounding map has to note: see `times`."""
     weak_hash: bool = False
     """Whether a sender can make the hashes of its values collide, although they are text on the wire."""
+    tuples: Tuples | None = None
+    """Of a NamedTuple, and of lists of one."""
+    is_delegated: bool = False
+    """Whether pydantic reads its values: see `delegation`."""
     has_checks: bool = False
     """Whether `dump` can raise a `Violation`. Only `compile_validator` sets it, for the whole annotation."""
 

@@ -29,7 +29,8 @@ from types import NoneType, UnionType
 from typing import TYPE_CHECKING, Any, Final, Literal, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
-from swimring.codec import struct_type, unwrap
+from swimring.codec import unwrap
+from swimring.codec.classes.structs import loose_struct_type
 from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -189,7 +190,7 @@ def _hint_of(state_class: Any, name: str) -> Any:
     getter = getattr(member, "fget", None) or getattr(member, "func", None)  # of `property` or `cached_property`
     if getter is not None:
         return get_type_hints(getter)["return"]
-    described = struct_type(state_class, name)
+    described = loose_struct_type(state_class)
     if described is not None:
         for field in described.fields:
             if field.name == name:

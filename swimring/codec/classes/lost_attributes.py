@@ -1,0 +1,60 @@
+"""A warning about attributes that their class compares, but that are no fields, and so are not stored."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from swimring.codec.values.validator import differs
+
+from .field_warnings import warn_of_skipped
+
+if TYPE_CHECKING:
+    from swimring.codec.values.validator import Convert
+
+    from .struct_types import ClassType
+
+_MISSING: Final = object()
+
+
+def may_compare_attributes(found: ClassType) -> bool:
+    """Return whether a class has an ``__eq__`` that is not generated from its fields. A model has only fields."""
+    code = getattr(found.kind.__eq__, "__code__", None)
+    is_generated = code is None or code.co_filename.startswith(("<string>", "<attrs"))
+    return not is_generated and (found.is_dataclass or not found.parses)
+
+
+class LostAttributes:
+    """Watches the objects of one class that are stored. Each attribute costs at most one further `load`."""
+
+    def __init__(self, found: ClassType, load: Convert) -> None:
+        """Take the class, and the function that reads its maps."""
+        self._kind = found.kind
+        self._load = load
+        self._settled = {field.name for field in found.fields}
+
+    def watching(self, dump: Convert) -> Convert:
+        """Return ``dump`` with the `check`, for a class whose constructor sets only fields."""
+
+        def dump_and_check(value: object) -> object:
+            wire = dump(value)
+            self.check(value, wire)
+            return wire
+
+        return dump_and_check
+
+    def check(self, value: object, wire: object, rebuilt: object = None) -> None:
+        """Warn if ``wire`` lacks an attribute that counts. ``rebuilt`` has those that the constructor sets."""
+        held = getattr(value, "__dict__", {})
+        if self._settled.issuperset(held):
+            return
+        lost = [name for name in held.keys() - self._settled if differs(held[name], getattr(rebuilt, name, _MISSING))]
+        self._settled.update(lost)
+        if lost and not self._comes_back(value, wire):
+            for name in sorted(lost):
+                warn_of_skipped(self._kind, name, "its class compares more than its fields. Declare it as a field")
+
+    def _comes_back(self, value: object, wire: object) -> bool:
+        try:
+            return not differs(self._load(wire), value)
+        except Exception:  # noqa: BLE001 - the comparison misses the attribute, and a warning must fail no write
+            return False

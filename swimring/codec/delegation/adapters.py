@@ -1,0 +1,136 @@
+"""pydantic's validator and serializer of an annotation, and the facts in the *core schema* behind both."""
+
+from __future__ import annotations
+
+import warnings
+from collections import defaultdict
+from functools import lru_cache
+from typing import Annotated, Any, Final, get_args, get_origin
+
+import pydantic
+from pydantic_core import SchemaSerializer, SchemaValidator
+
+from swimring.codec.values.constraints import is_field_info
+from swimring.codec.values.hints import is_from
+
+_NO_SCHEMAS: Final = frozenset({"default", "metadata", "expected", "members"})
+"""The entries of a core schema that hold values of the program."""
+_HASHED_SAFELY: Final = frozenset({"str", "bytes", "literal", "enum"})
+
+
+class EagerSchema:
+    """A copy of a core schema that reads each `Iterable` as a list, with what the copying has found."""
+
+    def __init__(self, original: object) -> None:
+        """Copy ``original``."""
+        self.classes: Final[set[type]] = set()
+        self.aliases: Final[defaultdict[type | None, dict[str, str]]] = defaultdict(dict)
+        """For each class, the fields by their other names."""
+        self.has_iterables = False
+        self.has_typed_dicts = False
+        self.imports = False
+        """Whether it has an ``ImportString``."""
+        self.can_collide = False
+        """Whether it has sets or maps in which a sender can make hashes collide."""
+        self._by_reference: Final[dict[str, Any]] = {}
+        self._validated: Final[list[Any]] = []
+        self.schema: Final = self._copy(original, None)
+        self.narrowed: Final = {kind for one in self._validated if (kind := self._class_of(one)) is not None}
+        """The classes under an ``AfterValidator``, which may choose a subclass."""
+
+    def _copy(self, part: Any, owner: type | None) -> Any:
+        if type(part) in (list, tuple):
+            return type(part)(self._copy(one, owner) for one in part)
+        if type(part) is not dict:
+            return part
+        if type(part.get("type")) is not str:  # a map of fields, or of the members of a union
+            return {name: self._copy(one, owner) for name, one in part.items()}
+        if isinstance(part.get("cls"), type):
+            owner = part["cls"]
+            self.classes.add(part["cls"])
+        self._note(part, owner)
+        copied = {name: one if name in _NO_SCHEMAS else self._copy(one, owner) for name, one in part.items()}
+        return copied | {"type": "list"} if part["type"] == "generator" else copied
+
+    def _note(self, part: dict[str, Any], owner: type | None) -> None:
+        if "ref" in part:
+            self._by_reference[part["ref"]] = part
+        if getattr(part.get("function"), "__name__", "") == "import_string":
+            self.imports = True
+        match part["type"]:
+            case "typed-dict":
+                self.has_typed_dicts = True
+            case "generator":
+                self.has_iterables = True
+            case "function-after" if "ref" not in part:  # with a reference it is a validator of the class itself
+                self._validated.append(part["schema"])
+            case "set" | "frozenset":
+                self.can_collide |= part.get("items_schema", {}).get("type") not in _HASHED_SAFELY
+            case "dict":  # keys of any type stay the text that they are on the wire
+                self.can_collide |= part.get("keys_schema", {}).get("type", "any") not in {*_HASHED_SAFELY, "any"}
+            case "model-fields":
+                self._note_aliases(owner, part["fields"])
+            case "dataclass-args":
+                self._note_aliases(owner, {one["name"]: one for one in part["fields"]})
+
+    def _note_aliases(self, owner: type | None, fields: dict[str, Any]) -> None:
+        for name, field in fields.items():
+            alias = field.get("validation_alias", [])
+            is_one_path = bool(alias) and not isinstance(alias[0], list)
+            paths = [[alias]] if isinstance(alias, str) else [alias] if is_one_path else alias
+            self.aliases[owner] |= {path[0]: name for path in paths if path[0] not in fields}
+
+    def _class_of(self, part: Any) -> type | None:
+        while part is not None and "cls" not in part:
+            part = self._by_reference.get(part["schema_ref"]) if "schema_ref" in part else part.get("schema")
+        return None if part is None else part["cls"]
+
+
+class Adapter(EagerSchema):
+    """The validator and the serializer of an `EagerSchema`."""
+
+    def __init__(self, original: object) -> None:
+        """Build both."""
+        super().__init__(original)
+        self.validator: Final = SchemaValidator(self.schema)
+        self.serializer: Final = SchemaSerializer(self.schema)
+
+
+def adapter_of(annotation: Any) -> Adapter | None:
+    """Return the adapter of an annotation; None if pydantic cannot read it from JSON."""
+    try:
+        hash(annotation)
+    except TypeError:
+        return _build(annotation)
+    return _cached(annotation, repr(annotation))
+
+
+@lru_cache(maxsize=1024)
+def _cached(annotation: Any, _text: str) -> Adapter | None:
+    """Build an adapter once. The text is a part of the key, because unions are equal in any order."""
+    return _build(annotation)
+
+
+def _build(annotation: Any) -> Adapter | None:
+    try:
+        with warnings.catch_warnings(action="ignore"):  # they are about a JSON Schema that is not used
+            made = pydantic.TypeAdapter[Any](_with_own_marks(annotation))
+            made.rebuild()
+            made.json_schema()
+        return None if made.core_schema["type"] == "is-subclass" else Adapter(made.core_schema)
+    except Exception:  # noqa: BLE001 - hooks of any library run here, and the caller has an error of its own
+        return None
+
+
+def _with_own_marks(annotation: Any) -> Any:
+    """Return an annotation without its bounds, which the compiler checks, and without the alias of a ``Field``."""
+    if get_origin(annotation) is not Annotated:
+        return annotation
+    hint, *marks = get_args(annotation)
+    discriminators = [one.discriminator for one in marks if is_field_info(one) and one.discriminator]
+    kept = [pydantic.Field(discriminator=one) for one in discriminators[-1:]]
+    for one in marks:
+        is_of_compiler = is_field_info(one) or is_from(type(one), "annotated_types") or is_from(one, "swimring")
+        if not is_of_compiler:
+            kept.append(one)
+    return Annotated[(hint, *kept)] if kept else hint

@@ -1,0 +1,257 @@
+"""The validator of an annotation that pydantic reads.
+
+pydantic's own JSON cannot be stored unchecked::
+
+    Login(token=SecretStr("abc"))    {"token": "**********"}    Login(token=SecretStr("**********"))
+
+The invariant: each value is read back when it is written, and refused unless it comes back as it is.
+
+A value is written as the compiler would write it, so the next version of a library may move a type between the two
+readers. Only if that form does not come back do pydantic's serializers write it, with the note `PYDANTIC` in each
+object. A compiled class passes a map with that note to this module.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from types import UnionType
+from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
+
+import pydantic
+
+from swimring.codec.values.containers import MAX_SET_MEMBERS, is_small
+from swimring.codec.values.hints import unwrap
+from swimring.codec.values.ordered_sets import sort_sets
+from swimring.codec.values.unknown_fields import NOTES, PYDANTIC, SERIALIZED, attach_unknown, is_serialized
+from swimring.codec.values.validator import ShapeError, UnknownName, Violation, check_exit
+
+from .differences import compare
+from .layouts import SCALARS, layout_of
+from .wire_values import ALL_NOTES, Writer, without_notes
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from swimring.codec.values.validator import Form
+
+    from .adapters import Adapter
+
+_SERIALIZERS: Final[tuple[Mapping[str, Any], ...]] = (
+    {"by_alias": True},
+    {"by_alias": True, "round_trip": True},  # `Json` needs this, but it lacks the computed fields that others need
+    {"by_alias": False, "round_trip": True},
+    {"by_alias": True, "round_trip": True, "mode": "json"},
+)
+"""The options of pydantic's serializer, in the order in which they are tried."""
+_NAMED_MEMBERS: Final = 3
+
+
+class Delegated:
+    """Loads and dumps the values of one annotation, in one form."""
+
+    def __init__(self, adapter: Adapter, hint: object, form: Form) -> None:
+        """Take the ``adapter`` of ``hint``."""
+        self.name: Final = _name_of(hint)
+        self._adapter = adapter
+        self._form = form
+
+    # ---------------------------------------------------------------------------------------------------------- reading
+
+    def load(self, wire: object) -> object:
+        """Return the value that pydantic makes, with the fields that its classes do not know."""
+        made = self._validate(wire)
+        self._keep_unknown(made, wire)
+        return _with_sorted_sets(made) if self._form.orders_sets else made
+
+    def _validate(self, wire: object) -> object:
+        found = type(wire).__name__  # without the value, which may be a secret
+        if self._adapter.can_collide and not self._form.trusted and not is_small(wire):
+            raise ShapeError(found, f"{self.name} with at most {MAX_SET_MEMBERS} items in each part")
+        given = without_notes(wire)
+        try:
+            return self._adapter.validator.validate_python(given, strict=False, by_name=True)
+        except pydantic.ValidationError as error:
+            raise self._explain(error, wire) from None
+        except Exception as error:  # a discriminator or a validator has got what it does not expect
+            raise ShapeError(found, f"what {self.name} accepts: it raised {type(error).__name__}") from error
+        except BaseException as error:
+            check_exit(error, wire, self.name)
+            raise
+
+    def _explain(self, error: pydantic.ValidationError, wire: Any) -> ShapeError:
+        """Return the deepest of pydantic's errors, which is that of the most likely member of a union."""
+        deepest = max(error.errors(include_url=False), key=lambda one: len(one["loc"]))
+        path = []
+        for step in deepest["loc"]:
+            with suppress(LookupError, TypeError):  # the step names a member of a union
+                wire = wire[step]
+                path.append(step)
+        allowed = f"what {self.name} accepts: {deepest['msg']}"
+        if deepest["type"] == "missing":
+            return ShapeError("nothing", allowed, (*path, *deepest["loc"][-1:]))
+        return ShapeError(type(deepest["input"]).__name__, allowed, tuple(path))
+
+    def _keep_unknown(self, made: object, wire: object) -> None:
+        """Keep each entry that pydantic has ignored: with its object, or in its TypedDict. Refuse it in an argument."""
+        serialized = None
+        for one, entries in self._maps_in(made, wire):
+            names = self._ignored_names(one, entries)
+            if names and not isinstance(one, dict):  # a serializer may write more than fields, such as computed ones
+                if serialized is None:
+                    serialized = self._serialized_maps(made)
+                names -= serialized.get(id(one), {}).keys()
+            if not names:
+                continue
+            unknown = {name: item for name, item in entries.items() if name in names}
+            if isinstance(one, dict) and (self._form.keeps_unknown or self._form.open_dicts):
+                one.update(without_notes(unknown))
+            elif self._form.keeps_unknown:
+                attach_unknown(one, unknown)
+            else:
+                path = (*(_path_to(entries, wire) or ()), str(next(iter(unknown))))
+                raise UnknownName("an unknown name", f"a field in {self.name}", path)
+
+    def _ignored_names(self, made: Any, entries: dict[str, Any]) -> set[str]:
+        layout = layout_of(type(made))
+        if layout is None:
+            # If the dict also has other keys, pydantic has converted the missing ones.
+            has_lost_keys = self._adapter.has_typed_dicts and made.keys() < entries.keys()
+            names = entries.keys() - made.keys() if has_lost_keys else set()
+        elif layout.names.issuperset(entries):
+            return set()
+        else:
+            names = entries.keys() - layout.names - layout.contents(made).keys()
+            names -= self._adapter.aliases.get(type(made), {}).keys()
+        return names and names - (ALL_NOTES if is_serialized(entries) else NOTES)
+
+    def _serialized_maps(self, made: object) -> dict[int, dict[str, Any]]:
+        """Return what pydantic writes for each object in ``made``, by its `id`."""
+        try:
+            wire = self._serialize(made, _SERIALIZERS[0])
+        except ShapeError:  # then no serializer has written the value either
+            return {}
+        return {id(one): entries for one, entries in self._maps_in(made, wire)}
+
+    def _maps_in(self, whole: object, whole_wire: object) -> list[tuple[Any, dict[str, Any]]]:
+        """Return each object and each dict in a value with its map in the wire value, the outer ones first."""
+        found: list[tuple[Any, dict[str, Any]]] = []
+        pairs: list[tuple[Any, Any]] = [(whole, whole_wire)]
+        for value, wire in pairs:
+            layout = layout_of(type(value))
+            if layout is not None and layout.is_root:
+                pairs.append((value.root, wire))
+            elif type(wire) is list and isinstance(value, (list, tuple, deque)):
+                pairs += [pair for pair in zip(value, wire, strict=False) if type(pair[1]) not in SCALARS]
+            elif type(wire) is dict and layout is not None:
+                found.append((value, wire))
+                held = layout.contents(value)
+                aliases = self._adapter.aliases.get(type(value), {})
+                for name, item in wire.items():
+                    if type(item) in (dict, list) and item:
+                        pairs.append((held.get(aliases.get(name) or name), item))
+            elif type(wire) is dict and isinstance(value, dict):
+                found.append((value, wire))
+                # The keys of a TypedDict change their order, and those of other maps their type.
+                items = map(wire.get, value) if value.keys() <= wire.keys() else wire.values()
+                pairs += [pair for pair in zip(value.values(), items, strict=False) if type(pair[1]) not in SCALARS]
+        return found
+
+    # ---------------------------------------------------------------------------------------------------------- writing
+
+    def dump(self, value: object) -> object:
+        """Return a wire value that comes back as ``value``. A web client gets only what pydantic would show it."""
+        try:
+            usual = Writer(self._form).write(value)  # first, since it refuses an iterator that pydantic would use up
+            if self._form.is_web_answer:
+                return Writer(self._form).write(self._serialize(value, {"by_alias": False}))
+            wire = self._choose_form(value, usual)
+        except RecursionError:
+            raise ShapeError(type(value).__name__, "a nesting that ends") from None
+        if self._form.without_extra:
+            self._drop_extra_fields(value, wire)
+        return wire
+
+    def _choose_form(self, value: object, usual: object) -> object:
+        try:
+            back = self._read_back(value, usual)
+        except ShapeError as error:
+            errors = [error]
+        else:
+            return Writer(self._form).write(back) if self._form.for_digest else usual  # 0 may have become 0.0
+        for options in _SERIALIZERS:
+            try:
+                wire = self._write_serialized(value, options)
+                self._read_back(value, wire)
+            except ShapeError as error:
+                errors.append(error)
+            else:
+                return wire
+        raise next((one for one in errors if isinstance(one, Violation)), errors[0])
+
+    def _read_back(self, value: object, wire: object) -> object:
+        """Return what a reader makes of ``wire``, or raise a `ShapeError` if that is not ``value``."""
+        back = self._validate(wire)
+        try:
+            compare(value, back, self._adapter.narrowed)
+        except Violation:  # only then is the search for unknown keys worth its time
+            if not self._adapter.has_typed_dicts:
+                raise
+            self._keep_unknown(back, wire)
+            compare(value, back, self._adapter.narrowed)
+        return back
+
+    def _write_serialized(self, value: object, options: Mapping[str, Any]) -> object:
+        writer = Writer(self._form)
+        wire = writer.write(self._serialize(value, options))
+        for one, entries in reversed(self._maps_in(value, wire)):
+            if not isinstance(one, dict):
+                writer.add_notes(one, entries)
+                entries[PYDANTIC] = SERIALIZED
+        return wire
+
+    def _serialize(self, value: object, options: Mapping[str, Any]) -> object:
+        try:
+            return self._adapter.serializer.to_python(value, warnings=False, **options)
+        except Exception as error:
+            raise ShapeError(type(value).__name__, self.name) from error
+        except BaseException as error:
+            check_exit(error, value, self.name)
+            raise
+
+    def _drop_extra_fields(self, value: object, wire: object) -> None:
+        for one, entries in self._maps_in(value, wire):
+            if type(one) in self._form.without_extra:
+                for name in one.model_extra:
+                    entries.pop(name, None)
+
+
+def _name_of(hint: object) -> str:
+    if get_origin(hint) not in (Union, UnionType):
+        return getattr(hint, "__name__", str(hint))
+    names = [_name_of(unwrap(one)) for one in get_args(hint)]
+    return " | ".join(names if len(names) <= _NAMED_MEMBERS else [*names[:_NAMED_MEMBERS], "..."])
+
+
+def _path_to(part: object, wire: object) -> tuple[str | int, ...] | None:
+    if wire is part:
+        return ()
+    if isinstance(wire, (dict, list)):
+        for step, item in wire.items() if isinstance(wire, dict) else enumerate(wire):
+            if (rest := _path_to(part, item)) is not None:
+                return (step, *rest)
+    return None
+
+
+def _with_sorted_sets(made: Any) -> object:
+    """Return a new value, changed in place so that its sets iterate alike in every process: see `ordered_sets`."""
+    if (layout := layout_of(type(made))) is not None:
+        for name, item in layout.fields(made).items():
+            if (ordered := _with_sorted_sets(item)) is not item:
+                object.__setattr__(made, name, ordered)
+    elif isinstance(made, (dict, list)):
+        for step, item in made.items() if isinstance(made, dict) else enumerate(made):
+            made[step] = _with_sorted_sets(item)
+    elif type(made) is tuple:
+        return tuple(map(_with_sorted_sets, made))
+    return sort_sets(made) if isinstance(made, (set, frozenset)) else made

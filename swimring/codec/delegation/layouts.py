@@ -1,0 +1,70 @@
+"""Where the objects of a model or a dataclass hold their contents. No annotation has to be resolved for that."""
+
+from __future__ import annotations
+
+import dataclasses
+from decimal import Decimal
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, Literal, get_origin
+from uuid import UUID
+
+import pydantic
+
+from swimring.codec.values.hints import unwrap, without_arguments
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes, Decimal, UUID})
+"""The types that are wire values as they are."""
+
+
+class Layout:
+    """The fields of one class."""
+
+    def __init__(self, kind: Any) -> None:
+        """Describe a model or a dataclass."""
+        self.is_model: Final = issubclass(kind, pydantic.BaseModel)
+        self.is_root: Final = issubclass(kind, pydantic.RootModel)
+        self.origin: Final[type] = without_arguments(kind)
+        """The class without its type arguments. A ``Page(...)`` equals a ``Page[int](...)``."""
+        declared = kind.model_fields if self.is_model else {one.name: one for one in dataclasses.fields(kind)}
+        self._order: Final = tuple(declared)
+        self.names: Final = frozenset(declared)
+        self.uncompared: Final = frozenset(name for name, one in declared.items() if not getattr(one, "compare", True))
+        self.defaults: Final = {name: _default_of(one) for name, one in declared.items() if not _is_tag(one)}
+        """The default of each field that a reader does not need to choose the class."""
+        self._has_slots: Final = any(vars(base).get("__slots__") for base in kind.__mro__)
+
+    def fields(self, value: Any) -> dict[str, Any]:
+        """Return a new map of the declared fields of an object, and of the extra ones of a model."""
+        if not self.is_model:
+            return {name: getattr(value, name, None) for name in self._order}
+        held = value.__dict__
+        return {name: held[name] for name in self._order if name in held} | (value.__pydantic_extra__ or {})
+
+    def contents(self, value: Any) -> dict[str, Any]:
+        """Return all that an object holds, also its private attributes. The caller must not change the map."""
+        held: dict[str, Any] = getattr(value, "__dict__", {})
+        if self.is_model:
+            return held | (value.__pydantic_extra__ or {}) | (value.__pydantic_private__ or {})
+        return held | self.fields(value) if self._has_slots else held
+
+
+@lru_cache(maxsize=4096)
+def _layout_of(kind: type) -> Layout | None:
+    return Layout(kind) if issubclass(kind, pydantic.BaseModel) or dataclasses.is_dataclass(kind) else None
+
+
+layout_of: Final[Callable[[type], Layout | None]] = _layout_of
+"""Returns the layout of a model or a dataclass; None for any other class."""
+
+
+def _default_of(field: Any) -> object:
+    return field.default_factory() if field.default_factory in (list, dict) else field.default
+
+
+def _is_tag(field: Any) -> bool:
+    if isinstance(field, dataclasses.Field):
+        return "Literal" in str(field.type)  # its annotation may be text
+    return get_origin(unwrap(field.annotation)) is Literal

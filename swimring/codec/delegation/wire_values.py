@@ -1,0 +1,154 @@
+"""Wire values of delegated parts. They follow from the values alone, and equal what the compiler would write."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator, Mapping
+from datetime import date, datetime, time, timedelta
+from enum import Enum
+from typing import TYPE_CHECKING, Any, Final
+
+from pydantic_core import to_jsonable_python
+
+from swimring._internal.numpy_scalars import plain_number
+from swimring.codec.native_choice import encode
+from swimring.codec.values.times import in_zones, time_type, zones_of
+from swimring.codec.values.unknown_fields import (
+    AS_IS,
+    IDS_WITH_UNKNOWN,
+    NOTES,
+    PYDANTIC,
+    VERSION,
+    ZONES,
+    attached_unknown,
+    is_serialized,
+)
+from swimring.codec.values.validator import ShapeError, differs, mismatch
+
+from .layouts import SCALARS, layout_of
+
+if TYPE_CHECKING:
+    from swimring.codec.values.validator import Form
+
+    from .layouts import Layout
+
+ALL_NOTES: Final = NOTES | {PYDANTIC}
+
+
+class Writer:
+    """Makes the wire value of one value. It checks no type: reading the result back does."""
+
+    def __init__(self, form: Form) -> None:
+        """Write for the use ``form``."""
+        self._form = form
+        self._has_zones = False
+
+    def write(self, value: Any) -> Any:
+        """Return the wire value, or raise a `ShapeError`."""
+        kind = type(value)
+        if kind in SCALARS:
+            return value
+        if kind is list:
+            return self._write_items(value)
+        if (layout := layout_of(kind)) is not None:
+            return self._write_object(value, layout)
+        if isinstance(value, datetime) and value.utcoffset() is not None:
+            self._has_zones |= hasattr(value.tzinfo, "key")
+            return value
+        if kind is dict or isinstance(value, Mapping):
+            return self._write_entries({key if type(key) is str else self._key(key): one for key, one in value.items()})
+        return self._write_other(value)
+
+    def add_notes(self, value: object, entries: dict[str, Any]) -> None:
+        """Add the zones and the unknown fields of an object to its map. Those of objects inside have to come first."""
+        if self._has_zones and self._form.writes_zones:
+            zones = {name: found for name, one in entries.items() if (found := zones_of(one))}
+            if zones:
+                entries[ZONES] = zones
+        if self._form.keeps_unknown:
+            for name, item in attached_unknown(value).items():
+                entries.setdefault(name, item)
+
+    def _write_object(self, value: Any, layout: Layout) -> Any:
+        if layout.is_root:
+            return self.write(value.root)
+        fields = layout.fields(value)
+        if layout.is_model or self._form.for_digest:
+            self._drop_defaults(value, fields, layout)
+        entries = self._write_entries(fields)
+        if self._has_zones or id(value) in IDS_WITH_UNKNOWN:
+            self.add_notes(value, entries)
+        return entries
+
+    def _drop_defaults(self, value: Any, fields: dict[str, Any], layout: Layout) -> None:
+        """Leave out unset fields. A complete value keeps defaults other than None, since its class may change them."""
+        given = () if self._form.for_digest else value.__pydantic_fields_set__
+        for name, default in layout.defaults.items():
+            may_be_missing = name not in given and (default is None or not self._form.complete)
+            if may_be_missing and name in fields and not differs(fields[name], default):
+                del fields[name]
+
+    def _write_entries(self, entries: dict[Any, Any]) -> dict[Any, Any]:
+        for name, item in entries.items():
+            if type(item) not in SCALARS:
+                try:
+                    entries[name] = self.write(item)
+                except ShapeError as error:
+                    error.add_path(str(name))
+                    raise
+        return entries
+
+    def _write_items(self, items: Any) -> list[Any]:
+        done: list[Any] = []
+        try:
+            for item in items:
+                done.append(item if type(item) in SCALARS else self.write(item))  # noqa: PERF401 - see the path below
+        except ShapeError as error:
+            error.add_path(len(done))
+            raise
+        return done
+
+    def _key(self, key: object) -> str | bytes:
+        wire = self.write(key)
+        return wire if isinstance(wire, bytes) else str(wire)
+
+    def _write_other(self, value: Any) -> Any:
+        if isinstance(value, Enum):
+            return self.write(value.value)
+        if isinstance(value, (list, tuple, deque)):
+            return self._write_items(value)
+        if isinstance(value, (set, frozenset)):
+            return sorted(self._write_items(value), key=encode)
+        if isinstance(value, (bytes, bytearray)):
+            return bytes(value)
+        if isinstance(value, (date, time, timedelta)) and (as_text := time_type(type(value))) is not None:
+            return as_text.dump(value)
+        if isinstance(value, Iterator):
+            raise mismatch(value, "a list: sending would use up an iterator")
+        if hasattr(type(value), "get_secret_value"):
+            return "**********" if self._form.is_web_answer else self.write(value.get_secret_value())
+        try:
+            return to_jsonable_python(plain_number(value), serialize_unknown=True)
+        except ValueError as error:
+            raise mismatch(value, "a value that pydantic can write") from error
+
+
+def without_notes(wire: Any) -> Any:
+    """Return a wire value as input for pydantic, with its zones applied. It is a copy: validators may change it."""
+    if isinstance(wire, dict):
+        copied = dict(wire) if ALL_NOTES.isdisjoint(wire) else _apply_notes(wire)
+        for name, item in copied.items():
+            if type(item) not in SCALARS:
+                copied[name] = without_notes(item)
+        return copied
+    if isinstance(wire, (list, tuple)):
+        return [one if type(one) in SCALARS else without_notes(one) for one in wire]
+    return wire
+
+
+def _apply_notes(wire: dict[str, Any]) -> Any:
+    for note in (AS_IS, VERSION):
+        if note in wire:  # pydantic would convert the fields again, or skip their upgrades
+            raise ShapeError(f"a map with {note}", "one without it, in a type that only pydantic reads")
+    notes = ALL_NOTES if is_serialized(wire) else NOTES
+    return in_zones({name: item for name, item in wire.items() if name not in notes}, wire.get(ZONES))
