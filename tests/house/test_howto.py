@@ -12,9 +12,11 @@ from tests.support.suite.pytest_process import run_pytest
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(page for page in (ROOT / "docs" / "howto").glob("*.md") if "```python" in page.read_text())
 """The pages with Python code."""
+WITH_LIBRARIES = {"debug", "keep-an-agents-chat"}
+"""The pages whose code runs in tests/libraries."""
 
 
-@pytest.mark.parametrize("page", PAGES, ids=[page.stem for page in PAGES])
+@pytest.mark.parametrize("page", [one for one in PAGES if one.stem not in WITH_LIBRARIES], ids=lambda page: page.stem)
 def test_the_tests_on_a_page_pass(page: Path, tmp_path: Path) -> None:
     blocks = re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page.read_text(), re.DOTALL)
     assert len(blocks) == page.read_text().count("```python\n"), "a block does not say which file it is"
