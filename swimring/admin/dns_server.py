@@ -75,11 +75,13 @@ class _Server:
         self._connections -= 1
 
 
-def _report_destinations(udp: socket.socket) -> None:
+def report_destinations(udp: socket.socket) -> None:
     """Let the kernel report to which address each query was sent.
 
     A socket on 0.0.0.0 would answer from whichever address the route has. Clients drop an answer that does not come
     from the address that they have asked (RFC 2181, section 4.1).
+
+    Call it before ``bind``: the kernel records that address when a query arrives, which may be while the node starts.
     """
     if udp.family == socket.AF_INET6:
         udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
@@ -108,7 +110,7 @@ async def open_dns_server(
 ) -> AsyncIterator[None]:
     """Answer on two bound sockets while the block runs: clients on loopback, and those of the ``allowed`` networks."""
     server = _Server(zone, allowed)
-    _report_destinations(udp)
+    report_destinations(udp)
     tcp.listen()
     with trio.socket.from_stdlib_socket(udp) as datagrams, trio.socket.from_stdlib_socket(tcp) as listening:
         async with trio.open_nursery() as nursery:

@@ -13,6 +13,8 @@ from dns import flags, message, opcode, rcode
 from swimring import Request, Service
 from swimring.admin.dns_server import _Server, open_dns_server
 from swimring.admin.dns_zone import MOST_RECORDS, DnsZone
+from swimring.cli.running.public_ports import _bind_for_dns
+from swimring.identity import Address
 from swimring.recipes import Registry
 from swimring.testing import allow
 from tests.support.simulation.simulated_nodes import node_at, simulated
@@ -171,12 +173,22 @@ async def test_the_cost_of_an_srv_answer_is_linear_at_most(network):
     assert many < 10 * few
 
 
+class Echo:
+    async def respond(self, wire, *, is_datagram):
+        return wire
+
+
+async def test_a_query_that_arrives_while_the_node_starts_is_answered_from_its_address():
+    udp, tcp = _bind_for_dns(Address("0.0.0.0", 0))
+    asked = "127.0.0.2", udp.getsockname()[1]
+    with udp, tcp, trio.socket.socket(type=socket.SOCK_DGRAM) as client, trio.fail_after(60):
+        await client.sendto(b"query", asked)
+        async with open_dns_server(Echo(), udp, tcp, []):
+            assert await client.recvfrom(100) == (b"query", asked)
+
+
 @pytest.mark.parametrize(("family", "host"), [(socket.AF_INET, "0.0.0.0"), (socket.AF_INET6, "::")])
 async def test_an_answer_comes_from_the_address_that_was_asked(family, host):
-    class Echo:
-        async def respond(self, wire, *, is_datagram):
-            return wire
-
     with socket.socket(family, socket.SOCK_DGRAM) as udp, socket.socket(family) as tcp:
         udp.bind((host, 0))
         asked = "127.0.0.2", udp.getsockname()[1]

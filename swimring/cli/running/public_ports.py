@@ -14,6 +14,7 @@ from ipaddress import ip_network
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring._internal.platforms import Feature, has
+from swimring.admin.dns_server import open_dns_server, report_destinations
 from swimring.cli.common.importer import load_program
 from swimring.errors import ConfigError
 from swimring.identity import Address, is_loopback
@@ -104,8 +105,7 @@ class PublicPorts:
         """Serve while the block runs. Open web requests end before it is left, and so before the node leaves."""
         async with AsyncExitStack() as stack:
             if self._dns is not None:
-                from swimring.admin.dns_server import open_dns_server  # noqa: PLC0415 - needs the extra
-                from swimring.admin.dns_zone import DnsZone  # noqa: PLC0415 - the same
+                from swimring.admin.dns_zone import DnsZone  # noqa: PLC0415 - needs the extra
                 from swimring.recipes import Registry  # noqa: PLC0415 - most nodes need no recipe
 
                 registries = ["registry", *(one.name for one in self._services if isinstance(one, Registry))]
@@ -199,6 +199,8 @@ def _bind(address: Address, kind: socket.SocketKind, setting: str, *, chosen: in
     try:
         if kind == socket.SOCK_STREAM:
             allow_rebinding(bound)
+        else:
+            report_destinations(bound)
         if address.port and has(Feature.SHARED_PORTS):  # with it, port 0 could be that of another process
             bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         bound.bind((address.host, address.port or chosen))
