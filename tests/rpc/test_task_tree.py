@@ -5,6 +5,8 @@ import re
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from swimring import Request, Service
+from swimring.codec import decode, encode
 from swimring.rpc import task_inspection
 
 
@@ -36,3 +38,21 @@ async def test_a_tree_shows_where_a_bound_has_cut_it(nursery, monkeypatch):
     assert await tree_of(nursery) == ["x" * 200, "  ...  x3", "  a  x2"]
     monkeypatch.setattr(task_inspection, "MOST_LINES", 1)
     assert await tree_of(nursery) == ["x" * 200, "... and 2 more lines"]
+
+
+async def test_any_name_of_a_task_stays_one_line_of_text_in_both_reports(cluster):
+    app = Service("app")
+
+    @app.on("wait")
+    async def wait(request: Request) -> None:
+        await parent_of("a\nforged\x1b\udcff")
+
+    (one,) = await cluster.start(1, app)
+    async with trio.open_nursery() as calls:
+        calls.start_soon(one.node.call, wait, "k")
+        await trio.sleep(1)
+        report = decode(encode(one.node.report(["task_tree", "running"], {})))
+        calls.cancel_scope.cancel()
+    shown = r"a\nforged\x1b\udcff"
+    assert shown in map(str.strip, report["task_tree"])
+    assert report["running"][0]["children"][0]["name"] == shown
