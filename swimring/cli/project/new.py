@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 from importlib import metadata
 from importlib.resources import files
 from pathlib import Path
 from string import Template
 from typing import TYPE_CHECKING, Annotated, Any, Final
+from urllib.parse import urlsplit
+from urllib.request import url2pathname
 
 from cyclopts import Parameter
 
@@ -90,16 +93,45 @@ def new(
         then = "\nthen open http://localhost:8000" if template == "web" else ""
         if source is None:
             then += f"\nbefore you install it, replace {_UNKNOWN_SOURCE} in pyproject.toml by your clone or wheel"
+        elif source.startswith(("file:", "git+file:")):
+            then += f"\nbefore you share it, replace {source} in pyproject.toml by an address that others can reach"
         print_text(f"wrote {', '.join(written)}\nnext: cd {name} && swimring dev app:app --reload{then}")
 
 
 def _source() -> str | None:
-    """Return the URL from which this swimring was installed; None if the installer has not recorded one."""
+    """Return the URL of this swimring, if possible one for all machines; None if the installer has not recorded one."""
     try:
         origin = metadata.distribution("swimring").read_text("direct_url.json")
     except metadata.PackageNotFoundError:
         return None
-    return None if origin is None else requirement_url(json.loads(origin))
+    if origin is None:
+        return None
+    url = requirement_url(json.loads(origin))
+    return repository_url(url) or url
+
+
+def repository_url(source: str) -> str | None:
+    """Return the address of the commit in a local clone; None if its ``origin`` on the network does not have it."""
+    folder = Path(url2pathname(urlsplit(source).path))
+    if not source.startswith("file:") or not (folder / ".git").exists():
+        return None
+    remote = _git(folder, "config", "remote.origin.url")
+    remote = re.sub(r"^([\w.-]+@[\w.-]+):/?", r"ssh://\1/", remote)  # pip does not take git@host:path
+    found = re.fullmatch(r"(https?|ssh|git)://(?:([^/:]*)(?::[^/]*)?@)?([\w.:/~%+-]+)", remote)
+    if found is None or not _git(folder, "for-each-ref", "--contains=HEAD", "refs/remotes/origin"):
+        return None
+    scheme, user, place = found.groups()
+    login = f"{user}@" if user and scheme == "ssh" else ""  # over HTTP even the user may be a token
+    return f"git+{scheme}://{login}{place}@{_git(folder, 'rev-parse', 'HEAD')}"
+
+
+def _git(folder: Path, *arguments: str) -> str:
+    """Return the output of git; empty if it fails or is not installed."""
+    try:
+        done = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=True)  # noqa: S603, S607 - the user's git
+    except (OSError, subprocess.CalledProcessError):
+        return ""
+    return done.stdout.decode(errors="replace").strip()
 
 
 def requirement_url(origin: Mapping[str, Any]) -> str:
