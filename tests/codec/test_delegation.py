@@ -24,7 +24,7 @@ from pydantic import (
     create_model,
 )
 from pydantic_core import core_schema
-from typing_extensions import TypedDict
+from typing_extensions import TypeAliasType, TypedDict
 
 from swimring import ConfigError, LocalProtocolError, RemoteProtocolError, Serializer, Stored, upgrade
 from swimring.codec import (
@@ -155,12 +155,14 @@ def by_keys(value):
 
 
 Chosen = Annotated[Annotated[Rule, Tag("rule")] | Annotated[Box, Tag("box")], Discriminator(by_keys)]
+Nested = TypeAliasType("Nested", "int | list[Nested]")
 LOGIN = Login(userName="ada", token="s3cr3t", salt=b"\xff", since=[PARIS])
 
 SAMPLES = [
     (dict[Any, Any], {"page": 1}, {"page": 1}),
     (dict[float, str], {0.5: "half"}, {"0.5": "half"}),
     (PurePosixPath, PurePosixPath("/a"), "/a"),
+    (dict[str, Nested], {"a": [1, [2]]}, {"a": [1, [2]]}),
     (Rule | Any, "all", "all"),
     (Chosen, Rule(name="a"), {"name": "a"}),
     (Box, Box(content="tea"), {"content": "tea"}),
@@ -304,7 +306,7 @@ def test_unknown_fields_are_written_again_and_refused_in_arguments(hint, wire, p
 
 def test_a_value_that_pydantic_would_convert_again_does_not_open():
     with pytest.raises(RemoteProtocolError, match=r"\$as_is"):
-        Serializer(Chosen).load(encode({"name": "a", "$as_is": ["name"]}))
+        Serializer(create_model("Own", part=(Chosen, ...))).load(encode({"part": {"name": "a", "$as_is": ["name"]}}))
 
 
 def test_an_iterator_is_refused_and_not_used_up():

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.libraries.installed import needs
+from tests.support.suite.installed_libraries import needs
 from tests.support.suite.page_files import DOCS, blocks_of, edit
 from tests.support.suite.pytest_process import run_pytest
 

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from tests.libraries.installed import needs
+from tests.support.suite.installed_libraries import needs
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.page_files import DOCS, blocks_of, edit
 from tests.support.suite.pytest_process import ENVIRONMENT

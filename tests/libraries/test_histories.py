@@ -8,7 +8,7 @@ import trio
 
 from swimring import LocalProtocolError, Serializer
 from swimring.service import contract_source
-from tests.libraries.installed import needs
+from tests.support.suite.installed_libraries import needs
 from tests.support.databases.fail_over import open_nodes
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.values.written_contracts import check, imported, routes_on
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.slow, needs(*LIBRARIES)]
 
 @pytest.fixture(scope="module")
 def chats():
-    return import_module("tests.libraries.histories")
+    return import_module("tests.support.values.library_histories")
 
 
 def test_the_stored_sample_opens(chats):
@@ -61,7 +61,7 @@ async def test_a_history_survives_an_export_its_check_and_an_import(chats, run, 
     async with open_nodes(1, chats.app, storage=tmp_path / "old.sqlite") as (node,):
         await node.call(chats.put, "a", chats.CHAT)
         file.write_text(await state("export", "chats", "--join", node.me.address))
-    await state("check", "tests.libraries.histories:app", file)
+    await state("check", "tests.support.values.library_histories:app", file)
     async with open_nodes(1, chats.app, storage=tmp_path / "new.sqlite") as (node,):
         await state("import", file, "--join", node.me.address)
         assert await node.call(chats.get, "a") == chats.CHAT

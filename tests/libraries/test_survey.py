@@ -3,20 +3,20 @@
 import pytest
 
 from swimring import ConfigError, LocalProtocolError, Serializer
-from tests.libraries.installed import needs
-from tests.libraries.survey import is_same, public_types, values_of
+from tests.support.suite.installed_libraries import needs
+from tests.support.values.library_survey import is_same, public_types, values_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # the libraries warn of their deprecated types
 
 VALUES_BACK = {
-    "anthropic.types": 0,
-    "geojson_pydantic": 0,
-    "langchain_core.documents": 0,
-    "langchain_core.messages": 0,
-    "mcp.types": 0,
-    "openai.types.chat": 0,
-    "openai.types.responses": 0,
-    "pydantic_ai.messages": 0,
+    "anthropic.types": 1298,
+    "geojson_pydantic": 27,
+    "langchain_core.documents": 3,
+    "langchain_core.messages": 117,
+    "mcp.types": 475,
+    "openai.types.chat": 124,
+    "openai.types.responses": 824,
+    "pydantic_ai.messages": 329,
 }
 """For each module, the number of drawn values that have to come back."""
 REFUSED = {
@@ -46,5 +46,4 @@ def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module
                 assert is_same(value, serializer.load(raw)), name
                 back += 1
     assert [(name, text) for name, text in refusals if name not in REFUSED or REFUSED[name] not in text] == []
-    open("/tmp/w/vs/counts", "a").write(f"{module} {back}\n")
     assert back >= VALUES_BACK[module]

@@ -54,7 +54,8 @@ def _is_made_for_pydantic(hint: object, marks: list[object]) -> bool:
 def find_adapter(annotation: object, registered: Collection[type]) -> Adapter | None:
     """Return pydantic's reader of an annotation; None if it has none, or would skip upgrades or a registered type."""
     hint, _marks = split(annotation)
-    is_type = isinstance(hint, type) or get_origin(hint) is not None
+    is_alias_of_text = isinstance(hint, str) and hint is not annotation  # such as one that contains itself
+    is_type = is_alias_of_text or isinstance(hint, type) or get_origin(hint) is not None
     if not is_type or find_spec("pydantic") is None or find_spec("pydantic_core") is None:
         return None
     from swimring.codec.delegation.adapters import adapter_of  # noqa: PLC0415 - it imports pydantic

@@ -23,7 +23,7 @@ from swimring.codec.values.unknown_fields import (
     attached_unknown,
     is_serialized,
 )
-from swimring.codec.values.validator import ShapeError, differs, mismatch
+from swimring.codec.values.validator import Drift, ShapeError, differs, mismatch
 
 from .layouts import SCALARS, layout_of
 
@@ -149,6 +149,6 @@ def without_notes(wire: Any) -> Any:
 def _apply_notes(wire: dict[str, Any]) -> Any:
     for note in (AS_IS, VERSION):
         if note in wire:  # pydantic would convert the fields again, or skip their upgrades
-            raise ShapeError(f"a map with {note}", "one without it, in a type that only pydantic reads")
+            raise Drift(f"a map with {note}", "one without it, in a type that only pydantic reads")
     notes = ALL_NOTES if is_serialized(wire) else NOTES
     return in_zones({name: item for name, item in wire.items() if name not in notes}, wire.get(ZONES))

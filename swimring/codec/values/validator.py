@@ -65,7 +65,7 @@ class Violation(ShapeError):
 
 
 class Drift(Violation):
-    """A descriptor converts a field again at each load: see `descriptors`."""
+    """A load would convert a field again: by a descriptor (see `descriptors`), or in a delegated part."""
 
 
 class Namesake(ShapeError):
