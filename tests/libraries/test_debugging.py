@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.support.suite.installed_libraries import needs
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.installed_libraries import needs
 from tests.support.suite.page_files import DOCS, blocks_of, edit
 from tests.support.suite.pytest_process import ENVIRONMENT
 

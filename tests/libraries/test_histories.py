@@ -8,8 +8,8 @@ import trio
 
 from swimring import LocalProtocolError, Serializer
 from swimring.service import contract_source
-from tests.support.suite.installed_libraries import needs
 from tests.support.databases.fail_over import open_nodes
+from tests.support.suite.installed_libraries import needs
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.values.written_contracts import check, imported, routes_on
 

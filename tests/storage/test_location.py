@@ -89,6 +89,8 @@ def test_postgresql_is_spelt_as_in_sqlalchemy_and_libpq_and_named_without_its_pa
         ("postgresql://ada://s3cr3t@db/links", "%2F"),
         ("postgresql://ada:%s3cr3t@db/links", "%25"),
         ("postgresql://ada:s3cr3t/links", "PORT"),
+        ("postgresql+asyncpg://ada:s3cr3t@db/links?ssl=require", "write sslmode=require"),
+        ("postgresql://ada:s3cr3t@db/links?sslmode=require&pgbouncer=true", "pgbouncer is none of the options"),
         ("postgresql://ada:s3cr3t@db/links?colour=red", "options of libpq"),
         (b"postgresql://ada:s3cr3t@db/links", "Storage"),
         (None, 'add storage="c.sqlite" to open_node, or --storage c.sqlite'),

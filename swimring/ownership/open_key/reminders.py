@@ -137,7 +137,9 @@ class KeyReminders:
         records = self._key.lease.records
         most = MAX_REMINDERS - bool(self._key.owned.record_kinds or (records is not None and records.log.last.life))
         if others >= most:  # the mark of the records takes the place of one
-            error = ConfigError(setting, f"{others} others", f"a key has at most {most}")
+            advice = "remove some with forget_reminder, or spread them over more keys"
+            # Release 0.4 recognises this error by the end of its text.
+            error = ConfigError(setting, f"{others} other reminders of this key", f"{advice}; a key has at most {most}")
             raise with_code(ErrorCode.TOO_LARGE, error)
         after = new.when if isinstance(new.when, float) else new.when.timestamp() - context.wall_ms() / 1000
         stored = StoredReminder(name=new.name, id=id_, data=new.data, due=context.boot_time() + max(0.0, after))

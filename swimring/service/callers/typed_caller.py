@@ -8,7 +8,7 @@ import json
 import math
 from contextlib import asynccontextmanager
 from datetime import timedelta
-from functools import partial
+from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeAlias, TypeVar, overload
 
 from swimring._internal.block_context import BlockContext
@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from swimring.service.service import Service
 
 _MOST_GENERATIONS = 2**28
+_Cast = TypeVar("_Cast", bound="Callable[..., Awaitable[None]]")
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
 _T = TypeVar("_T")
@@ -109,6 +110,23 @@ async def _typed(endpoint: BaseEndpoint[...], opening: AbstractAsyncContextManag
     """Open the call of ``opening``, with the types of ``endpoint``."""
     async with opening as call:
         yield wrap_open_call(endpoint, call)
+
+
+def _refusing_handlers(cast: _Cast) -> _Cast:
+    """Explain ``cast(handler, key, ...)``. Python's own error would only count the arguments."""
+
+    @wraps(cast)
+    async def checked(*args: object, **kwargs: object) -> None:
+        try:
+            sending = cast(*args, **kwargs)
+        except TypeError as error:
+            raise TypeError(
+                'cast takes one message, such as {"ns": SERVICE, "cmd": COMMAND, "key": KEY} with the arguments by '
+                "name. It takes no handler: pass that to call"
+            ) from error
+        await sending
+
+    return checked  # type: ignore[return-value]  # it takes the same arguments
 
 
 class TypedCaller:
@@ -200,6 +218,7 @@ class TypedCaller:
         except HandlerFailed as failed:
             raise_as_declared(failed, UNDECLARED)
 
+    @_refusing_handlers
     async def cast(self, message: Mapping[str, Any], /, *, within: Duration | None = None) -> None:
         """Send ``message`` to where its ``key`` lives. It has no answer, and nothing is promised about its arrival.
 

@@ -667,9 +667,9 @@ class OwnedKeys(Generic[S]):
             ConfigError: the reminder has a handler already, the function has other parameters, or both options are set.
         """
         if not isinstance(name, str):
-            raise ConfigError(
-                f"own_keys of {self.service}: on_reminder", name, "name the reminder: @on_reminder('renew')"
-            )
+            allowed = "name the reminder, as in @keys.on_reminder('renew') for own.remind('renew')"
+            found = "a decorator without a name" if callable(name) else name
+            raise ConfigError(f"own_keys of {self.service}: on_reminder", found, allowed)
 
         def register(handler: H) -> H:
             endpoint = ReminderEndpoint(name, handler, once=once, shared=shared)
@@ -753,8 +753,21 @@ class OwnedKeys(Generic[S]):
             if own is None and request.key is None:
                 allowed = "calls without a key have no state: pass a key"
                 raise with_code(ErrorCode.NEEDS_KEY, ConfigError(f"key of the call to {self.service}", None, allowed))
-            raise ConfigError(f"own_keys of {self.service}", request.key, f"this state is of the keys {self.keys}")
+            raise self._not_of(request)
         return own
+
+    def _not_of(self, request: KeyedRequest) -> ConfigError:
+        """Return the error for a request whose key does not have this state."""
+        called = getattr(request, "message", {}).get("ns") if request.own is None else request.own.owned.service
+        setting = f"own_keys of {self.service}"
+        if called and called != self.service:
+            allowed = f"a handler reaches only the state of its own service. Call a handler of {self.service} instead"
+            return ConfigError(setting, f"a request to the service {called}", allowed)
+        allowed = (
+            f"this request has not opened this state, which is of the keys {self.keys}. Use the own_keys that matches "
+            "the key, and use it in a handler: middleware runs before the key is opened"
+        )
+        return ConfigError(setting, request.key, allowed)
 
     def make(self, key: Key, node: object = None) -> S | Awaitable[S]:
         """Return the state of a new key, or an awaitable of it.

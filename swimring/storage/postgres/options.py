@@ -29,6 +29,11 @@ _DEFAULTS: Final = {
     "keepalives_count": "3",
 }
 _VARIABLES: Final = {"connect_timeout": "PGCONNECT_TIMEOUT"}
+_REPLACEMENTS: Final = {
+    "ssl": "write sslmode=require in its place, or sslmode=verify-full, or sslmode=disable",
+    "sslmode": "write sslmode in small letters",
+    **dict.fromkeys(("schema", "currentschema", "search_path"), "write options=-csearch_path%3DNAME in its place"),
+}
 _HOSTS: Final = ("host", "hostaddr", "port")
 _PLACE: Final = (*_HOSTS, "dbname", "service")
 """The options that say which database is meant."""
@@ -118,9 +123,19 @@ def _read_options(url: str) -> Options:
         options = conninfo_to_dict(url)
     if options is None or not re.fullmatch(r"[\d,]*", str(options.get("port", ""))):
         allowed = "postgresql://USER:PASSWORD@HOST:PORT/DATABASE with options of libpq; write % in a password as %25"
-        raise ConfigError("storage", hide_password(url), allowed)
+        raise ConfigError("storage", hide_password(url), _explain_foreign_option(url) or allowed)
     defaults = {name: value for name, value in _DEFAULTS.items() if _VARIABLES.get(name, "") not in os.environ}
     return {**defaults, **options, "client_encoding": "UTF8"}
+
+
+def _explain_foreign_option(url: str) -> str | None:
+    """Return the advice for an option in a URL that only other drivers know; None if there is none."""
+    known = {one.keyword.decode() for one in pq.Conninfo.parse(b"")}
+    # Only what the error shows anyway is searched, since a password may have ? and &.
+    for name, value in re.findall(r"[?&](\w+)=([^&]*)", hide_password(url).rpartition("@")[2]):
+        if name not in known and (name, value) != ("ssl", "true"):  # libpq translates this one of JDBC
+            return f"{name} is none of the options of libpq: {_REPLACEMENTS.get(name.lower(), 'remove it')}"
+    return None
 
 
 def _name_of(options: Options) -> str:
