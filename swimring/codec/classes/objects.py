@@ -183,7 +183,8 @@ class ObjectValidator:
         ((_field, root),) = self._visible
 
         def load(wire: object) -> object:
-            return self.load({"root": wire})
+            fields = {"root": wire}
+            return self._load_parts(self._read(fields), fields)
 
         def dump(value: object) -> object:
             wire = self.dump(value)
@@ -305,8 +306,8 @@ class ObjectValidator:
         if VERSION in unknown and not form.web:
             raise newer_version(found.kind, unknown[VERSION])
         is_open = form.keeps_unknown or found.takes_extra or found.takes_unknown
-        for name in unknown:
-            if not is_open or (form.web and name in self._reserved):
+        for name in unknown if form.web or not is_open else ():
+            if not is_open or name in self._reserved:
                 allowed = f"one of {found.name}: {', '.join(sorted(self._names))}"
                 raise UnknownName("an unknown name", allowed, (str(name),))
         if found.takes_extra:
@@ -497,11 +498,12 @@ class ObjectValidator:
         if not is_exact and not found.is_instance(value):
             raise mismatch(value, found.name, found.kind)
         done: dict[str, Any] = self._dump_fields(value)
-        more = attached_unknown(value) if form.keeps_unknown else None
         if found.takes_extra:
             more = found.extra_fields(value)
             if taken := self._reserved.intersection(more):  # a reader would take it for a note or a hidden field
                 raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (min(taken),))
+        else:
+            more = attached_unknown(value) if form.keeps_unknown else {}
         if more:
             if PYDANTIC in more and is_serialized(more):  # a reader would take it for the note
                 raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (PYDANTIC,))
@@ -511,7 +513,7 @@ class ObjectValidator:
         rebuilt = self._rebuild(done) if self._rebuilds and not found.surely_keeps(value) else None
         if self._hidden and (form.complete or rebuilt is not None):
             self._dump_hidden(value, done, rebuilt)
-        if form.stored and not is_exact and differs(self.load(done), value):
+        if not is_exact and form.stored and differs(self.load(done), value):
             raise subclass_error(found, value)
         if self._lost is not None:
             self._lost.check(value, done, rebuilt)
