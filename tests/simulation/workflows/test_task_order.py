@@ -56,7 +56,8 @@ def test_drawn_workflows_catch_a_planted_round_in_the_order_of_trio(monkeypatch)
 
     monkeypatch.setattr("swimring.recipes.workflows.runner.check_runtime", trio.lowlevel.checkpoint)
     plant(monkeypatch, Rounds.step, "if task is not self._round[0]", "if False")
-    assert any(run_simulation(main, seed, seed=seed) for seed in range(20))
+    small = (seed for seed in range(200) if not any(part.parts for part in DrawnWorkflow(seed).tree.parts))
+    assert any(run_simulation(main, seed, seed=seed) for seed in small)
 
 
 @pytest.mark.quick
