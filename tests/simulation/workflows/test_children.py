@@ -346,7 +346,9 @@ async def test_the_programs_on_the_page_race_children_and_catch_a_cancellation_a
     async def refund(step: Step) -> None:
         refunded.append(step.run_id)
 
-    names = {**globals(), "orders": orders, "refund": refund}
+    async def take_deposit(step: Step) -> None: ...
+
+    names = {**globals(), "orders": orders, "refund": refund, "take_deposit": take_deposit}
     for heading in "Wait for a child", "Catch a cancellation":
         exec(re.search(f"### {heading}\n.*?```python\n(.*?)```", PAGE, re.DOTALL)[1], names)
     [one] = await cluster.start(1, orders)
