@@ -702,7 +702,7 @@ class BaseEndpoint(Generic[P]):
             InvalidRequest: the arguments do not fit the handler, or the message would not match its pattern.
         """
         try:
-            message = {**self._literals, **self._parameters.dump(args, kwargs or {})}
+            message = self._literals | self._parameters.dump(args, kwargs or {})
         except ShapeError as error:
             raise InvalidRequest(f"{self}: {_with_advice(error)}") from error
         if self._must_be_matched and not self.pattern.matches(message):
@@ -838,11 +838,12 @@ class ResultEndpoint(BaseEndpoint[P], Generic[P, R_co]):
             InvalidResult: it does not fit the annotation of the result.
         """
         try:
-            result: Any = self._result.load(value)
+            result: R_co = self._result.load(value)
         except ShapeError as error:
             raise InvalidResult(f"{self} returned a value that does not fit its annotation: {error}") from error
-        answer: Any = Reply(result, opened=opened or {}) if self._returns_reply else result
-        return cast("R_co", answer)
+        if self._returns_reply:
+            return cast("R_co", Reply(result, opened=opened or {}))
+        return result
 
     def _warn_of_dropped_streams(self) -> None:
         if not self._has_warned:
