@@ -256,6 +256,7 @@ class Activations(KeyTable):
                     activation.backend,
                     released_by=released_by,
                     is_for_reads=is_for_reads,
+                    is_abandoned=activation.opening.is_abandoned,
                 )
                 if lease is not None:
                     activation.open(lease)

@@ -226,6 +226,7 @@ class Lease:
         "holder",
         "idle_before",
         "ids",
+        "is_abandoned",
         "is_admitted",
         "is_closed",
         "is_for_reads",
@@ -310,6 +311,8 @@ class Lease:
         self.claim_scope: trio.CancelScope | None = None
         self.is_for_reads: Callable[[], bool] | None = None
         """During the claim: returns whether only reads wait for the key, so that it may raise `RowReserved`."""
+        self.is_abandoned: Callable[[], bool] | None = None
+        """During the claim: returns whether all calls that have waited for the key have left."""
         self.runs_reminder = False
         """Whether an attempt of a reminder runs under the lease, whatever its handler has done to the reminder."""
         self.is_admitted = False

@@ -147,11 +147,12 @@ class LeaseTable:
         *,
         released_by: str | None = None,
         is_for_reads: Callable[[], bool] | None = None,
+        is_abandoned: Callable[[], bool] | None = None,
     ) -> Lease | None:
         """Wait as `wait_open` does, but return None as soon as the ring names another node.
 
         ``released_by`` is the last owner, if it has reported that it closed the key. The claim then asks it for its
-        copy, and does not wait for earlier owners to close. For ``is_for_reads``, see `Lease`.
+        copy, and does not wait for earlier owners to close. For the two functions, see `Lease`.
         """
         while self._context.is_owner(state_key) and not self.is_closed:
             other = self._leases.get(state_key)
@@ -163,6 +164,7 @@ class LeaseTable:
                 holders = () if released_by is None else (released_by,)
                 lease = Lease(state_key, options, backend, extra_holders=holders, was_released=bool(holders))
                 lease.is_for_reads = is_for_reads
+                lease.is_abandoned = is_abandoned
                 if await self.acquire(lease):
                     return lease
             released_by = None  # the key may have been opened elsewhere since that report
@@ -193,7 +195,7 @@ class LeaseTable:
                 while lease.state is State.CLAIMING:
                     await self._claim(lease)
         finally:
-            lease.claim_scope = lease.is_for_reads = None
+            lease.claim_scope = lease.is_for_reads = lease.is_abandoned = None
             if lease.state is not State.OPEN:  # in the table, it would block each later claim of its key
                 if lease.state is State.CLAIMING:  # the claim has failed, or its caller was cancelled
                     lease.apply(LeaseEvent.ENDED)
