@@ -204,11 +204,17 @@ class Primary:
             rows, reader = await self._run(_READER, read_alone)
         elif self._opened is None:
             raise self._closed()
+        elif self._is_reader_idle():  # a lone read has no rows of others to lose, and saves two switches of tasks
+            query = bind(statement, values, prepare=False)
+            [(rows, reader)] = await self._send_reads(lambda _most: [query])
         else:
             rows, reader = await self._reads.read(bind(statement, values, prepare=False))
         if reader.has_standby and replicated is not None and replicated(rows):
             await self._wait_for_standby(reader)
         return rows
+
+    def _is_reader_idle(self) -> bool:
+        return self._server is not None and self._reads.is_empty and not self._locks[_READER].locked()
 
     async def wait_for_pipeline(self) -> None:
         """See `ReadQueue.wait_for_pipeline`."""

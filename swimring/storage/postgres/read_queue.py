@@ -6,7 +6,7 @@ line of slow searches::
     line of records    A B C D          sent     A B C       X Y       C D
     line of searches   X Y              rows     A B -       X Y       C D      the server had no time left for C
 
-No caller sends a pipeline itself. After a pause of the server, the oldest read is about to time out. If it took the
+No caller sends the reads of others. After a pause of the server, the oldest read is about to time out. If it took the
 rows of the others with it, the next oldest would do the same, and no read would succeed again.
 
 Invariant: a read gets only rows of a pipeline that was sent after the read began, and only the error of its own
@@ -95,6 +95,11 @@ class ReadQueue(Generic[T]):
         self._scope = trio.CancelScope()
         self._refusal: StorageError | None = None
         """The error of all reads after `close`."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no read waits or is in flight."""
+        return not self._lines
 
     async def read(self, query: BoundStatement) -> T:
         """Return the answer to ``query``; raises `StorageError`."""
