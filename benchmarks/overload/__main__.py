@@ -1,6 +1,6 @@
 """Goodput under overload, and failed calls beside a sick node, on real processes: ``nox -s bench -- overload``.
 
-It takes three minutes, and needs two idle cores. Each measurement has a new server and a new caller on loopback,
+It takes four minutes, and needs two idle cores. Each measurement has a new server and a new caller on loopback,
 and every system has its default settings. Goodput is the answers within 1 s, in % of what the handlers alone allow.
 A run without options draws the plot of the manual. Whether a target is met is printed, and never fails the run.
 """
@@ -20,12 +20,13 @@ from pathlib import Path
 
 from benchmarks.rpc.installation import ROOT, last_release_in, pip_install, versions
 
-from .sides import CAPACITY, FAULTS
+from .sides import CAPACITY, FAULTS, ONLY_SWIMRING
 
 SYSTEMS = ("swimring", "grpc", "uvicorn")
 RELEASED = "last release"
 LABELS = {"grpc": "grpcio, asyncio server"}
 PLOTTED = ("computes", "pool", "hot key")
+USUAL = (*PLOTTED, "streams", "searches")
 LOADS = (1, 3, 10)
 TARGET, MOST_FAILED = 85, 1
 PLOT = ROOT / "docs" / "images" / "overload.svg"
@@ -37,7 +38,11 @@ def started(*arguments, source):
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
     command = [sys.executable, str(Path(__file__).with_name("sides.py")), *map(str, arguments)]
     environment["PYTHONPATH"] = str(source)
-    with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as side:
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        subprocess.Popen(command, env=environment, cwd=folder, **pipes) as side,
+    ):
         try:
             yield side
         finally:
@@ -86,11 +91,11 @@ def draw(found, path):
 
 def main(folder):
     parser = argparse.ArgumentParser(prog="python -m benchmarks.overload", description=__doc__)
-    parser.add_argument("--case", action="append", choices=[*CAPACITY, "sick node"], help="default: those of the plot")
+    parser.add_argument("--case", action="append", choices=[*CAPACITY, "sick node"], help=f"default: {USUAL}")
     parser.add_argument("--system", action="append", choices=[*SYSTEMS, RELEASED], help="only this; may be repeated")
     parser.add_argument("--plot", type=Path, help="where to draw; without other options, into the manual")
     asked = parser.parse_args()
-    cases, systems = asked.case or PLOTTED, asked.system or SYSTEMS
+    cases, systems = asked.case or USUAL, asked.system or SYSTEMS
     found = {case: {} for case in cases if case in CAPACITY}
     sources = {"swimring": ROOT} | ({RELEASED: last_release_in(folder)} if RELEASED in systems else {})
     if asked.plot or set(systems) - sources.keys():
@@ -99,8 +104,7 @@ def main(folder):
         print(f"{versions('grpcio', 'uvicorn')}\n")
     print(f"| goodput, % | system | {' | '.join(f'{load}x' for load in LOADS)} |\n|---|---|---:|---:|---:|")
     for case, measured in found.items():
-        # The others have no keys to open.
-        for system in (one for one in systems if case != "new keys" or one in sources):
+        for system in (one for one in systems if case not in ONLY_SWIMRING or one in sources):
             values = measured[system] = [goodput(system, case, load, sources.get(system, ROOT)) for load in LOADS]
             missed = f" below {TARGET} %" if system == "swimring" and min(values) < TARGET else ""
             print(f"| {case} | {system} | {' | '.join(f'{one:.0f}' for one in values)} |{missed}", flush=True)
@@ -111,7 +115,7 @@ def main(folder):
             missed = f" above {MOST_FAILED} %" if max(values) >= MOST_FAILED else ""
             print(f"| {system} | {' | '.join(f'{one:.1f}' for one in values)} |{missed}", flush=True)
     if found and (asked.plot or not (asked.case or asked.system)):
-        draw(found, asked.plot or PLOT)
+        draw({case: found[case] for case in found if asked.case or case in PLOTTED}, asked.plot or PLOT)
 
 
 if __name__ == "__main__":

@@ -19,7 +19,9 @@ import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are read
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 from functools import partial
 
 from swimring import Request, Service
@@ -27,14 +29,19 @@ from swimring import Request, Service
 TIME = 1.0
 """Seconds that a caller waits."""
 COMPUTES, POOLED, PLACES, HOT = 0.005, 0.05, 10, 0.02
+READS, SEARCH = 2, 0.04
+"""The reads that a node has in flight to SQLite, and the seconds by which each is delayed."""
 CAPACITY = {
     "computes": 1 / COMPUTES,
     "pool": PLACES / POOLED,
     "hot key": 1 / HOT,
     "new keys": 1 / COMPUTES,
     "callers cancel": 1 / COMPUTES,
+    "streams": PLACES / POOLED,
+    "searches": READS / SEARCH,
 }
 """Calls a second that the handlers alone would allow."""
+ONLY_SWIMRING = ("new keys", "streams", "searches")
 WARM, MEASURED = 2.5, 2.0
 FAULTS = ("hangs", "100 times slower", "fails 30 %")
 SICK_RATE, SICK_SECONDS = 150, 40.0
@@ -60,6 +67,28 @@ def handler_of(case, library):
             compute()
 
     return handle
+
+
+streaming = Service("bench")
+
+
+@streaming.on("pieces", at_once=PLACES)
+async def pieces(request: Request) -> AsyncIterator[str]:
+    import trio
+
+    began = trio.current_time()
+    for part in (0.5, 1):
+        await trio.sleep_until(began + part * POOLED)
+        yield "piece"
+
+
+@dataclass
+class Chat:
+    user: str = ""
+
+
+searching = Service("bench")
+chats = searching.own_keys(Chat, durable=True, find_by=["user"])
 
 
 def announce(port):
@@ -95,6 +124,21 @@ def serve_swimring(case):
         await handle()
 
     run_node(service, join=["127.0.0.1:1"])
+
+
+def serve_searches():
+    import trio
+
+    from swimring.storage.sqlite.storage import SqliteStorage
+
+    async def read_slowly(*arguments, read=SqliteStorage.read_entries):
+        ends = trio.current_time() + SEARCH
+        found = await read(*arguments)
+        await trio.sleep_until(ends)
+        return found
+
+    SqliteStorage.read_entries = read_slowly
+    run_node(searching, join=["127.0.0.1:1"], expect=1, storage="bench.db")
 
 
 def serve_grpc(case):
@@ -165,7 +209,16 @@ async def call_swimring(port, case):
             key = "hot" if case == "hot key" else f"k{number if case == 'new keys' else number % 1000}"
             return mesh.request({"ns": "bench", "cmd": "work", "key": key}, within=within)
 
-        yield call
+        async def read_stream(_number, within):
+            async with mesh.within(within).open(pieces) as items:
+                return [item async for item in items]
+
+        def search(_number, within):
+            return mesh.within(within).find(chats, {"user": "ada"})
+
+        if case == "searches":
+            await search(0, 30)  # waits for the index
+        yield {"streams": read_stream, "searches": search}.get(case, call)
 
 
 @asynccontextmanager
@@ -261,6 +314,10 @@ def main():
             serve_ward(name, seed)
         case ["offer", "ward"]:
             asyncio.run(measure_failures())
+        case ["serve", _, "streams"]:
+            run_node(streaming, join=["127.0.0.1:1"])
+        case ["serve", _, "searches"]:
+            serve_searches()
         case ["serve", system, case]:
             {"grpc": serve_grpc, "uvicorn": serve_uvicorn}.get(system, serve_swimring)(case)
         case ["offer", system, case, load]:
