@@ -7,7 +7,7 @@ import pytest
 from swimring.codec import encode
 from swimring.errors import RemoteProtocolError
 from swimring.mux import CallArrived, CallKind, encode_fields
-from swimring.mux.events import DeadlineMoved
+from swimring.mux.events import DeadlineMoved, DeadlinesAsked
 from tests.support.wire.session_link import ASK, Link, raw
 
 LARGE = encode_fields({"data": bytes(200_000)})
@@ -64,3 +64,25 @@ def test_a_frame_that_a_cancellation_drops_returns_no_credit():
         return here._state.message_allowance.available
 
     assert credit_after_cancelling(moves=True) == credit_after_cancelling(moves=False)
+
+
+def test_the_question_after_a_stall_and_its_answer_have_a_flag():
+    link = Link()
+    call_id = link.ask(remaining=1)
+    link.pump()
+    link.there._ask_for_deadlines(b"12345678")
+    question = link.there.bytes_to_send()
+    assert question == raw(0x03, 0, b"12345678", flags=0x04)
+    assert link.here.receive(question) == [DeadlinesAsked()]
+    link.here._move_deadline(call_id, 0.001, is_answer=True)
+    answer = link.here.bytes_to_send()
+    assert answer == raw(0x04, 0, b"12345678") + raw(0x17, call_id, bytes.fromhex("00000001"), flags=0x84)
+    assert link.there.receive(answer)[1] == DeadlineMoved(call_id=call_id, remaining=0.001, is_answer=True)
+
+
+def test_a_peer_that_does_not_read_gets_the_deadlines_only_once():
+    here, question = Link().here, raw(0x03, 0, bytes(8), flags=0x04)
+    assert here.receive(raw(0x03, 0, bytes(8))) == []
+    assert here.receive(question * 3) == [DeadlinesAsked()]
+    here.bytes_to_send()
+    assert here.receive(question) == [DeadlinesAsked()]

@@ -64,6 +64,24 @@ async def test_later_reads_do_not_keep_one_alive_that_hangs(autojump_clock, pipe
         assert trio.current_time() == 1 + RESULT_WITHIN
 
 
+async def test_a_read_that_later_ones_overtake_is_no_silence(autojump_clock, pipelining):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pipelining.read, "find", partial(trio.sleep, 3))
+        for _ in range(5):
+            await pipelining.read("find", partial(trio.sleep, 0.5))
+            assert pipelining.trouble(("s", b"k"), silent_after=1) is None
+
+
+async def test_a_flood_of_searches_does_not_starve_records(autojump_clock):
+    client = client_of(OwnStorage())
+    async with trio.open_nursery() as nursery:
+        for _ in range(100):
+            nursery.start_soon(client.read, "find", partial(trio.sleep, 1))
+        await trio.sleep(0.5)
+        await client.read("records", partial(trio.sleep, 1))
+        assert trio.current_time() == 2
+
+
 async def produce(_step: Step, size: int) -> bytes:
     return bytes(size)
 

@@ -137,6 +137,9 @@ class Operations:
     async def read_state(self, key):
         assert await self._node.call(author, key) == key
 
+    async def read_unknown_key(self, key):
+        assert await self._node.call(author, key) == ""
+
     async def read_records(self, key):
         assert await self._node.call(first_line, key) == key
 
