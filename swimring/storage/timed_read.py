@@ -14,6 +14,15 @@ import trio
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+_WAY_BACK: Final = 0.25
+"""Seconds before its deadline at which a call that waits for a failed storage ends; at most a tenth of its time."""
+
+
+def shortly_before(deadline: float) -> float:
+    """Return from when on a call with that ``deadline`` may be ended, if it begins now."""
+    seconds = max(0.0, deadline - trio.current_time())
+    return deadline - min(_WAY_BACK, seconds / 10)
+
 
 class TimedRead:
     """A block around a read and all that its caller needs after it. Only such reads change the order of a queue."""

@@ -14,6 +14,7 @@ import trio
 
 from swimring.errors import StateUnavailable
 from swimring.ownership.leases.lease import DeadlineWatch
+from swimring.storage.timed_read import shortly_before
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
@@ -23,18 +24,10 @@ if TYPE_CHECKING:
 
     from .storage_client import OpenRow, StorageClient
 
-_WAY_BACK: Final = 0.25
-"""Seconds before its deadline at which a call ends; at most a tenth of its time."""
 _SILENT_AFTER: Final = 1.0
 """Seconds without an answer from which on the storage is the cause. One that is merely slow is no error."""
 _STEP: Final = 0.01
 """Seconds between two looks at all calls, at least."""
-
-
-def shortly_before(deadline: float) -> float:
-    """Return from when on a call with that ``deadline`` may be ended, if it begins now."""
-    seconds = max(0.0, deadline - trio.current_time())
-    return deadline - min(_WAY_BACK, seconds / 10)
 
 
 class _Call(NamedTuple):
