@@ -14,7 +14,7 @@ GOODPUT = {
     queues.calls: 0.85,
     queues.streams: 0.85,
     queues.turns: 0.85,
-    queues.commits: 0.6,
+    queues.commits: 0.3,  # the write of a caller that has left is saved too, before the next write of its key
     queues.openings: 0.6,
     queues.searches: 0.85,
     queues.records: 0.85,
