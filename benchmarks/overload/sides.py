@@ -29,7 +29,9 @@ from swimring import Request, Service
 TIME = 1.0
 """Seconds that a caller waits."""
 COMPUTES, POOLED, PLACES, HOT = 0.005, 0.05, 10, 0.02
-READS, SEARCH = 2, 0.04
+STREAMS, STREAM = 4, 0.1
+"""The streams at once, and the seconds of each. Ten times their rate must leave the processor time to spare."""
+READS, SEARCH = 2, 0.1
 """The reads that a node has in flight to SQLite, and the seconds by which each is delayed."""
 CAPACITY = {
     "computes": 1 / COMPUTES,
@@ -37,7 +39,7 @@ CAPACITY = {
     "hot key": 1 / HOT,
     "new keys": 1 / COMPUTES,
     "callers cancel": 1 / COMPUTES,
-    "streams": PLACES / POOLED,
+    "streams": STREAMS / STREAM,
     "searches": READS / SEARCH,
 }
 """Calls a second that the handlers alone would allow."""
@@ -72,13 +74,13 @@ def handler_of(case, library):
 streaming = Service("bench")
 
 
-@streaming.on("pieces", at_once=PLACES)
+@streaming.on("pieces", at_once=STREAMS)
 async def pieces(request: Request) -> AsyncIterator[str]:
     import trio
 
     began = trio.current_time()
     for part in (0.5, 1):
-        await trio.sleep_until(began + part * POOLED)
+        await trio.sleep_until(began + part * STREAM)
         yield "piece"
 
 
