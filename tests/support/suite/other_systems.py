@@ -11,9 +11,27 @@ from pathlib import Path
 import pytest
 
 TESTS = Path(__file__).parents[2]
-ON_WINDOWS = ("",)
+ON_WINDOWS = (
+    "builtin/", "calls/", "client/", "codec/", "gossip/", "internal/", "mux/", "net/", "ownership/", "patterns/",
+    "placement/", "policies/", "ring/", "rpc/", "security/", "service/", "state/", "swim/",
+    "cli/running/test_typed_keys.py", "integration/test_on_a_laptop.py", "node/test_calls.py", "node/test_once.py",
+    "simulation/durable/test_durable_keys.py", "simulation/streams/test_channels.py", "storage/test_sqlite.py",
+    "testing/test_killed_processes.py", "testing/test_network.py",
+)  # fmt: skip
 """Beginnings of paths below `TESTS`. Other files are not imported, since they may need modules of Unix."""
-NOT_ON_WINDOWS = {}
+NOT_ON_WINDOWS = {
+    "Unix sockets": ("unix_socket",),
+    "fork": ("_fork",),
+    "modes of files": ("all_users", "only_its_user"),
+    "the paths of Unix": (
+        "own_name_is_a_tilde",
+        "begin_with_the_home_folder",
+        "path_of_a_missing_file",
+        "error_of_a_file_keeps",
+    ),
+    "the errors of Unix": ("unusable_directory", "two_bindings_never_share", "search_that_every_port_has_refused"),
+    "an interface with the name lo": ("link_local_address",),
+}
 """Parts of the ids of tests in those files, by what the tests need."""
 
 

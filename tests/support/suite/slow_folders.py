@@ -22,4 +22,4 @@ def in_slow_folder(path: Path) -> bool:
 
 def has_only_slow_tests(path: Path) -> bool:
     """Return whether ``path`` is a file of tests that are all slow by their folder, without importing it."""
-    return path.match("test_*.py") and in_slow_folder(path) and "pytest.mark.quick" not in path.read_text()
+    return path.match("test_*.py") and in_slow_folder(path) and "pytest.mark.quick" not in path.read_text("utf-8")
