@@ -22,14 +22,22 @@ ON_WINDOWS = (
 NOT_ON_WINDOWS = {
     "Unix sockets": ("unix_socket",),
     "fork": ("_fork",),
-    "modes of files": ("all_users", "only_its_user"),
+    "modes of files": ("all_users", "only_its_user", "files_are_private"),
+    "symbolic links": ("a_link_leads",),
+    "the deletion of an open file": ("write_to_a_deleted_file",),
+    "uname": ("without_a_boot_id",),
     "the paths of Unix": (
         "own_name_is_a_tilde",
         "begin_with_the_home_folder",
         "path_of_a_missing_file",
         "error_of_a_file_keeps",
     ),
-    "the errors of Unix": ("unusable_directory", "two_bindings_never_share", "search_that_every_port_has_refused"),
+    "the errors of Unix": (
+        "unusable_directory",
+        "cannot_be_a_file",
+        "two_bindings_never_share",
+        "search_that_every_port_has_refused",
+    ),
     "an interface with the name lo": ("link_local_address",),
 }
 """Parts of the ids of tests in those files, by what the tests need."""
