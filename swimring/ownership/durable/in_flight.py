@@ -3,6 +3,8 @@
 A limit is there to detect silence. A storage that takes many reads at once may still answer them one after another, so
 the last of 64 reads of 80 ms would fail although the database answers all the time. Hence the answer to a *queued*
 statement renews the limits of the queued ones that began later. Earlier ones keep theirs, so each wait has a bound.
+
+A scan consists of several reads, each of which queues anew. So later statements renew its limit too, for a while.
 """
 
 from __future__ import annotations
@@ -15,6 +17,8 @@ import trio
 
 _RENEW_AFTER: Final = 0.2
 """Seconds of a limit that have to be used up before it is renewed, because moving a deadline is costly."""
+_SCAN_QUEUES_FOR: Final = 10.0
+"""Seconds from the start of a scan in which any answer renews its limit."""
 
 
 @dataclass(eq=False, slots=True)
@@ -24,6 +28,8 @@ class Limit:
     scope: trio.CancelScope
     since: float
     is_queued: bool
+    queues_until: float
+    """Until when it may wait behind statements that began later."""
 
 
 class InFlight:
@@ -34,10 +40,11 @@ class InFlight:
         self._answered_at = -math.inf
         """When a queued statement was answered last."""
 
-    def add(self, seconds: float, *, is_queued: bool) -> Limit:
+    def add(self, seconds: float, *, is_queued: bool, is_scan: bool) -> Limit:
         """Return the limit for a statement that begins. It counts until `remove`."""
         now = trio.current_time()
-        limit = Limit(trio.CancelScope(deadline=now + seconds), now, is_queued)
+        queues_until = now + _SCAN_QUEUES_FOR if is_scan else now
+        limit = Limit(trio.CancelScope(deadline=now + seconds), now, is_queued, queues_until)
         self._limits.append(limit)
         return limit
 
@@ -46,9 +53,13 @@ class InFlight:
         if not answered.is_queued:
             return
         now = self._answered_at = trio.current_time()
-        for limit in self._limits[self._limits.index(answered) + 1 :]:
+        place = self._limits.index(answered)
+        for at, limit in enumerate(self._limits):
             waited = now - limit.since
-            if limit.is_queued and waited >= _RENEW_AFTER:
+            if waited < _RENEW_AFTER:
+                continue
+            is_behind = limit.is_queued and at > place
+            if is_behind or now < limit.queues_until:
                 limit.scope.deadline += waited
                 limit.since = now
 

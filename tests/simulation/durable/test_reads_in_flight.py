@@ -72,6 +72,19 @@ async def test_a_read_that_later_ones_overtake_is_no_silence(autojump_clock, pip
             assert pipelining.trouble(("s", b"k"), silent_after=1) is None
 
 
+async def test_a_scan_gets_more_time_while_reads_are_answered_but_not_for_ever(autojump_clock, pipelining):
+    async def keep_reading():
+        for _ in range(30):
+            await pipelining.read("records", partial(trio.sleep, 1))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(keep_reading)
+        await pipelining.run("scan", 0, partial(trio.sleep, 7.5))
+        with pytest.raises(StorageError, match="no answer"):
+            await pipelining.run("scan", 0, trio.sleep_forever)
+        assert trio.current_time() == 17 + RESULT_WITHIN
+
+
 async def test_a_flood_of_searches_does_not_starve_records(autojump_clock):
     client = client_of(OwnStorage())
     async with trio.open_nursery() as nursery:
