@@ -51,11 +51,15 @@ class BlockingConnection:
 
     def open(self, within: float = math.inf) -> Block[Mesh]:
         """Return the block of the client. All threads wait for one attempt to connect; a later call makes another."""
-        block = self._running_block() or self._start()
+        block: Block[Any] = self.open_unconnected()
         life: LifeCycle = block.wait_entered()._life()  # noqa: SLF001 - of this package
         if life.router is None:
             block.run(partial(_connect, life, within))
         return block
+
+    def open_unconnected(self) -> Block[Mesh]:
+        """Return the block of the client, without an attempt to connect."""
+        return self._running_block() or self._start()
 
     def close(self, because: str = "the client was closed") -> None:
         """Leave the block of the client, which waits until the nodes have read all casts."""

@@ -83,7 +83,8 @@ class _LazyMesh(Mesh):
         try:
             return super().__repr__()
         except (NotJoined, ConfigError):
-            return "<Mesh, not connected>"
+            # An event loop that is given this object instead of a coroutine shows this text.
+            return f"<Mesh, not connected: make a call, or {_USAGE}>"
 
 
 class BlockMesh(_LazyMesh):

@@ -18,8 +18,9 @@ import trio
 from swimring import LocalProtocolError, NotJoined, Objects, Unreachable
 from swimring.client import connect_blocking
 from swimring.recipes import Locks
-from tests.support.calls.client_lab import download, has_row, locks, note, size, ticks, total
+from tests.support.calls.client_lab import download, has_row, locks, note, open_lab, size, ticks, total
 from tests.support.suite.hanging import HANGS
+from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment
 
 
@@ -48,6 +49,18 @@ def test_a_lazy_block_opens_without_a_node_and_its_call_raises_both_errors():
     with connect_blocking("127.0.0.1:1", lazy=True) as mesh, pytest.raises(Unreachable) as raised:
         mesh.call(note, "k")
     assert isinstance(raised.value, NotJoined)
+
+
+@pytest.mark.slow
+def test_a_lazy_client_waits_for_the_ring_of_a_cluster_that_starts_later(monkeypatch):
+    has_failed = threading.Event()
+    monkeypatch.setattr(logging.getLogger("swimring.client"), "filters", [lambda _record: has_failed.set()])
+    address = f"127.0.0.1:{free_port()}"
+    with ThreadPoolExecutor(1) as pool, connect_blocking(address, lazy=True) as mesh:
+        ring = pool.submit(mesh.wait_ring, "lab", nodes=1)
+        assert has_failed.wait(HANGS)
+        with open_lab(address):
+            assert len(ring.result()) == 1
 
 
 def call(mesh):

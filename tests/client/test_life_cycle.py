@@ -53,7 +53,7 @@ def test_a_global_fails_while_its_cluster_is_down_and_then_serves_each_event_loo
 def test_a_global_can_be_inspected_without_an_event_loop():
     mesh = connect(NOWHERE)
     assert "call" in dict(inspect.getmembers(mesh))
-    assert repr(mesh) == "<Mesh, not connected>"
+    assert "not connected" in repr(mesh)
 
 
 def test_callers_share_one_attempt_which_none_can_cancel(lab, run_asyncio):
