@@ -3,6 +3,8 @@
 Both servers run on loopback in a process of their own and keep nothing on disk. Redis is a program of the system
 (``apt install redis-server``), its client redis-py with hiredis. The program with a node of its own is a third way, on
 Trio. Turns alternate in one run, and the table has medians.
+
+redis-py uses a connection for each call in flight. The server of Redis could serve many such programs.
 """
 
 # ruff: noqa: T201, TID251 - a program prints, and this one measures

@@ -2,6 +2,8 @@
 
 ``nox -s bench -- observers``; ``--rounds N --calls N`` measures longer. All set-ups take turns, round by round, so that
 what else the machine does meets all of them. CPU time of the process, caller and handler together.
+
+Each call is limited with ``within``. The manual gives the median of nine rounds.
 """
 
 # ruff: noqa: T201 - a program prints

@@ -6,6 +6,9 @@
 
 All times are processor time. Those of ``whole`` include the simulated network, and nodes of one process share their
 rings and caches. ``alone`` shares nothing, and has neither keys nor traffic.
+
+In ``whole``, each node has two keys in memory with two replicas. ``start`` needs much memory, because one process holds
+the table of members and the rings of each node.
 """
 
 # ruff: noqa: T201 - a program prints

@@ -2,6 +2,8 @@
 
 One node increments durable counters. The writes of a shard are counted in its oplog. It reports no rate, since all
 servers share one machine.
+
+The keys are open, and 100 calls are in flight. There is one router, and one member in each shard.
 """
 
 # ruff: noqa: T201 - a program that prints

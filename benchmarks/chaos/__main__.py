@@ -1,6 +1,10 @@
 """Run one scenario: ``python -m benchmarks.chaos rolling``, or ``nox -s chaos -- rolling --quick``.
 
 It prints the figures with their targets. Failed calls and lost data fail the run; missed targets do not.
+
+Half of the calls read a counter, and half add. Each reply is checked when it comes, and each counter at the end.
+Deleted counters must not come back, and a follower must never see a counter go back. In casty two copies confirm a
+write, and the stall follows the timings of its failure detector.
 """
 
 # ruff: noqa: T201 - a program that prints

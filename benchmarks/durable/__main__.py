@@ -2,6 +2,9 @@
 
 The systems take turns, and each has the machine to itself. One process on asyncio calls all of them, for 1,000 keys,
 and checks each answer. Restate comes from npm, its SDK from the Python package index.
+
+Restate has one server and a service in Python; the UPDATE goes through psycopg. In swimring a lone call waits for a
+commit of its own, and passes a node on its way to the database.
 """
 
 # ruff: noqa: T201, TID251 - a program that measures time, and prints

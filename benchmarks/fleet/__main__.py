@@ -3,6 +3,9 @@
 ``nox -s bench -- fleet --nodes 100``. The nodes have a secret, the profile ``lan`` and five zones, and each key has one
 replica. The run fails if a call fails, a key is wrong, or a running node is declared dead. It needs Linux, 40 MB for a
 node, and the ports of the loopback from ``--port`` on.
+
+The first keys connect most pairs of nodes, so they pay for thousands of TLS handshakes. The system's configuration of
+OpenSSL chooses the key exchange. For the manual's figures that is P-384, at about 12 ms of processor time a handshake.
 """
 
 # ruff: noqa: T201 - a program that prints

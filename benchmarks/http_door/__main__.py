@@ -2,6 +2,12 @@
 
 ``nox -s bench -- http_door`` needs wrk, PostgreSQL and redis-server. Each system is one server process, and they take
 turns. All routes have a dependency. ``--soak MINUTES`` shows the memory of swimring under steady load instead.
+
+The dependency checks a cookie. wrk sends the headers of a browser over 100 connections, for 1,000 keys. The peer has
+one subscription to Redis for all its open pages. The time of Redis counts, that of PostgreSQL does not.
+
+The peer's route is a plain function. In swimring the request becomes a call, with routing, admission, a deadline and
+cancellation. A durable call also stores its answer.
 """
 
 # ruff: noqa: T201, TID251 - a program that measures time, and prints

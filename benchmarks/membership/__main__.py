@@ -4,6 +4,8 @@ Run it from the root of the repository: ``python -m benchmarks.membership``. It 
 long as the simulations do, see `benchmarks.membership_simulated`; with ``--rows G5,G7`` what these rows need and
 no simulation, with ``--quick`` few repetitions. As root on Linux every cluster gets a network namespace of its own;
 otherwise all run on the loopback interface one after the other, and the rows that need one are left out.
+
+The rows cover crashes, joins, restarts, pauses and idle traffic, with up to 100 processes.
 """
 
 # ruff: noqa: T201 - a program prints

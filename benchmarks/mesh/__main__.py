@@ -3,6 +3,8 @@
 A shop calls `orders`, which calls `pricing`, and the order comes back the same way. Each role is a process, with mutual
 TLS, a check of the caller, a time limit, metrics and unsampled tracing. The systems take turns, and a ratio is the
 median of the ratios of the rounds, so that other load on the machine matters little. It needs Linux.
+
+The order has nested classes, enums and decimals, and 16 are in flight.
 """
 
 # ruff: noqa: T201 - a program that measures time, and prints

@@ -3,6 +3,9 @@
 It takes four minutes, and needs two idle cores. Each measurement has a new server and a new caller on loopback,
 and every system has its default settings. Goodput is the answers within 1 s, in % of what the handlers alone allow.
 A run without options draws the plot of the manual. Whether a target is met is printed, and never fails the run.
+
+Calls begin at random moments, without waiting for earlier answers. ``--case "new keys"`` opens a key for each call, and
+``"callers cancel"`` has callers that state no deadline. ``--system "last release"`` measures that release.
 """
 
 # ruff: noqa: T201 - a program prints

@@ -3,6 +3,17 @@
 Two processes for each peer, on loopback, with the same small message. Peers take turns in every round, forwards and
 backwards, and what counts is the ratio of medians: times of one machine mean little on another, and little on a busy
 one. casty needs Python 3.12.
+
+Each system has one connection; HTTP/1.1 has one for each call in flight, and tentacoli sets ``TCP_NODELAY``. All send
+three fields and get two back. swimring runs its whole stack: a node on both sides, a key of the other node, 20 other
+patterns, and ``within=``. The peers state their time limit in their cheapest way. Bytes go in chunks of 64 KiB.
+
+Calls that are in flight together share their reads and writes of the socket, so one call at a time gains much less.
+
+The rates with 100 at a time vary most, so compare two releases by ``--beside-release --rounds 11``.
+
+All Python systems of one table run on the same interpreter: the one that runs nox. Take an optimised build, such as
+conda-forge's, because one that pyenv compiles with its defaults is slower.
 """
 
 # ruff: noqa: T201 - a program prints

@@ -6,6 +6,8 @@
 
 The nodes are processes of ``swimring run``. Without replicas, n1 begins alone; with one, n1 and n2 each hold all keys.
 A *step* is a round of the event loop, without the collections in it. A sample of the keys is checked at the end.
+
+Each node has a ``state_memory`` of 512 MiB, twice the default, since a million keys count as 430 MiB.
 """
 
 # ruff: noqa: T201 - a program that prints

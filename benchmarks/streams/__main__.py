@@ -3,6 +3,8 @@
 Each system is a caller, a server and a relay, as processes on loopback. A figure is the processor time of all three
 for one piece, as a ratio to raw Trio: the median of the ratios of the rounds, in which the systems take turns. For
 "call beside an upload" it is the median wait of a call instead. It needs Linux.
+
+The raw socket has no frames, credit or checks. A stream is cheapest while no other call begins on its connection.
 """
 
 # ruff: noqa: T201 - a program that measures time and prints

@@ -2,6 +2,11 @@
 
 Each system is one process, which starts runs and waits for their results. The systems take turns, each on a new
 database. DBOS runs with threads, its quicker way, and comes from the Python package index if it is missing.
+
+Starting a run costs more than in DBOS, and each step less. The rates differ by less than they vary between runs. DBOS
+calls the workflow in the caller's thread. In swimring the start, the execution and the result are calls of a key, which
+could each come from another node. With 32 at a time, the runs of swimring share their statements, which saves time in
+the database.
 """
 
 # ruff: noqa: T201 - a program that prints

@@ -48,7 +48,6 @@ NOT_RUN = {
     "test-under-partitions": "its commands are pytest, which tests/house/test_howto.py runs on its code",
     "use-asyncio-libraries": "test_asyncio_libraries.py runs its program on a real PostgreSQL",
     "work-beside-your-tables": "test_own_tables.py runs its program on a real PostgreSQL",
-    "write-an-invariant": "its commands are pytest, which tests/house/test_howto.py runs on its code",
 }
 """Pages whose commands are not run here, with the reason."""
 

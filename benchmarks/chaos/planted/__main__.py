@@ -8,6 +8,9 @@ The run fails if a bug needs more than 200 seeds, three steps or a minute of red
 another result. In both parts, no mended program may fail.
 
 The third table, which ``--only verdicts`` prints alone, is that of `verdict_table`.
+
+The exploration takes a plain test, and the sweep one with ten calls a second under ``random_faults(30)``. Only the
+sweep finds a crash between two calls, a stale cache, and a decision that is sent before it is logged.
 """
 
 # ruff: noqa: T201 - a program that prints

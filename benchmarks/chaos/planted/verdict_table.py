@@ -2,6 +2,9 @@
 
 It prints for each whether it fails, warns or passes. Further arguments go to pytest, as ``-k planted`` does. The status
 is 1 if a bug goes unnoticed, or if a sound program fails by an overlap, a stall or a restart.
+
+Most programs run on one node. Three of the tests that warn also have no verdict, usually because a crash ends a plain
+call with ``ConnectionLost``. For the sound programs, extra trials add one warning and 25 % of processor time.
 """
 
 import os

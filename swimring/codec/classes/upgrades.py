@@ -51,6 +51,17 @@ def upgrade(version: int, up: Change, *, down: Change | None = None, keeps_index
     Both functions have to be pure. They get a copy of the fields as a dict of wire values, and return such a dict. A
     field with a default may be missing in it.
 
+    A field is missing if the value was stored before the field was added, or if a caller passes a pydantic model
+    without setting it. When you rename a field, remove its old name. A nested class applies its own upgrades. Web pages
+    that have to keep the old form need a separate handler with a separate class.
+
+    A missing field whose factory gives another value at each read needs an upgrade, too: a workflow that uses the field
+    becomes stuck, whereas a reminder stores the value before its attempt. ``Serializer.drawn_fields`` lists such
+    fields. Each process logs one warning for each field.
+
+    You can also keep a version field in the class, and upgrade old values in a validator or in ``__post_init__``. But
+    that does not work during a roll, because old nodes would read the upgraded values as if they had the old form.
+
     Args:
         version: 2 in the decorator next to the class, 3 in the one above it, and so on.
         up: makes the fields of ``version`` from those of the version before.

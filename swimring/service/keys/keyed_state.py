@@ -623,6 +623,13 @@ class OwnedKeys(Generic[S]):
         What it raises is reported for that key. A service that keeps values as bytes reads and writes them here with
         their `Serializer`, so that the command covers them. Nodes never call it.
 
+        By itself, ``swimring state check`` decodes and encodes each value, and reports keys, reminders and records that
+        the program does not declare. It checks the arguments, outcome and waiting signals of each run, also before its
+        start. For ``keeps_indexes`` it undoes the change of one field at a time, and compares the indexed values.
+
+        A receipt does not name its handler, so its result passes if it fits any handler with ``once=True``. The answers
+        to the latest calls of a key are not receipts yet, and are not checked.
+
         Raises:
             ConfigError: the function is async.
         """

@@ -1,3 +1,8 @@
-"""Sweeps over many seeds, and what follows a failure: its picture and its reduction."""
+"""Sweeps over many seeds, and what follows a failure: its picture and its reduction.
+
+swimring shows the first that exists of: a call that is not linearizable, a lost call, a key that the error names in
+quotes, and a call with an unexplained error. If there is none, it shows the calls that have just timed out, where open
+handlers wait, and what each node saw of the others.
+"""
 
 __all__: list[str] = []

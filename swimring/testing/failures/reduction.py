@@ -1,6 +1,17 @@
 """Reduce a failing scenario: try smaller ones, and keep each that fails in the same way.
 
 Candidates have a fixed sequence, and the first that fails is kept. The result is the same however many run at once.
+
+A smaller test is kept if it fails with the same kind of error, at the same line or invariant. The smallest one gets a
+picture, too. A sweep reduces only its lowest failing seed, and never the faults that the test injects itself.
+
+The last thing to be reduced is the order of tasks. In each *iteration* of the event loop several tasks can be ready,
+and the seed decides in which order they run. If the failure vanishes when all tasks run in the order of their creation,
+the report names the iterations whose order causes it. The report can name up to ten iterations, if each has at most
+four tasks and one of those tasks runs your code. In other cases only the seed reproduces the order.
+
+Each key of the mark ``swimring_order`` names tasks that are ready together. Its value ``{1: 1}`` means: the second time
+that they are ready together, run them in order number 1. Both count from 0, and order 0 is that of creation.
 """
 
 from __future__ import annotations
