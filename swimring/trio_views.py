@@ -209,6 +209,13 @@ def as_trio(end: Any, /) -> Any:
     Each operation is a full checkpoint. After a reset or a lost connection it raises ``trio.BrokenResourceError``,
     whose cause is the error of swimring. Closing the result closes both directions of ``end``.
 
+    Without this view, an operation that need not wait can be cancelled, but lets other tasks run only every 32nd time.
+    Items then have no ``aclose``, which ends both directions, and a second ``send_eof`` raises
+    ``trio.ClosedResourceError``.
+
+    An error that leaves the ``async with`` of a stream of bytes resets it. After a handler's error, the chain of causes
+    is ``trio.BrokenResourceError``, ``StreamReset``, and that error.
+
     Raises:
         TypeError: ``end`` is none of these.
     """

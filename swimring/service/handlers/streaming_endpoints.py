@@ -46,6 +46,26 @@ class Channel(ItemStream[In, Out]):
     Iterating ends when the caller has sent all its items. The result of the handler is the result of the call, and ends
     the handler's direction. Items that do not fit the annotation raise `InvalidRequest`, which is the answer if the
     handler does not catch it.
+
+    These rare cases apply to all calls with streams.
+
+    Opening: if the key has moved, the next ``send``, ``receive`` or ``result()`` repeats the call at its new owner. The
+    source of a reply has the context variables that were set when the middleware returned.
+
+    Sending: a caller's ``send`` to a closed channel waits for the handler's end, and raises its error, or else
+    ``StreamReset``. ``send_eof`` raises ``StreamReset`` after that end, so prefer ``result()``. After a cancelled
+    ``send`` of an object on a named stream, end with ``send_eof``.
+
+    Cancellation: the caller does not wait for a function that fills a stream in a reply, or for a node that is suspect
+    or has left. An error of the handler's clean-up is only logged. The reason in ``cancel(reason)`` does not travel.
+
+    Deadlines: under a shield inside the block, an item that is sent after the deadline is lost, and ``result()`` raises
+    ``DeadlineExceeded``. When a deadline moves, ``request.deadline``, ``within``, casts, retries, waits for a failed
+    storage and clients on asyncio keep the first one. An earlier deadline cancels the handler, but is not shown to it.
+
+    Errors: one that keeps its class has its ``args``, but no notes. Its ``__cause__`` is a ``HandlerFailed``, which
+    shows the remote files and line numbers, without source text. To keep the class of a ``CallError`` in a group, write
+    ``except* CallError as group: raise group.exceptions[0]`` (before Python 3.11.4, ``except ExceptionGroup``).
     """
 
     _drops_half_item = True
