@@ -1,4 +1,12 @@
-"""Calls to a cluster from outside, for programs on asyncio, on Trio, or without an event loop."""
+"""Calls to a cluster from outside, for programs on asyncio, on Trio, or without an event loop.
+
+Where a change goes:
+
+A client connects, reconnects or ends
+    Decided in: `./life_cycle.py`.
+    Carried out by: `./connector.py` opens the connections, `./asyncio_tasks.py` notices cancelled tasks,
+    `./blocking_connection.py` has the thread.
+"""
 
 from swimring.errors import MissingExtra
 

@@ -1,4 +1,12 @@
-"""Immutable consistent hash rings, and the differences between them."""
+"""Immutable consistent hash rings, and the differences between them.
+
+Where a change goes:
+
+State is copied to replicas
+    Decided in: `./hashring.py` (`keepers_at`: where), `swimring/state/replica_rules.py` (what a replica may refuse).
+    Carried out by: `swimring/ownership/replicated/replication.py` for each checkpoint,
+    `swimring/ownership/replicated/state_transfer.py` after a change of the ring.
+"""
 
 from .diff import Move, Reassignment, moved_ranges, reassigned_ranges
 from .hashring import CIRCLE, DEFAULT_POINTS, MAX_WEIGHT, HashRing, ring_seed

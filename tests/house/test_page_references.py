@@ -42,6 +42,16 @@ def test_files_that_a_page_names_exist(page: Path) -> None:
     assert [path for path in named if not (ROOT / path).exists()] == []
 
 
+def test_files_that_the_map_of_a_package_names_exist() -> None:
+    named = [
+        (module.parent if path.startswith("./") else ROOT) / path
+        for module in ROOT.glob("swimring/*/__init__.py")
+        for path in re.findall(r"`((?:\.|swimring|tests|examples|docs)/[\w./-]+)`", module.read_text())
+    ]
+    assert len(named) >= 100
+    assert [path for path in named if not path.exists()] == []
+
+
 def test_sessions_that_pages_name_exist() -> None:
     sessions = set(re.findall(r"^@nox\.session.*\ndef (\w+)", (ROOT / "noxfile.py").read_text(), re.MULTILINE))
     named = {name for page in PAGES for name in re.findall(r"nox -s (\w+)", page.read_text())}
