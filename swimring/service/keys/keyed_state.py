@@ -222,6 +222,18 @@ def _method(keeper: StateKeeper, name: str) -> Any:
 class KeyState(Generic[S]):
     """One key with its state, while this node owns it. `OwnedKeys.of` returns it to a handler.
 
+    Calls of a key overlap with ``one_at_a_time=False``, or after ``changes()``. These rules then apply to rollbacks:
+
+    - A rollback keeps the changes of other calls. A follower's change outside ``turn()`` is the exception: a rollback
+      or an invalid state can erase it, unless the follower's next ``await`` is a checkpoint.
+    - While another running call has read ``state``, a rollback writes the old values back into each object of the
+      state. To prepare for that, each write with ``once=True`` visits all these objects, which can double its cost. A
+      follower that reads only the states from ``changes()`` causes neither.
+    - Some objects cannot be restored, such as one with a mutable attribute that its constructor does not take. The
+      rollback then replaces the state, and the old one becomes read-only.
+    - A handler that fails for changing a read-only state also loses its record edits and requested workflow runs since
+      its last ``await``. They can stay if it has also used the new state, or made them in another task.
+
     Attributes:
         key: the key.
         fence: the fencing token of this opening: pass its number to the systems you write to.
@@ -292,6 +304,18 @@ class KeyState(Generic[S]):
     def exists(self) -> bool:
         """Whether a handler has assigned a state to the key, and none has deleted it since. It counts as a read.
 
+        ``auto_create=False`` excludes ``initial``, and a type that allows None. Assigning None raises
+        ``LocalProtocolError``: use ``delete()``. After that ``exists`` is false, but the deleting handler can still
+        read its state. A checkpoint or an assignment creates the key again. A missing key can start a workflow. A call
+        with ``once=True`` stores its result there, and the error of a repeated attempt.
+
+        To imitate a missing key, a fake service raises ``NoSuchKey("trips", request.key)``, and a unit test passes
+        ``own=trips.opened(None)``.
+
+        Adding the option keeps all keys. A None that was stored for ``Trip | None`` counts as missing, but is listed
+        until it is deleted. Update callers and their contracts first. If you remove the option, missing keys begin with
+        their defaults. Delete each stored None before, and declare ``errors=[NoSuchKey]`` while contracts name it.
+
         Raises:
             ConfigError: the `Service.own_keys` lacks ``auto_create=False``, so each key has a state.
         """
@@ -340,6 +364,9 @@ class KeyState(Generic[S]):
     async def checkpoint(self) -> None:
         """Keep the current state. With synchronous replicas, return when they have it.
 
+        When a handler ends whose checkpoint or deletion was cancelled, swimring finishes that commit. It does not
+        finish a checkpoint if the state has changed since, as when the handler has taken its change back.
+
         Raises:
             OwnershipLost: this node does not own the key, the handler has changed an object that is not the state any
                 more, or it is that of a reminder whose key another call has deleted.
@@ -360,6 +387,19 @@ class KeyState(Generic[S]):
 
         Without turns, a handler with ``once=True`` must not let another call delete its key and then change the state:
         each of its attempts would fail with `OwnershipLost`.
+
+        A call that arrives during the deletion waits for it. A shared call waits only while the deleting call still
+        runs, or if the key has records. If ``initial`` is async, handlers that already run load the next state in
+        ``turn()``.
+
+        If an overlapping call has begun a new state, a checkpoint after the deletion stores that one. A handler that
+        has changed the deleted state then fails with ``OwnershipLost``, unless it has read or assigned the new state
+        before its checkpoint.
+
+        Each node that had a copy keeps a mark of the deletion, so that an older copy cannot bring the key back. The
+        nodes drop the mark when no older copy can exist, which is normally after two or three minutes. After the death
+        of a node they keep it for an hour, because that node may only be cut off and can return with its copy.
+        ``node.ownership_statistics()`` counts the marks, and names such nodes.
 
         Raises:
             OwnershipLost: this node does not own the key.
@@ -385,6 +425,10 @@ class KeyState(Generic[S]):
 
         The handler runs at least once, where the key lives then. A key has at most 1,000 reminders, which run in the
         order in which they are due. A further one with the same name and id replaces the first.
+
+        If no handler is registered for the name, ``remind`` with an ``id`` or ``data`` raises ``ConfigError``. Without
+        ``id`` and ``data``, ``remind`` sets the reminder and logs a warning, because a later version of your program
+        may have the handler.
 
         Args:
             name: selects the handler.
@@ -463,6 +507,10 @@ class KeyState(Generic[S]):
         here on, `state` can change at each await. Use `turn` where it must not.
 
         In a unit test, the iteration returns the current state and ends.
+
+        If the handler yields one item for each state, the owner sends each item only when the follower asks for it. In
+        a partition a follower sees the state of its own side, and afterwards the state that wins. Expiry raises,
+        because a normal end would mean to the caller that the handler has returned.
 
         Raises:
             OwnershipLost: from the iteration: the key moves and its next owner goes on, or the key has ended by its
@@ -669,6 +717,13 @@ class OwnedKeys(Generic[S]):
         With ``shared``, the handler holds no turn, sees the last checkpoint, and cannot write. Use that to call other
         keys: no call waits for it, and it may call its own key. Each attempt reads a newer checkpoint, so the ids,
         times and amounts of its calls belong in ``data``. The reminders of a key still run one after the other.
+
+        A shared handler begins behind the calls that have arrived, and the key's requested workflow runs wait for its
+        end. Once it has called a ``once=True`` handler of its own service, a move gives it no ``budget``: the next
+        owner runs it again.
+
+        A reminder begins only while it is set. If all places for reminders (``reminders_at_once``) are taken and more
+        are due, a reminder's call that waits for a stuck key fails with ``InvalidRequest``, as in a deadlock.
 
         Raises:
             ConfigError: the reminder has a handler already, the function has other parameters, or both options are set.

@@ -1,7 +1,7 @@
 """Every mistake of a user, in every place where code of a user runs.
 
 Each cell asserts how far the harm reaches, what shows it, and that the work goes on after mended code is deployed.
-docs/reference/guarantees.md has the same table in words.
+docs/howto/when-something-is-stuck.md has the same table in words.
 """
 
 import logging
@@ -214,8 +214,8 @@ async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_
 
 @pytest.mark.parametrize("place", [*OF_A_KEY, *OF_A_NODE])
 def test_the_guarantees_name_the_signs_and_commands_of_each_place(place):
-    page = (Path(__file__).parents[3] / "docs/reference/guarantees.md").read_text()
-    section = page.partition("## Mistakes in your code")[2].partition("\n## ")[0]
+    page = (Path(__file__).parents[3] / "docs/howto/when-something-is-stuck.md").read_text()
+    section = page.partition("## How far a bug reaches")[2].partition("\n## ")[0]
     [row] = [line for line in section.splitlines() if line.startswith(f"| {place} |")]
     text = row + "".join(line for line in section.splitlines() if not line.startswith("|"))
     for cell in (OF_A_KEY | OF_A_NODE)[place][1:]:

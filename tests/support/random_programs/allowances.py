@@ -31,13 +31,13 @@ class Allowance(Enum):
         "state.md",
         "The handler can go on using `own.state` afterwards, but only `own.checkpoint()` gives the key a stored state",
     )
-    SEES_DELETED_STATE = "state.md", "Handlers that are running already can [read the deleted state]"
+    SEES_DELETED_STATE = "state.md", "running handlers can read the old state until the deleting call ends"
     HOLDS_OLD_OBJECT = "state.md", "a state that another call has deleted is read-only"
     CHANGED_OLD_OBJECT = (
         "state.md",
         "If you change the deleted one, your call fails with `OwnershipLost`, or runs again if it has `once=True`",
     )
-    FOLLOWER_WITHOUT_TURN = "state.md", "A follower's change outside `own.turn()` can be lost to an undo"
+    FOLLOWER_WITHOUT_TURN = "state.md", "Otherwise another call's rollback can erase the write."
     REMINDER_OF_DELETED_KEY = "state.md", "A running reminder whose key another call deletes stores nothing more."
     REMINDER_DELETES_TOO_LATE = (
         "state.md",
