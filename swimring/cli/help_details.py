@@ -183,6 +183,49 @@ _DETAILS: Final = {
         warns of a missing mark, a changed scalar default, a field that only the service hides, an added `once=True`,
         and another order of the parameters or fields that callers can give by position.
     """,
+    "state copy": """
+        The command copies the keys of all clusters as of one moment, with their reminders, records and receipts, and
+        with the deleted keys. So runs and reminders go on exactly where they stopped. The nodes build the indexes anew.
+
+        The command refuses a target that has keys, and a source that is written meanwhile. It cannot notice a node that
+        is idle.
+    """,
+    "state delete": """
+        Like `state show`, it also works on a state that does not fit its type. Workflow runs that the key has requested
+        still begin.
+    """,
+    "state export": """
+        An export keeps types, unknown fields, reminders and records. Of a deleted key, it has only the workflow runs
+        that the key has requested. It warns if it has met runs or reminders in progress, because their calls may then
+        be missing from the called keys, or count again.
+
+        In an export, the state and the records of each key are those of one and the same checkpoint. If records of a
+        key are replaced or deleted while the export reads them, the export reads that key again. After five attempts it
+        ends with status 1.
+
+        `--format-version 1` writes exactly one line for each key, which every release reads. It fails at a key with
+        records. It leaves out receipts, saved answers and the requested runs of deleted keys, and reports how many keys
+        that concerns.
+    """,
+    "state import": """
+        If lines are damaged, it reports each of them, imports the other lines, and ends with status 1. It checks types
+        but not constraints, so that values from before a stricter constraint can still be imported.
+
+        An import replaces a key and its records in one commit. If one of the lines of a key is damaged, neither the
+        state nor any record of that key is imported. An import removes no workflow run that a key has requested.
+        Importing the line of a deleted key adds its requested runs, and leaves the state alone if the key has one.
+
+        A `Schedule` stores the next time of each job when the nodes start, so its keys exist before the import. As long
+        as such a job has neither run nor been asked to run, an import replaces its key even without `--replace`. After
+        that, the import needs `--replace`.
+    """,
+    "state list": """
+        A key that is not plain text is printed in quotes, with backslash escapes. Every command that takes a key or a
+        run reads this form.
+    """,
+    "state show": """
+        It also prints the key's reminders, and its last ten records of each kind.
+    """,
     "state find": """
         A search that no index fits ends with status 2.
     """,

@@ -302,6 +302,17 @@ class TypedCaller:
         The search is one range of one index in ``find_by``, and sees every checkpoint that was acknowledged before it
         began. It passes no middleware, like `keys`.
 
+        The value of an indexed field can be ``None``, a bool, a finite number, a text, bytes, a UUID, a date, a time, a
+        timedelta, a datetime with a time zone, or an enum of these. ``None`` sorts first, and a search with ``start``
+        or ``stop`` never finds a key whose field is ``None``. Texts sort by their first 128 bytes in UTF-8, and a
+        longer ``start`` or ``stop`` is refused.
+
+        A value of another type than its field is converted if it means exactly one value of the field, such as ``"42"``
+        for an ``int``. Otherwise it is a ``ConfigError``. A text with a time and no zone is UTC, and a date counts as
+        its midnight. The values for a field without an annotation are not checked.
+
+        Expired keys in the range cost time until they are purged. In rare cases the last page is empty.
+
         Args:
             owned: the `own_keys`.
             where: the values of the leading fields of an index.
@@ -402,6 +413,27 @@ class TypedCaller:
         then. The call then counts once however late it is repeated, or raises that `Overloaded`. A durable key gives
         the first answer for seven days. An error that `HandlerFailed.is_stored` is such an answer too. For a further
         try after it, count it in ``stored_errors``: the handler runs again, and the calls that it has made count once.
+
+        The following rules also hold for the calls of reminders, steps and handlers with ``once=True``.
+
+        Errors: a first attempt may be delayed in the network while its repetition is refused. It must not succeed
+        afterwards. So whenever an earlier attempt may still be on its way, the owner stores the handler's error as the
+        answer of the call. Each repetition gets that error, but the next attempt of a reminder or step runs the handler
+        again.
+
+        Deploys: arguments are changed by an upgrade that changes fields, another default, a further argument, or a new
+        field of a ``NamedTuple`` or a ``TypedDict``. The same holds for a new field with another factory than ``list``,
+        ``dict`` or ``set``.
+
+        Ambiguous calls: with ``one_at_a_time=False``, changes by other handlers count as those of the reminder. A call
+        that has itself made a call with ``once=True`` counts as a change. A receipt takes one record, or two if the
+        arguments contain a set, a map or a class.
+
+        Warnings: the log has ``once.undone`` if a failed attempt has changed a key again while handling an error, or if
+        a successful one repeats only some of the earlier calls to a key. It has ``once.abandoned`` even if the handler
+        only forwards a call. For a call with a name, it does so only if no repetition follows within 10 s. Nothing
+        warns of a caller that gives up after the key has moved. A reminder that is set anew logs ``once.changed`` only
+        if a failed attempt has read its old ``call_id``.
 
         Raises:
             ValueError: ``age`` is negative or not a number, or ``stored_errors`` is given without it.

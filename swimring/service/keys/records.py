@@ -152,6 +152,10 @@ class KeyRecords(Generic[T]):
 
     Each read raises `OwnershipLost` if the key has moved or the storage does not answer, and `UnreadableValues` if a
     stored value does not fit the type.
+
+    When a key is deleted or expires, all its records end at once, and the numbers of new records begin at 1 again. The
+    rows of the old records are removed in the background, about a minute after a deletion. If you remove the
+    declaration of a kind of records from your program, those records stay in the database until their key ends.
     """
 
     def __init__(self, declared: Records[T], own: Any, position: object = None) -> None:
@@ -251,6 +255,13 @@ class KeyRecords(Generic[T]):
         A handler that yields an item for each record can be resumed. When the stream of a browser or of `follow` of
         nodes and clients breaks, the handler runs again, and this iteration begins behind the last record that has
         arrived, whatever ``after`` is. If the key was deleted meanwhile, it begins with the first record.
+
+        Followers that keep up with the writes cause no query to the database. A live page whose URL has about 100 keys
+        or more does not resume: each key begins anew.
+
+        If a child task reads the records, as with ``trio.as_safe_channel``, yield exactly one item for each. If the
+        handler also has other tasks or other items, that item has to be the record itself or its value. Otherwise a
+        break repeats records. It also does if the child is more than 4 MiB ahead.
 
         Raises:
             OwnershipLost: from the iteration: the key moves, and its next owner goes on.
