@@ -209,6 +209,10 @@ def as_trio(end: Any, /) -> Any:
     Each operation is a full checkpoint. After a reset or a lost connection it raises ``trio.BrokenResourceError``,
     whose cause is the error of swimring. Closing the result closes both directions of ``end``.
 
+    ``aclose`` ends the sending direction, and refuses further input; ``call.result()`` still works. On the items of
+    ``open`` or ``follow``, it cancels the handler. A view ignores a second ``send_eof``. On a stream of bytes, it
+    raises ``trio.BusyResourceError`` for a ``send_eof`` during a send.
+
     Without this view, an operation that need not wait can be cancelled, but lets other tasks run only every 32nd time.
     Items then have no ``aclose``, which ends both directions, and a second ``send_eof`` raises
     ``trio.ClosedResourceError``.

@@ -30,6 +30,17 @@ class Seeds(Protocol):
     """A source of addresses to try while a node is alone, and occasionally afterwards.
 
     To find peers by any other means, implement this method and put an instance into ``join``.
+
+    A host may be a name, and the node leaves out its own address. A failing source is logged once. A name that does not
+    exist is no failure: it has no addresses.
+
+    Among the built-in sources, ``dns+`` uses /etc/hosts and search domains. ``dns+srv`` uses search domains, and port
+    53 of a given server by default. A ``file:`` is UTF-8 or UTF-16. ``multicast`` defaults to the group 239.192.79.79
+    and port 7978. It sends at most one query a second, on the interface to which the node is bound, and passes no
+    router.
+
+    If a member advertises a name, others keep its last address while no resolver answers. If the name has both IPv4 and
+    IPv6 addresses, a member sends datagrams to the address of its own family.
     """
 
     async def addresses(self) -> Sequence[Address]:

@@ -32,6 +32,9 @@ class Profile:
 
     All members of a cluster should use the same profile: those with short timeouts suspect those with long ones.
 
+    If only one member can reach a node, that node stays alive, because the others can probe it through that member.
+    Within 3 minutes, each of the other members has found the member through which its probes succeed.
+
     Attributes:
         name: name of the preset in logs.
         probe_interval: time between two probe rounds of one node, and the length of a round. Too high: failures are

@@ -258,6 +258,10 @@ class TypedCaller:
 
         The block gets what the handler has: items if it yields, both ends if it has a channel, and all named streams.
 
+        The call is repeated only if it was not sent, or was refused because its key moves or its node leaves. For that,
+        the caller keeps what it has sent until the handler reads or writes, at most one window of each stream. The next
+        ``send``, ``receive`` or ``result`` makes the new attempt, which gets these bytes first.
+
         Raises:
             CallError: as for `call`, from the block or from the ``result`` of the call.
             NodeClosed: as for `call`.

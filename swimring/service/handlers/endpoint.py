@@ -488,6 +488,19 @@ class NodeView(_NodeCaller, Protocol):
 class Request(KeyedRequest):
     """The message that a handler answers. Only ``node`` has no default, so a unit test creates one in a line.
 
+    An exception in a handler, a health check or another of your functions that a node runs fails only that one call,
+    check or run. Only Trio's ``Cancelled`` and a real Ctrl-C are passed on. All runs of one health check share a task
+    and its variables.
+
+    A generator that yields inside a cancel scope or a nursery leaves it open when its reader stops early. The node
+    cancels what was left open, and that one call, source, load, check, step or task fails with ``RuntimeError``. If a
+    handler has returned a result, the caller gets it, and the mistake is only logged. Under ``--http``, it harms only
+    the connection of that request, and the block of a streaming response ends when its client leaves.
+
+    Two such mistakes can still end a node: a dropped generator whose nursery is inside a context manager class of your
+    own or of a library, and a scope that is left open by a resource, a source of seeds, or an observer outside of a
+    call.
+
     Attributes:
         key: the key that the message was routed by, or None.
         own: the state of the key, if the service keeps one: see `OwnedKeys.of`.

@@ -28,7 +28,16 @@ async def _run_directly(_stream: SessionStream, fill: Callable[[], Awaitable[obj
 
 
 class Reply(Generic[T]):
-    """The result of a handler with streams, annotated as `Reply[int]`; its caller receives a `Reply`, too."""
+    """The result of a handler with streams, annotated as `Reply[int]`; its caller receives a `Reply`, too.
+
+    For each stream, the handler names a source, or an async function ``take(stream: ByteStream)`` that can both send
+    and receive. If the caller leaves its block normally, the function ``take`` sees the end of the stream. If the
+    caller fails or is gone, the function is cancelled. A cast never starts the streams.
+
+    A node that leaves waits for the function while it reads, within ``drain_within``: 2 s for its first read, 10 s for
+    each further one, and 1 s after the last. If input stays unread, the node logs ``reply.unread``. When a key with
+    state moves, its streams end with ``StreamReset``, whose cause is ``OwnershipLost``.
+    """
 
     __slots__ = ("run_stream", "sources", "streams", "value")
 

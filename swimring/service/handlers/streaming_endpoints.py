@@ -47,6 +47,11 @@ class Channel(ItemStream[In, Out]):
     the handler's direction. Items that do not fit the annotation raise `InvalidRequest`, which is the answer if the
     handler does not catch it.
 
+    A handler with ``Channel[int, Never]`` only receives. The caller's iteration over a channel ends when the handler
+    ends its direction or returns. An item of the wrong type raises ``InvalidRequest`` in a caller that sends it, and
+    ``LocalProtocolError`` in a handler. Tasks can share a channel, the items of ``open`` or ``follow``, and one result
+    of ``.objects()``.
+
     These rare cases apply to all calls with streams.
 
     Opening: if the key has moved, the next ``send``, ``receive`` or ``result()`` repeats the call at its new owner. The
