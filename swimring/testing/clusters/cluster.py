@@ -29,7 +29,18 @@ T = TypeVar("T")
 
 
 class Cluster(Protocol):
-    """The nodes n1, n2, ... of one cluster and the faults they can be put under; `SimCluster` documents each method."""
+    """The nodes n1, n2, ... of one cluster and the faults they can be put under; `SimCluster` documents each method.
+
+    Async fixtures, and those that take ``cluster``, run inside the simulation. They serve one test, and end before the
+    cluster. pytest-trio's ``nursery`` works as in other tests. Its clocks have no effect. The workers of ``pytest -n
+    auto`` share the processors of a sweep.
+
+    Under Hypothesis's ``@given``, each example gets a new cluster and new async fixtures, while plain fixtures are
+    shared. Set ``deadline=None``. Such a test is not explored, reduced or run twice.
+
+    time-machine sets your code's date on all simulated hosts, and moves no timer. Only ``tick=False`` is repeatable. On
+    real processes, time-machine and freezegun change only the test's own date.
+    """
 
     name: str
 
@@ -118,6 +129,9 @@ class Cluster(Protocol):
 
         Each node finds ``url`` in the environment variable ``variable``, with a host and port of its own. This needs
         ``--swimring-real-faults``, and skips the test otherwise.
+
+        Behind a cut, the proxy accepts a connection and then stays silent. A proxy takes only faults of the network. If
+        it has had one and no node has ever used it, the test fails.
 
         Raises:
             ConfigError: a node was started already, ``variable`` is no name or is taken, or ``url`` is neither

@@ -38,6 +38,31 @@ async def open_real_cluster(
 ) -> AsyncIterator[RealCluster]:
     """Open a cluster without nodes; the end of the block kills its processes.
 
+    ``crash`` is SIGKILL, ``pause`` SIGSTOP and ``drain`` SIGTERM. There are no sweeps or reductions. The processes end
+    with the test, even if pytest is killed. One that ends unexpectedly fails the test, with its last lines. With
+    ``--swimring-real-faults``, pytest exits with 5 if swimring has skipped a test and no test with ``cluster`` has
+    passed.
+
+    - Each process has its own ``PYTHONHASHSEED``, which follows from the seed. The report and ``node.hash_seeds`` list
+      them.
+    - The test's own process makes the calls. ``nodes[0].node`` is a member without keys, ``test-n1``, which has the
+      certificate of n1, and which faults of the network treat as part of its machine. With ``--swimring-real``, one
+      member ``test`` calls for all nodes.
+    - All traffic passes a relay in the test's process, so do not block that process. Nodes that you open yourself get
+      no datagrams from the cluster.
+    - Clock skew shifts ``time`` and ``datetime`` in a node's process. Extensions that ask the kernel, the database and
+      the test keep the true time. Faults of disks affect ``node.store``; partitions spare the database.
+
+    On PostgreSQL, each test confines its nodes to a new schema ``swimring_test_<random>``, and drops it even after a
+    failure or Ctrl-C. If pytest was killed, run ``DROP SCHEMA name CASCADE`` yourself.
+
+    The URL has one TCP host, and no ``host``, ``hostaddr``, ``port`` or ``service`` in its query. The test fails before
+    any node starts if the schema cannot be created, or if a pooler drops the URL's ``options``. Through the relay,
+    ``sslmode=verify-full`` cannot match the host.
+
+    With the ``mongodb://`` URL of one router or primary, each test gets a whole database ``swimring_test_<random>``.
+    The user needs rights to write and drop it.
+
     Args:
         name: the name of the cluster. With ``faults`` its default is that of `open_sim_cluster`, so that a key has the
             same owner in a simulation. Without, its default is "real", and a random suffix is added.

@@ -6,6 +6,17 @@ A trial that may fail a test needs many excuses, and a bug can hide behind each 
     extra trial      the same fault, `closely`; without the fault the test does not hang    warns
 
 Invariant: extra trials take nothing from the ordinary ones, neither budget nor faults, and never count against a pass.
+
+These undecided trials get a second look, outside of any budget:
+
+- a hang, unless a node was killed and a handler waits for a Trio lock: that may be a global, which real processes do
+  not share;
+- the test's own time limit, which added waits then extend;
+- a wrong order of items, or an overlapping call with a part of the other's answer;
+- an error well after the fault. A repeatable call whose handler has raised is sent again after the recovery;
+- a broken stream or channel of the test. Without ``node.follow`` the test cannot go on, so the call is only reopened
+  after the recovery, and sent nothing. It must not raise or stay silent because of the fault. Silence is allowed if
+  later calls could have fed it.
 """
 
 from __future__ import annotations

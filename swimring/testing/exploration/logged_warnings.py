@@ -2,6 +2,8 @@
 
 A test may see nothing of these mistakes. The error of a reminder reaches no caller, and a trial that cancels a call
 makes it again, which repairs half a payment. But none of the lines proves a bug, so they never fail a test.
+
+Nothing is reported while logging is disabled. ``caplog`` sees the lines in a trial only if it does without a fault.
 """
 
 from __future__ import annotations

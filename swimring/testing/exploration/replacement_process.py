@@ -7,6 +7,9 @@ Nothing can repair such a global, and no report shows whether the global or a bu
 starts again with the same arguments. That *replacement* runs each test on request, and returns its reports.
 
 A fork before each extra trial would lack the threads of fixtures, share their connections, and not work on Windows.
+
+The test whose global broke warns and is skipped. There is no replacement under ``--pdb``. A replacement reports no
+Python warnings, and lacks plugins passed to ``pytest.main``.
 """
 
 from __future__ import annotations
