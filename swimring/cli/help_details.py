@@ -211,9 +211,9 @@ _DETAILS: Final = {
         If lines are damaged, it reports each of them, imports the other lines, and ends with status 1. It checks types
         but not constraints, so that values from before a stricter constraint can still be imported.
 
-        An import replaces a key and its records in one commit. If one of the lines of a key is damaged, neither the
-        state nor any record of that key is imported. An import removes no workflow run that a key has requested.
-        Importing the line of a deleted key adds its requested runs, and leaves the state alone if the key has one.
+        An import replaces a key and its records in one commit. If a line of a key is damaged, neither the state nor any
+        record of that key is imported. An import removes no workflow run that a key has requested. Importing the line
+        of a deleted key adds its requested runs, and leaves the state alone if the key has one.
 
         A `Schedule` stores the next time of each job when the nodes start, so its keys exist before the import. As long
         as such a job has neither run nor been asked to run, an import replaces its key even without `--replace`. After

@@ -425,13 +425,14 @@ class TypedCaller:
         answer of the call. Each repetition gets that error, but the next attempt of a reminder or step runs the handler
         again.
 
-        Deploys: arguments are changed by an upgrade that changes fields, another default, a further argument, or a new
-        field of a ``NamedTuple`` or a ``TypedDict``. The same holds for a new field with another factory than ``list``,
-        ``dict`` or ``set``.
+        Deploys: a call counts twice if its arguments change between attempts, as by an upgrade that changes fields,
+        another default, a further argument, or a new field of a ``NamedTuple`` or a ``TypedDict``. The same holds for a
+        new field with another factory than ``list``, ``dict`` or ``set``.
 
-        Ambiguous calls: with ``one_at_a_time=False``, changes by other handlers count as those of the reminder. A call
-        that has itself made a call with ``once=True`` counts as a change. A receipt takes one record, or two if the
-        arguments contain a set, a map or a class.
+        A late repetition runs again, and logs ``once.ambiguous``, in two cases. Either the earlier call changed nothing
+        and made no call with ``once=True``. Or its reminder lacks ``once=True`` and has changed its own key; with
+        ``one_at_a_time=False``, changes by other handlers count too. Otherwise a durable key answers from its receipt,
+        which takes one record, or two if the arguments contain a set, a map or a class.
 
         Warnings: the log has ``once.undone`` if a failed attempt has changed a key again while handling an error, or if
         a successful one repeats only some of the earlier calls to a key. It has ``once.abandoned`` even if the handler

@@ -38,10 +38,10 @@ def also_on_kill(function: Callable[..., object], /, *args: object) -> Iterator[
     This is a ``finally`` for the bookkeeping of a test, and for fakes of what outlives a process: a database releases
     the locks of a connection that breaks.
 
-    A kill also stops the system tasks of the process, and tasks that it started in a nursery of the test. There are two
-    exceptions. A process that kills itself runs on until its next ``await``. And if the process dropped an async
-    generator before the kill, Trio still finishes closing that generator. A call or subscription that the test makes
-    through a killed node raises a ``CallError`` or ``NodeClosed``. Trio cannot discard a task, so the simulation
+    A kill also stops the system tasks of the process, and tasks that it started in a nursery of the test. Code runs
+    after a kill in two cases. A process that kills itself runs on until its next ``await``. And if the process dropped
+    an async generator before the kill, Trio still finishes closing that generator. A call or subscription that the test
+    makes through a killed node raises a ``CallError`` or ``NodeClosed``. Trio cannot discard a task, so the simulation
     suspends killed tasks until the test function has ended, and only then lets their ``finally`` blocks run.
     """
     with contextlib.ExitStack() as once:
