@@ -1,6 +1,20 @@
 """The membership with its observers: gossip tasks, event listeners and instruments.
 
-Every change goes through this class, synchronously: it applies the change first and then notifies the observers.
+`Membership` is the table of members, and is pure: it takes the time as an argument, and returns a `Change`. Many tasks
+change it, and each has to see the changes of the others. So they all go through this class, which reads the clock.
+
+Invariant: a change is applied and then reported by `_notify`, with no checkpoint in between.
+
+    a change comes from           through
+    a datagram                    `apply`, `apply_destination`, `apply_sender`
+    the table of another node     `merge`
+    the failure detector          `accuse`, `declare_dead`, `confirm_dead`
+    the program or an operator    `update_metadata`, `leave`, `evict`
+
+A *record* describes one member, a *rumour* is a record in a message, and a *tombstone* is the record of a member that
+has died or left. Records are ordered by their *precedence*. It begins with the *generation*, which rises with each
+restart, and the *incarnation*. A *claim* is a rumour about this node, which *refutes* a wrong one by raising its
+incarnation. The *envelope* of a message has both numbers of its sender, and a hash of the record's other *contents*.
 """
 
 from __future__ import annotations
@@ -25,7 +39,7 @@ if TYPE_CHECKING:
     from swimring.swim import Envelope, Member, Metadata, Suspicion
 
 _log = logging.getLogger("swimring.gossip")
-_VERDICTS: Final = 64
+_MAX_DECLARED_DEAD: Final = 64
 
 
 class ObservedMembership:
@@ -38,7 +52,7 @@ class ObservedMembership:
         that this node has declared dead and not yet notified.
         """
         self.membership = membership
-        self.declared_dead: deque[str] = deque(maxlen=_VERDICTS)
+        self.declared_dead: deque[str] = deque(maxlen=_MAX_DECLARED_DEAD)
         self.on_change: list[Callable[[Change], None]] = []
         self.listeners = Subscriptions(lambda: membership.members)
         self.instruments = instruments
@@ -46,15 +60,16 @@ class ObservedMembership:
         self._stop_requested = trio.Event()
         self._stop_reason: Change | None = None
         self._reported: dict[str, Member] = {}
+        """The record of each member that the observers have seen last."""
 
     def apply(self, rumours: Iterable[Rumour], *, source: str) -> set[str]:
         """Apply the rumours of a packet from ``source``. Return the members to which to send our record at once."""
         answer: set[str] = set()
         now = trio.current_time()
         news = self.membership.filter_new(rumours)
-        lesser = self._outdated_claims(news)
+        outdated = self._outdated_claims(news)
         for rumour in news:
-            change = None if id(rumour) in lesser else self.membership.apply(rumour, now=now)
+            change = None if id(rumour) in outdated else self.membership.apply(rumour, now=now)
             if change is None:
                 continue
             self._notify(change)
@@ -77,7 +92,9 @@ class ObservedMembership:
         sender = envelope.source
         incarnation = envelope.incarnation
         known = self.membership.get(sender.name)
-        if known is None or known is self.membership.me or (sender.generation, incarnation) <= known.precedence[:2]:
+        if known is None or known is self.membership.me:
+            return True
+        if (sender.generation, incarnation) <= (known.generation, known.incarnation):
             return True
         if envelope.contents != known.summary.contents:
             return False
@@ -92,10 +109,10 @@ class ObservedMembership:
         refuted = False
         ages = iter(gone)
         now = trio.current_time()
-        lesser = self._outdated_claims(shown)
+        outdated = self._outdated_claims(shown)
         for rumour in shown:
             age = 0 if rumour.member.status.active else next(ages, 0)
-            if id(rumour) not in lesser:
+            if id(rumour) not in outdated:
                 change = self._notify(self.membership.merge(rumour, source=source, gone=age, now=now))
                 refuted |= change is not None and change.refuted
         return refuted
@@ -117,7 +134,7 @@ class ObservedMembership:
             self.declared_dead.append(suspicion.suspect.name)
 
     def confirm_dead(self, casualty: NodeId) -> None:
-        """Declare a member dead on proof."""
+        """Declare a member dead without a suspicion, because its port refuses connections."""
         self._notify(self.membership.confirm_dead(casualty, now=trio.current_time()))
 
     def evict(self, name: str) -> bool:
@@ -196,8 +213,7 @@ class ObservedMembership:
                     extra={"event": "member.conflict", "peer": member.name},
                 )
             elif is_news and _log.isEnabledFor(logging.INFO):
-                generation, incarnation = member.precedence[:2]
-                facts = {"peer": member.name, "generation": generation, "incarnation": incarnation}
+                facts = {"peer": member.name, "generation": member.generation, "incarnation": member.incarnation}
                 facts["event"] = f"member.{member.status.word}"
                 _log.info("%s %s", member.name, member.status.word, extra=facts)
             self.listeners.publish(event)

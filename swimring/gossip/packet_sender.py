@@ -1,4 +1,19 @@
-"""Datagrams to members: each carries as many rumours and broadcasts as fit."""
+"""Sends datagrams to members, and fills their spare bytes with news: the *piggybacking* of SWIM.
+
+A *rumour* is the changed record of a member, and a *broadcast* is a message of the program to all members. Both wait in
+queues until they have been sent often enough. `_envelope` packs a datagram up to its *budget* of bytes, in this order:
+
+    1. the message itself, such as a ping
+    2. this node's own record, for `send_own_record`
+    3. the receiver's record if that does not say "alive", so that the receiver can *refute* it
+    4. rumours from the queue, which leave a share of the space to
+    5. broadcasts
+
+Invariant: an address that is not a member's gets no news, and no more bytes than it has sent. Otherwise a request with
+a forged source would turn this node into an amplifier.
+
+In a cluster with a secret, the codec *seals* each datagram: it encrypts it, with a counter and the time.
+"""
 
 from __future__ import annotations
 
@@ -36,9 +51,10 @@ if TYPE_CHECKING:
     from .resolver import Resolver
 
 _log = logging.getLogger("swimring.gossip")
-_SHOW_INTERVAL: Final = 1.0
-_SHOWN_LIMIT: Final = 1024
+_HINT_INTERVAL: Final = 1.0
+_HINTED_LIMIT: Final = 1024
 _WAITING_LIMIT: Final = 64
+"""Messages that may wait for the look-up of a host name. Further ones are dropped."""
 
 
 @dataclass(slots=True)
@@ -106,6 +122,7 @@ class PacketSender:
         self._codec = codec
         self._profile = profile
         self._hinted: dict[Address, float] = {}
+        """When each address may get its next `send_key_hint`."""
         self._sequence = 0
         self._unresolved, self._pending = trio.open_memory_channel[
             "tuple[Callable[[Member], Awaitable[None]], Member]"
@@ -168,9 +185,9 @@ class PacketSender:
         now = trio.current_time()
         if now < self._hinted.get(at, now):
             return
-        if len(self._hinted) >= _SHOWN_LIMIT:
+        if len(self._hinted) >= _HINTED_LIMIT:
             self._hinted.clear()
-        self._hinted[at] = now + _SHOW_INTERVAL
+        self._hinted[at] = now + _HINT_INTERVAL
         me = self._membership.me
         envelope = Envelope(source=me.id, incarnation=me.incarnation, destination=None, message=KeyMissing())
         payload = self._codec.write_datagram(envelope)
@@ -183,7 +200,9 @@ class PacketSender:
     def _envelope(
         self, message: Message, *, to: NodeId, sequence: int, known: Member | None, first: tuple[Rumour, ...] = ()
     ) -> Envelope:
+        """Pack ``message`` with news. ``known`` is the receiver's record, or None for a stranger, which gets none."""
         me = self._membership.me
+        # By this hash the receiver notices that its record of this node is out of date.
         contents = None if known is None or self._membership.leaving else me.summary.contents
         envelope = Envelope(
             source=me.id,
