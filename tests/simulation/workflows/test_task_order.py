@@ -206,3 +206,24 @@ async def test_runs_under_time_limits_hold_up_neither_other_runs_nor_a_drain(clu
     await one.restart()
     for run_id in range(5):
         assert "time limit" in await wait_stuck(program.flows, one.node, run_id)
+
+
+@pytest.mark.parametrize("is_set_later", [False, True])
+async def test_a_time_limit_ends_although_its_run_finds_no_spare_place(cluster, is_set_later):
+    program = Approvals(is_set_later=is_set_later, at_once=1)
+    other = program.flows.signal("other", None)
+    [one] = await cluster.start(1, program.flows)
+    for run_id in "late", "in time":
+        await program.order.start(one.node, run_id)
+    await trio.sleep(20)
+    await other.send(one.node, "late", None)  # a replay must not let the limit begin anew
+    await trio.sleep(9)
+    assert (await program.flows.status(one.node, "late")).status == "running"
+    with trio.fail_after(4):
+        await program.approved.send(one.node, "in time", None)
+        await program.order.result(one.node, "in time")
+        problem = await wait_stuck(program.flows, one.node, "late")
+        assert re.search(r"time limit of Trio has ended.*test_task_order.py:\d+", problem)
+        await program.approved.send(one.node, "late", None)
+        await program.flows.retry(one.node, "late")
+        await program.order.result(one.node, "late")
