@@ -1,6 +1,7 @@
 """A write whose caller has given up is committed soon, unless its handler has taken it back. Later writes win."""
 
 import random
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -100,6 +101,28 @@ async def test_a_write_that_its_handler_takes_back_stays_away(cluster, one_at_a_
         assert await other.call(read, "k") == (0, 0)
     owner.crash()
     assert await other.call(read, "k") == (0, 0)
+
+
+@in_both_backends
+@pytest.mark.parametrize("once", [False, True])
+async def test_a_watcher_does_not_commit_a_first_value_that_its_handler_takes_back(cluster, durable, once):
+    store = KeyValue("kv", int, durable=durable)
+
+    @store.on("attempt", once=once)
+    async def attempt(request: Request) -> None:
+        own = store.slots.of(request)
+        before = own.state
+        own.state = replace(before, version=1, value=7)
+        await trio.sleep(1)
+        own.state = before
+
+    node = (await start_owner(cluster, store)).node
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(node.call, attempt, "k")
+        await trio.sleep(0.5)
+        async with store.watch(node, "k") as values:
+            assert await anext(values) is None
+    assert await store.get(node, "k") is None
 
 
 @pytest.mark.three_cases
