@@ -94,3 +94,24 @@ async def test_records_are_repeated_and_not_lost_if_the_child_is_too_far_ahead(c
     monkeypatch.setattr(stream_positions, "_MAX_AHEAD", 1000)
     found, gaps = await follow_across(cluster, "crash", pumped, 100)
     assert (set(found), gaps) == (set(range(1, RECORDS + 1)), 1)
+
+
+@app.on("greeted", idempotent=True, shared=True)
+async def greeted(request: Request) -> AsyncIterator[int]:
+    async def pump():
+        async for value in values(request):
+            await sender.send(value)
+
+    sender, receiver = trio.open_memory_channel(100)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pump)
+        await trio.sleep(2)  # so the greeting finds records waiting
+        yield 0
+        async for value in receiver:
+            yield value
+            await trio.sleep(1)
+
+
+async def test_a_greeting_does_not_take_the_position_of_a_waiting_record(cluster):
+    found, _ = await follow_across(cluster, "crash", greeted)
+    assert found == list(range(1, RECORDS + 1))
