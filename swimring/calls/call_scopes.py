@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from swimring._internal.fallbacks import note_fallback
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
 
     from .event_loop import EventLoop
 
@@ -49,16 +49,26 @@ class CallScopes:
     So a time limit around only the opening still ends a handler that hangs, and a limit around one read does not.
     """
 
-    __slots__ = ("_first", "_scopes")
+    __slots__ = ("_first", "_list_current", "_scopes")
 
     def __init__(self, event_loop: EventLoop) -> None:
         """Keep the scopes around the current task."""
         self._first = event_loop.deadline()
         self._scopes: Sequence[Any] = ()
+        self._list_current: Callable[[], Sequence[Any]] | None = None
         keep_scopes = event_loop._keep_scopes  # noqa: SLF001 - of this package
         if keep_scopes is not None and self._first != math.inf:
             self._scopes = keep_scopes()
 
+    def bind_to_task(self, event_loop: EventLoop) -> None:
+        """Count only the scopes that stay around the current task. ``nursery.start`` moves a task out of some."""
+        watch_scopes = event_loop._watch_scopes  # noqa: SLF001 - of this package
+        if self._scopes and watch_scopes is not None:
+            self._list_current = watch_scopes()
+
     def deadline(self) -> float:
         """Return their current deadline, but none before that of the opening."""
-        return max(self._first, deadline_of(self._scopes))
+        scopes = self._scopes
+        if self._list_current is not None:
+            scopes = [scope for scope in self._list_current() if scope in self._scopes]
+        return max(self._first, deadline_of(scopes))

@@ -7,7 +7,8 @@ Only `_origin_behind` and `can_detach` look at a program's own caller.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from swimring._internal.blocking_thread import BLOCKING_THREAD as BLOCKING_THREAD
 from swimring._internal.clean_tasks import start_clean as start_clean
@@ -26,6 +27,7 @@ from .keys.lost_assignments import fields_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
+    from contextlib import AbstractAsyncContextManager
 
     from swimring.identity import Key
 
@@ -46,6 +48,8 @@ __all__ = [
     "rights_in",
     "watch_assignments",
 ]
+
+T = TypeVar("T")
 
 
 def _origin_behind(caller: Caller) -> TypedCaller | None:
@@ -94,6 +98,18 @@ def new_turn(node: NodeView, owned: OwnedKeys[Any], key: Key) -> Turn:
     origin = _origin_behind(node)
     assert origin is not None
     return origin._new_turn(owned, key)  # noqa: SLF001 - made for this file
+
+
+@asynccontextmanager
+async def lasting_as_its_block(following: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+    """Enter a block. If it gives a followed stream, only the time limits that end the block end that stream.
+
+    Other streams keep a limit around ``nursery.start``, which ends a handler that hangs. A watch is meant to stay.
+    """
+    async with following as items:
+        if isinstance(items, FollowedStream):
+            items._scopes.bind_to_task(items._event_loop)  # noqa: SLF001 - `FollowedStream` is public
+        yield items
 
 
 def gaps_of(items: AsyncIterator[object]) -> int:

@@ -16,7 +16,7 @@ import anyio
 import pytest
 import trio
 
-from swimring import CallError, LocalProtocolError, recipes
+from swimring import CallError, DeadlineExceeded, LocalProtocolError, recipes
 from tests.support.recipe_laws.blocks import BLOCKS, FEEDS, prepared
 from tests.support.recipe_laws.cuts import WAYS, sweep
 from tests.support.recipe_laws.operations import NOT_INTERRUPTED, TRIALS
@@ -114,6 +114,7 @@ async def works_until_its_cancelled_body_ends(_world, block, works):
 async def outlives_a_lifted_deadline(_world, block, works):
     with trio.fail_after(2) as limit:
         async with block() as value:
+            await trio.sleep(0.5)  # the tasks beside the block open their streams
             limit.deadline = math.inf
             await trio.sleep(BEYOND_A_LEASE)
             assert await works(value)
@@ -122,6 +123,7 @@ async def outlives_a_lifted_deadline(_world, block, works):
 async def outlives_the_time_limit_of_its_start(_world, block, works):
     async def stay(task_status):
         async with block() as value:
+            await trio.sleep(0.5)  # the tasks beside the block open their streams
             task_status.started(value)
             await trio.sleep_forever()
 
@@ -165,14 +167,9 @@ BLOCK_LAWS = [
     ends_with_a_handler_that_drops_its_generator,
 ]
 EXCEPTIONS = {
+    # A shielded clean-up may wait for the end of the checks or of the watch, and would then hold up a stop.
     ("Registry.announce", works_until_its_cancelled_body_ends): ("registry", "checks end when the block is cancelled"),
     ("KeyValue.watch_prefix", works_until_its_cancelled_body_ends): ("key-value", "ends when its block is cancelled"),
-    # A stream keeps the deadline of its opening, so that a handler never has more time than its caller.
-    ("Topics.subscribe", outlives_the_time_limit_of_its_start): ("topics", "around `nursery.start`"),
-    ("Topics.subscribe, with last", outlives_the_time_limit_of_its_start): ("topics", "around `nursery.start`"),
-    ("KeyValue.watch", outlives_the_time_limit_of_its_start): ("key-value", "around `nursery.start`"),
-    ("Presence.watch", outlives_the_time_limit_of_its_start): ("presence", "around `nursery.start`"),
-    ("Workflows.watch", outlives_the_time_limit_of_its_start): ("workflows", "around `nursery.start`"),
 }
 """The laws that cannot hold, each with the page and the words that say so."""
 
@@ -192,6 +189,15 @@ async def test_a_block_ends_as_one_of_a_lock_does(cluster, seed, name):
         for law in BLOCK_LAWS:
             if (name, law) not in EXCEPTIONS:
                 await law(world, lambda caller=world.me: row.open(world, caller), partial(row.works, world))
+
+
+@pytest.mark.parametrize("caller", CALLERS)
+async def test_a_time_limit_around_a_watch_still_ends_a_shielded_reader(cluster, caller):
+    async with open_world_for("KeyValue.watch", cluster, caller) as world:
+        with trio.move_on_after(2):
+            async with world.kv.watch(world.me, "k") as values:
+                with trio.fail_after(5, shield=True), pytest.raises(DeadlineExceeded):
+                    [value async for value in values]
 
 
 def test_each_law_that_cannot_hold_is_named_on_the_page_of_its_recipe():
