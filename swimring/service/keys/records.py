@@ -262,6 +262,8 @@ class KeyRecords(Generic[T]):
         If a child task reads the records, as with ``trio.as_safe_channel``, yield exactly one item for each. If the
         handler also has other tasks or other items, that item has to be the record itself or its value. Otherwise a
         break repeats records. It also does if the child is more than 4 MiB ahead.
+        Yield a greeting before you start the child: an item that the handler adds while a record waits can count for
+        that record, which a break then skips.
 
         Raises:
             OwnershipLost: from the iteration: the key moves, and its next owner goes on.
