@@ -118,3 +118,24 @@ def test_a_handler_that_drops_a_generator_inside_the_block_of_a_client_harms_onl
             assert "dropped inside its nursery" in caplog.text
 
     run_simulation(scenario, seed=seed)
+
+
+@pytest.mark.parametrize(("listening", "pause"), [(9.5, 6), (5, 11), (19.5, 7), (1, 40)])
+def test_the_first_call_after_a_pause_arrives_if_only_the_node_had_been_sending(seed, listening, pause):
+    async def listener():
+        async with connect("n1:7979") as mesh, mesh.open(ticks, "k"):
+            await trio.sleep(listening + 1)  # ends in the pause
+            assert await mesh.call(note, "k") == "k"
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            await cluster.start(1, app)
+            await cluster.settled()
+            program = await cluster.run("listener", listener)
+            await trio.sleep(listening)
+            program.pause()
+            await trio.sleep(pause)
+            program.resume()
+            await program.wait()
+
+    run_simulation(scenario, seed=seed)
