@@ -199,7 +199,7 @@ class LifeCycle:
             try:
                 with task.scope:
                     await function()
-            except Exception as error:  # noqa: BLE001 - the block raises it, or the log has it
+            except Exception as error:  # noqa: BLE001 - the log has it, and the block raises it
                 self._report_crash(error)
 
         def on_end() -> None:
@@ -212,12 +212,12 @@ class LifeCycle:
         self._tasks[task] = None
 
     def _report_crash(self, error: Exception) -> None:
+        # Also in a block: that of a web server ends much later, and that of a blocking client raises nothing.
+        _log.error("a task of the client has crashed", exc_info=error, extra={"event": "duty.crashed"})
         if self._in_block and self._crash is None:
             self._crash = error
             self.close_soon()
             self._owner.cancel_block()
-        else:
-            _log.error("a task of the client has crashed", exc_info=error, extra={"event": "duty.crashed"})
 
     # ----------------------------------------------------------------------------------------------------- ending
 

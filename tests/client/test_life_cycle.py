@@ -13,7 +13,7 @@ import trio
 
 from swimring import ConfigError, NodeClosed, NotJoined, Unreachable
 from swimring.asgi import client_lifespan
-from swimring.client import Mesh, connect
+from swimring.client import Mesh, connect, connect_blocking
 from swimring.mux import Limits
 from tests.support.calls.client_lab import app, cancel_other_tasks, locks, note, noted, open_lab, other_tasks, ticks
 from tests.support.system.free_ports import free_port
@@ -199,6 +199,35 @@ def test_the_clean_up_of_a_cancelled_worker_reaches_the_cluster(lab, run_asyncio
     assert run_asyncio(program(lab)).cancelled()
     assert noted == ["last words"]
     assert not run_asyncio(locks.holders(connect(lab), "k"))
+
+
+def test_aclose_ends_a_global_that_is_first_used_while_the_event_loop_ends(lab, run_asyncio):
+    mesh = connect(lab)
+
+    async def work():
+        try:
+            await anyio.sleep_forever()
+        finally:
+            await mesh.call(note, "last words")
+            await mesh.aclose()
+
+    async def main():
+        worker = asyncio.create_task(work())
+        await asyncio.sleep(0)
+        return worker
+
+    assert run_asyncio(main()).cancelled()
+    assert noted == ["last words"]
+
+
+def test_a_planted_crash_in_a_blocking_client_is_logged(lab, monkeypatch, caplog):
+    async def crash(_self):
+        raise ZeroDivisionError
+
+    monkeypatch.setattr("swimring.client.topology_watcher.TopologyWatcher.run", crash)
+    with pytest.raises(NodeClosed), connect_blocking(lab) as mesh:
+        mesh.wait_ring(app, nodes=2)
+    assert "ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.slow
