@@ -1,4 +1,4 @@
-"""Each statement of docs/reference/guarantees.md has tests in docs/contributing/guarantee-tests.md, and they exist."""
+"""Each statement of docs/reference/guarantees.md has tests in guarantee-tests.md, and they exist."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 GUARANTEES = (ROOT / "docs" / "reference" / "guarantees.md").read_text()
-TESTS = (ROOT / "docs" / "contributing" / "guarantee-tests.md").read_text()
+TESTS = Path(__file__).with_name("guarantee-tests.md").read_text()
 
 
 def statements() -> list[str]:
