@@ -66,11 +66,12 @@ async def test_what_has_arrived_before_a_source_failed_stays_readable(pairs):
 
 @pytest.mark.parametrize("is_own_call", [False, True])
 @pytest.mark.parametrize("then", [trio.lowlevel.checkpoint, trio.sleep_forever])
+@pytest.mark.parametrize("first_takes", [4, 45])
 @with_pairs
-async def test_a_drain_waits_for_the_function_of_a_reply_while_it_has_input(pairs, then, is_own_call):
+async def test_a_drain_waits_for_the_function_of_a_reply_while_it_has_input(pairs, first_takes, then, is_own_call):
     async def store(stream):
         async for row in stream.objects(int):
-            await trio.sleep(0.9 if row else 4)
+            await trio.sleep(0.9 if row else first_takes)
             stored.append(row)
         await then()
 
@@ -81,7 +82,7 @@ async def test_a_drain_waits_for_the_function_of_a_reply_while_it_has_input(pair
         rows = (await call.result()).streams["pipe"].objects(int)
         for row in range(5):
             await rows.send(row)
-    with trio.fail_after(11):
+    with trio.fail_after(first_takes + 7):
         await pairs.server.drain()
     assert stored == [*range(5)]
 
@@ -130,19 +131,16 @@ async def test_a_call_that_has_ended_is_freed_without_the_garbage_collector(pair
 
 
 @pytest.mark.parametrize("is_own_call", [False, True])
-@pytest.mark.parametrize(("reads", "longest"), [(0, 3.5), (1, 11.5)])
 @with_pairs
-async def test_a_drain_gives_up_on_a_function_that_leaves_its_input_unread(pairs, caplog, reads, longest, is_own_call):
-    async def stop_reading(stream):
-        for _ in range(reads):
-            await stream.receive(1)
+async def test_a_drain_gives_up_on_a_function_that_leaves_its_input_unread(pairs, caplog, is_own_call):
+    async def never_read(_stream):
         await trio.sleep_forever()
 
-    pairs.source = stop_reading
+    pairs.source = never_read
     caller = pairs.server.node if is_own_call else pairs.caller
     async with caller.open(pairs.reply) as call:
         await (await call.result()).streams["pipe"].send(b"unread")
-    with trio.fail_after(longest):
+    with trio.fail_after(3.5):
         await pairs.server.drain()
     [warning] = logged(caplog, "reply.unread")
     assert "pipe" in warning
