@@ -6,6 +6,7 @@ limiter of its own.
 
 from __future__ import annotations
 
+import asyncio
 import socket
 import sys
 from functools import partial
@@ -47,10 +48,11 @@ async def look_up(host: str, port: int) -> list[Any]:
 
 
 def _has_custom_resolver() -> bool:
-    """Return whether this is a task of Trio, and the program or a simulation has replaced Trio's resolver."""
+    """Return whether the program or a simulation has replaced the resolver of the event loop."""
     trio = sys.modules.get("trio")
     if trio is None or not trio.lowlevel.in_trio_task():
-        return False
+        method = asyncio.get_running_loop().getaddrinfo
+        return getattr(method, "__module__", None) != asyncio.BaseEventLoop.__module__
     resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no function that only reads it
     trio.socket.set_custom_hostname_resolver(resolver)
     return resolver is not None

@@ -1,5 +1,6 @@
 """Nodes and clients do their own blocking work while the program keeps all default threads busy."""
 
+import asyncio
 import socket
 
 import anyio
@@ -72,3 +73,16 @@ def test_a_client_tries_each_address_of_a_name(backend, monkeypatch):
 
     monkeypatch.setattr(socket, "getaddrinfo", with_two_addresses)
     anyio.run(dial, backend=backend)
+
+
+def test_a_client_asks_an_asyncio_loop_that_has_its_own_resolver():
+    class Loop(asyncio.SelectorEventLoop):
+        async def getaddrinfo(self, _host, *args, **options):
+            return await super().getaddrinfo("127.0.0.1", *args, **options)
+
+    async def dial():
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            await (await open_stream(Address("private.test", server.getsockname()[1]), None)).aclose()
+
+    with asyncio.Runner(loop_factory=Loop) as runner:
+        runner.run(dial())
