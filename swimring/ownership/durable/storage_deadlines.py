@@ -44,10 +44,6 @@ class StorageDeadlines(DeadlineWatch):
         self._calls: dict[Callable[[float, CallError], None], _Call] = {}
         self._timer = trio.CancelScope()
 
-    def called_keys(self) -> set[StateKey]:
-        """Return the keys of the calls."""
-        return {call.state_key for call in self._calls.values()}
-
     def add(self, end_by: Callable[[float, CallError], None], state_key: StateKey, deadline: float) -> None:
         """Watch a call until `discard`."""
         call = self._calls[end_by] = _Call(state_key, shortly_before(deadline))

@@ -112,6 +112,13 @@ class StateBackend(ABC):
         """Make a checkpoint as `commit` does if there is nothing to wait for; else do nothing, and return None."""
         return None
 
+    async def wait_cancelled_commit(self, lease: Lease) -> None:  # noqa: B027 - optional
+        """Wait for the end of what a cancelled `commit` has begun, if this backend goes on with that."""
+
+    def finish_cancelled_commit(self, lease: Lease, write_number: int) -> StateCopy | None:  # noqa: ARG002
+        """Return as the cancelled `commit` would have, if it has stored that write after all; else return None."""
+        return None
+
     @abstractmethod
     async def read(self, lease: Lease) -> StateCopy | None:
         """Return the copy of the last checkpoint, for an operator. That is no use of the key.

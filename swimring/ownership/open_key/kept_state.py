@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from swimring.identity import Key
     from swimring.ownership.leases.lease import Content, Lease
     from swimring.service import OwnedKeys
+    from swimring.state import StateCopy
 
 
 class KeptState(CheckedState):
@@ -137,6 +138,10 @@ class KeptState(CheckedState):
                 self._note_abandoned()
             self._pass_lead()
             raise
+        self._acknowledge(copy)
+
+    def _acknowledge(self, copy: StateCopy) -> None:
+        """End a commit that has stored ``copy``, and release its writers."""
         last_committed_write = self.log.acknowledge(copy)
         self._is_committing = False
         # `is_write` is False if the commit has only added answers of calls, which are no news for the feed.
@@ -203,15 +208,39 @@ class KeptState(CheckedState):
         return self.log.is_pending
 
     async def commit_if_current(self) -> None:
-        """Wait as `wait_committed` does, but lead no commit of a write that its handler may have taken back."""
+        """Wait as `wait_committed` does, but lead no commit of a write that its handler may have taken back.
+
+        The cancelled commit may still be stored. This task does not lead meanwhile, so that a later write can join that
+        save instead of waiting behind it.
+        """
+        lease = self.lease
+        write_number = self.log.begun
+        was_current = self._is_last_write_wanted()  # a change that a later handler makes in the wait takes nothing back
+        await lease.backend.wait_cancelled_commit(lease)
+        if was_current and self._finish_cancelled_commit(write_number):
+            return
         if self._is_committing:
             self._waiting_writes = self._waiting_writes or WaitingWrites()
             if await self._waiting_writes.wait(self.log.begun, self._has_leader):
                 return
-        if self.log.is_current(self.encoded_outside_transaction):
-            await self.wait_committed()
-        else:
+        is_still_last = self.log.is_pending and self.log.begun == write_number
+        if not ((was_current and is_still_last) or self._is_last_write_wanted()):
             self._pass_lead()
+        elif not self._finish_cancelled_commit(self.log.begun):
+            await self.wait_committed()
+
+    def _is_last_write_wanted(self) -> bool:
+        """Return whether a write is pending that no cancelled handler has taken back, or still may."""
+        return self.abandoned_by is None and self.log.is_current(self.encoded_outside_transaction)
+
+    def _finish_cancelled_commit(self, write_number: int) -> bool:
+        """Acknowledge the last commit if it has stored that write and no later one; return whether it has."""
+        if self._is_committing or self.log._taken != write_number:  # noqa: SLF001 - `WriteLog` is public
+            return False
+        copy = self.lease.backend.finish_cancelled_commit(self.lease, write_number)
+        if copy is not None:
+            self._acknowledge(copy)
+        return copy is not None
 
     # --------------------------------------------------------------------------------------------- observers of commits
 

@@ -87,13 +87,11 @@ async def move_a_busy_key(cluster):
     node = cluster.nodes[0].node
     with cluster.slow_storage(0.001, 0.2):
         await node.call(counters.add, "k")
-        for number in range(20):  # a call that is cancelled leaves its save in flight, and the node sends another
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(node.call, counters.add_with_checkpoint, "k")
-                await trio.sleep(0.01)
-                shards.move(("counter", b"k"), "ab"[number % 2])
-                nursery.cancel_scope.cancel()
-            await trio.sleep(1)
+        for number in range(20):  # a call that is cancelled leaves its save in flight
+            shards.move(("counter", b"k"), "ab"[number % 2])
+            with trio.move_on_after(0.01), suppress(CallError):
+                await node.call(counters.add_with_checkpoint, "k")
+        await trio.sleep(1)
     assert cluster.database.refused_saves == 0
 
 

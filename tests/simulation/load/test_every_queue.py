@@ -14,7 +14,7 @@ GOODPUT = {
     queues.calls: 0.85,
     queues.streams: 0.85,
     queues.turns: 0.85,
-    queues.commits: 0.3,  # the write of a caller that has left is saved too, before the next write of its key
+    queues.commits: 0.6,
     queues.openings: 0.6,
     queues.searches: 0.85,
     queues.records: 0.85,
@@ -24,7 +24,7 @@ GOODPUT = {
     queues.http: 0.85,
 }
 """The answers in time under three times the capacity, as a part of the capacity."""
-USUAL = 0.5
+USUAL = 0.6
 """The load before and after."""
 
 every_queue = pytest.mark.parametrize("open_queue", GOODPUT, ids=lambda function: function.__name__)

@@ -48,6 +48,70 @@ async def test_a_write_that_has_timed_out_does_not_wait_for_the_next_one(cluster
     assert await store.get(node, "k") == 100 + earlier
 
 
+@pytest.mark.parametrize("later", [0, 1], ids=["in flight", "queued, and joined by a later write"])
+async def test_a_write_that_has_timed_out_costs_no_second_save(cluster, later):
+    store = KeyValue("kv", int, durable=True)
+    owner = await start_owner(cluster, store)
+    node = owner.node
+    ahead = next(key for key in map(str, range(100)) if cluster.owner_of(key) is owner)
+    for key in ("k", ahead):
+        await store.put(node, key, 0)
+    before = node.statistics().ownership.storage.statements["save"].keys
+    with slow_commits(cluster, durable=True):
+        async with trio.open_nursery() as nursery:
+            if later:
+                nursery.start_soon(store.add, node, ahead)
+            with trio.move_on_after(0.05):
+                await trio.sleep(0.01)
+                await store.add(node, "k", 100)
+            await trio.sleep(0.01)
+            if later:
+                await store.add(node, "k")
+        await trio.sleep(1)
+    assert await store.get(node, "k") == 100 + later
+    assert node.statistics().ownership.storage.statements["save"].keys == before + 1 + later
+
+
+@pytest.mark.parametrize("later", ["changes the state", "takes its write back"])
+async def test_finishing_a_write_shows_its_records_and_nothing_of_a_later_handler(cluster, later):
+    bank = Service("bank")
+    balances = bank.own_keys(int, durable=True)
+    credits_ = balances.records("credits", int)
+
+    @bank.on("credit")
+    async def credit(request: Request) -> None:
+        balances.of(request).state += 1
+        credits_.of(request).append(1)
+        with trio.move_on_after(0.05):
+            await balances.of(request).checkpoint()
+        await trio.sleep_forever()
+
+    @bank.on("hesitate")
+    async def hesitate(request: Request) -> None:
+        own = balances.of(request)
+        own.state += 100
+        if later == "takes its write back":
+            with trio.move_on_after(0):
+                await own.checkpoint()
+        await trio.sleep(2)
+        own.state -= 100
+
+    @bank.on("read", idempotent=True, shared=True)
+    async def read(request: Request) -> tuple[int, int]:
+        return balances.of(request).view, len(await credits_.of(request).page())
+
+    node = (await start_owner(cluster, bank)).node
+    await node.call(read, "k")
+    with slow_commits(cluster, durable=True):
+        with trio.move_on_after(0.1):
+            await node.call(credit, "k")
+        await trio.sleep(0.01)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, hesitate, "k")
+            await trio.sleep(1)
+            assert await node.call(read, "k") == (1, 1)
+
+
 @in_both_backends
 async def test_a_watcher_of_a_prefix_gets_a_key_whose_first_write_has_timed_out(cluster, durable):
     store = KeyValue("kv", int, durable=durable)
