@@ -11,7 +11,10 @@
     `_invoke`           run the handler
 
 Each method calls the next one that the call needs. An *endpoint* is a handler with its declaration, and a `BoundCall`
-is an endpoint with the checked arguments of one call. ``ns`` is the name of a service.
+is an endpoint with the checked arguments of one call. ``ns`` is the name of a service, and ``cmd`` that of a
+command. A node *owns* the keys that the hash ring gives it. A service may keep a state for each: ``owned`` declares
+these states, and ``own`` is the state of one key. A handler with ``once`` stores its answer with that state, so that a
+repeated call gets the same answer and does not run. *Items* are the values in the stream of a handler.
 
 Each stage may refuse the call, and a caller repeats a refused call elsewhere. Invariant: every refusal comes before
 `IncomingCall.begin`, and the handler after it, so a call that is repeated has not run. And a call holds nothing scarce
@@ -75,7 +78,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _LARGE: Final = 64 * 1024
+"""Bytes above which a message may be heavy."""
 _SAMPLE: Final = 16 * 1024
+"""Bytes at its beginning that are decoded to estimate the time for all."""
 _SLOW: Final = 0.005
 """Seconds of decoding above which a message is heavy. Building its objects takes several times as long."""
 _MOST_WAITING: Final = 8
@@ -139,6 +144,7 @@ class RequestHandler:
         self._build_pipelines()
 
     def _build_pipelines(self) -> None:
+        """Choose the optional stages of each service anew, so that no call has to."""
         for service, limits in self._limits.items():
             limits.override(self._overrides.get(service.name) or LimitOverrides())
         self._load.queue_for = {
@@ -203,7 +209,8 @@ class RequestHandler:
             return self._pass_middleware(incoming, pipeline, is_heavy=True)
         if pipeline.middleware:
             return self._pass_middleware(incoming, pipeline)
-        # The note says which arguments come from a caller that has only the service's contract, and need conversion.
+        # A caller may have only a description of the service, without its classes. `input_note` then marks the
+        # arguments that need conversion.
         bound = self.dispatcher.match(incoming.message, incoming.input_note)
         self._check_caller(incoming, bound.endpoint)
         if pipeline is _NO_STAGES and not bound.endpoint.once:  # `_run` would only pass it on
@@ -257,21 +264,31 @@ class RequestHandler:
     def _run(
         self, incoming: IncomingCall, bound: BoundCall, pipeline: _Pipeline, request: Request | None = None
     ) -> Awaitable[object]:
-        """Run the handler with the state of the key, if it has one. ``request`` is what middleware passed on."""
+        """Run the handler with the state of the key, if it has one. ``request`` is what middleware passed on.
+
+        `Ownership.run` opens the state, calls the next stage with it, and *commits*: it saves the changes.
+
+            access    takes the turn    and
+            turn      yes               may change the state
+            shared    no                reads only the committed state
+            once      yes               commits its answer with the state
+            pure      yes               does the same, but passes the turn on before that commit
+        """
         key = incoming.key
         streams = incoming.streams
         limits = pipeline.limits
         invoke = self._invoke if limits is None else partial(self._invoke_within, limits)
-        if pipeline.owned is None or key is None or (owned := pipeline.owned.find(key)) is None:  # it has no state
+        # A call has no state if its service keeps none, if it has no key, or if no declaration covers its key.
+        if pipeline.owned is None or key is None or (owned := pipeline.owned.find(key)) is None:
             if bound.endpoint.once:
                 raise InvalidRequest(f"{bound.endpoint} takes effect once, so it needs a key with state", key=key)
             return invoke(incoming, bound, request, None)
         endpoint = bound.endpoint
         access: Literal["turn", "shared", "once", "pure"]
-        if endpoint.once:  # it commits its answer with its state; a pure one passes its turn on before that commit
+        if endpoint.once:
             access = "pure" if endpoint.pure else "once"
         elif endpoint.shared or incoming.cmd in owned._shared_commands:  # noqa: SLF001 - no program needs it
-            access = "shared"  # it takes no turn, and reads only the committed state
+            access = "shared"
         else:
             access = "turn"
         return self._ownership.run(
@@ -367,7 +384,7 @@ class _Pipeline:
     middleware: Sequence[Middleware]
     """What runs around its handlers, the outermost function first."""
     limits: ServiceLimits | None
-    """Its rates, bounds and breakers, if it has any."""
+    """Its rate limits, bounds of concurrent calls and circuit breakers, if it has any."""
     stalls: StallCheck | None
     """The check for calls that block other nodes, while a member reports one."""
 
