@@ -1,5 +1,9 @@
 """What pydantic brings back unchanged, swimring does too: all public types of six libraries."""
 
+import json
+from hashlib import sha256
+from pathlib import Path
+
 import pytest
 
 from swimring import ConfigError, LocalProtocolError, Serializer
@@ -29,14 +33,17 @@ REFUSED = {
     "UserMessageParam": "to_dict()",
 }
 """The types that are refused, or some of whose values are, with words of the error."""
+RELEASED = Path(__file__).parent / "samples" / "digests-0.8.json"
+"""The digest of what release 0.8 writes for each drawn value that it accepts, unless a default differs at each draw."""
 
 
 @pytest.mark.parametrize("module", [pytest.param(one, marks=needs(one.partition(".")[0])) for one in VALUES_BACK])
 def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module):
-    back, refusals = 0, []
+    digests = {}
+    refusals = []
     for name, kind in public_types(module):
         serializer = None
-        for value in values_of(name, kind):
+        for index, value in enumerate(values_of(name, kind)):
             try:
                 serializer = serializer or Serializer(kind)
                 raw = serializer.dump(value)
@@ -44,6 +51,8 @@ def test_the_values_of_a_library_come_back_or_are_refused_with_the_reason(module
                 refusals.append((name, str(error)))
             else:
                 assert is_same(value, serializer.load(raw)), name
-                back += 1
+                digests[f"{name} {index}"] = sha256(raw).hexdigest()[:8]
     assert [(name, text) for name, text in refusals if name not in REFUSED or REFUSED[name] not in text] == []
-    assert back >= VALUES_BACK[module]
+    assert len(digests) >= VALUES_BACK[module]
+    released = json.loads(RELEASED.read_text())[module]
+    assert [one for one in released if digests.get(one) != released[one]] == [], "stored bytes have changed"
