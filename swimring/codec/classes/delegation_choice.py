@@ -8,10 +8,13 @@ from __future__ import annotations
 
 from dataclasses import MISSING, is_dataclass
 from datetime import datetime
+from enum import EnumType
 from importlib.util import find_spec
-from typing import TYPE_CHECKING, Annotated, Any, get_args, get_origin
+from types import UnionType
+from typing import TYPE_CHECKING, Annotated, Any, Union, get_args, get_origin
 
-from swimring.codec.values.hints import Seen, is_from, split
+from swimring.codec.values.containers import LISTS, MAPS
+from swimring.codec.values.hints import Seen, is_from, split, unwrap
 from swimring.errors import ConfigError
 
 from .input_validators import is_validator
@@ -41,8 +44,18 @@ def iterable_refusal(hint: object, where: str) -> FirmRefusal:
 def refusal_stands(error: ConfigError, annotation: object) -> bool:
     """Return whether the error of the compiler helps more than pydantic would."""
     if isinstance(error, LookAlike):  # the program can give tags to its own plain types
-        return not any(_is_made_for_pydantic(hint, marks) for hint, marks in _outer_parts(annotation))
+        is_for_pydantic = any(_is_made_for_pydantic(hint, marks) for hint, marks in _outer_parts(annotation))
+        return not (is_for_pydantic or _are_distinct_enums(annotation))
     return isinstance(error, FirmRefusal)
+
+
+def _are_distinct_enums(union: object) -> bool:
+    """Return whether the members are enumerations that share no value, as generators of API clients write them."""
+    kinds: list[Any] = [unwrap(one) for one in get_args(unwrap(union)) if one is not type(None)]
+    if len(kinds) < 2 or not all(isinstance(kind, EnumType) for kind in kinds):
+        return False
+    values = [member.value for kind in kinds for member in kind]
+    return all(values.count(one) == 1 for one in values)
 
 
 def _is_made_for_pydantic(hint: object, marks: list[object]) -> bool:
@@ -96,6 +109,21 @@ def holds_more(annotation: object, owner: StructType) -> bool:
         if has_own_schema or (owner.takes_extra and _is_typed_dict(hint)):
             return True
     return False
+
+
+def has_alike_containers(annotation: object) -> bool:
+    """Return whether it has a union such as ``list[File] | list[Text]``, whose objects the compiler may confuse."""
+    for hint, _marks in _outer_parts(annotation):
+        members = [unwrap(one) for one in get_args(hint)] if get_origin(hint) in (Union, UnionType) else []
+        for origins in (LISTS, MAPS):
+            alike = [one for one in members if get_origin(one) in origins]
+            if len(alike) > 1 and any(map(_has_class, alike)):
+                return True
+    return False
+
+
+def _has_class(annotation: object) -> bool:
+    return any(isinstance(loose_struct_type(hint), ClassType) for hint, _marks in _outer_parts(annotation))
 
 
 def is_import_string(hint: object, marks: list[object]) -> bool:

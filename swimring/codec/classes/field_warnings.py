@@ -42,6 +42,14 @@ def warn_of_import(setting: str, where: str) -> None:
     _log.warning(text, setting, where, extra={"event": "field.imports"})
 
 
+def warn_of_confused(kind: type, other: type, where: str) -> None:
+    """Warn that an item in the union at ``where`` is read as one of another member."""
+    if (kind, where, "field.confused") not in _logged:
+        _logged.add((kind, where, "field.confused"))
+        text = "%s: an item of type %s will come back as %s. Declare one container, or give each class a Literal tag"
+        _log.warning(text, where, kind.__name__, other.__name__, extra={"event": "field.confused"})
+
+
 def warn_of_kept(kind: type, names: Iterable[str]) -> None:
     """Warn that fields keep their stored values, although the constructor would change them."""
     text = (

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
 
 from swimring.codec.values.hints import unwrap
 from swimring.codec.values.shortcuts import NONE_STAYS, shortcuts_of, with_shortcuts
+from swimring.codec.values.unknown_fields import NOTES
 from swimring.codec.values.validator import (
     MAP,
     Convert,
@@ -30,6 +31,7 @@ from swimring.codec.values.validator import (
 )
 from swimring.errors import ConfigError
 
+from .field_warnings import warn_of_confused
 from .struct_types import ClassType
 from .upgrades import upgraded, version_of, writes_older_version
 
@@ -68,11 +70,18 @@ def is_open_enum(parts: list[object], form: Form) -> bool:
 
 
 def alternatives(
-    members: list[Validator], hint: object, where: str, form: Form, *, may_overlap: bool = False
+    members: list[Validator],
+    hint: object,
+    where: str,
+    form: Form,
+    *,
+    may_overlap: bool = False,
+    watches_items: bool = False,
 ) -> Validator:
     """Return the validator of members that the types of their wire values distinguish.
 
     If they ``may_overlap``, the first member that accepts a wire value reads it, whichever has written it.
+    If it ``watches_items``, it warns of an item that changes its class. Released programs write such values.
 
     Raises:
         ConfigError: two members look alike.
@@ -101,10 +110,13 @@ def alternatives(
     if len(members) == 2 and in_order[1].kinds == NONE and in_order[1].transparent:  # such as `str | None`
         with_shortcuts(load, NONE_STAYS, *shortcuts_of(in_order[0].load))
         with_shortcuts(dump, NONE_STAYS, *shortcuts_of(in_order[0].dump))
+    if alike:
+        watched = where if watches_items else None
+        dump = _read_back(dump, load, f"one that no other member of {allowed} reads", watched)
     return Validator(
         allowed=allowed,
         load=load,
-        dump=_read_back(dump, load, f"one that no other member of {allowed} reads") if alike else dump,
+        dump=dump,
         kinds=kinds,
         transparent=all(member.transparent for member in members),
         has_datetimes=any(member.has_datetimes for member in members),
@@ -121,7 +133,7 @@ def _loader(able: list[Validator], allowed: str) -> Convert:
     in_order = _first([member.load for member in able], allowed)
     all_tuples = dict.fromkeys(member.tuples for member in able if member.tuples)
     if len(all_tuples) < 2:
-        return in_order
+        return _by_fields(able, in_order, allowed)
     choices = []
     for tuples in all_tuples:
         exact = [member.load for member in able if member.tuples in (None, tuples)]
@@ -141,6 +153,41 @@ def _has_length(wire: object, length: int, depth: int) -> bool:
     if not isinstance(wire, (list, tuple)):
         return False
     return any(_has_length(one, length, depth - 1) for one in wire) if depth else len(wire) == length
+
+
+def _by_fields(able: list[Validator], in_order: Convert, allowed: str) -> Convert:
+    """Return `load` for members such as ``list[Point] | list[NamedPoint]``, whose first would ignore each name.
+
+    A member comes first if the objects have exactly its fields, and no member before it knows all of them.
+    """
+    choices = []
+    earlier: list[frozenset[str]] = []
+    for member in able:
+        objects = member.objects
+        if objects is None or objects.depth == 0:
+            break
+        if earlier and not any(objects.names <= known for known in earlier):
+            others = [one.load for one in able if one is not member]
+            choices.append((objects, _first([member.load, *others], allowed)))
+        earlier.append(objects.names | objects.aliases)
+
+    def load(value: object) -> object:
+        for objects, load_exact_first in choices:
+            if _has_fields(value, objects.names, objects.depth):
+                return load_exact_first(value)
+        return in_order(value)
+
+    return load if choices else in_order
+
+
+def _has_fields(wire: object, names: frozenset[str], depth: int) -> bool:
+    """Return whether the first object at that depth has exactly these fields."""
+    if depth == 0:
+        return isinstance(wire, dict) and wire.keys() - NOTES == names
+    if not isinstance(wire, (dict, list, tuple)):
+        return False
+    items = wire.values() if isinstance(wire, dict) else wire
+    return _has_fields(next(filter(None, items), None), names, depth - 1)
 
 
 def _choose(able: list[Validator], kind: type[object]) -> list[Validator]:
@@ -165,17 +212,29 @@ def _first(converts: list[Convert], allowed: str) -> Convert:
     return check
 
 
-def _read_back(dump: Convert, load: Convert, allowed: str) -> Convert:
+def _read_back(dump: Convert, load: Convert, allowed: str, watched: str | None = None) -> Convert:
     def check(value: object) -> object:
         wire = dump(value)
         back = load(wire)
         if type(back) is not type(value) and differs(back, value):
             name, other = distinct_names(type(value), type(back))
             shown = show(value).replace(type(value).__name__, name, 1)
-            raise Violation(f"{shown}, which would come back as {other}", allowed)
+            raise Violation(f"{shown}, which would come back as {other}", f"{allowed}; or convert it to {other} first")
+        if watched is not None:
+            _watch_items(value, back, watched)
         return wire
 
     return check
+
+
+def _watch_items(value: object, back: object, where: str) -> None:
+    if isinstance(value, dict) and isinstance(back, dict):
+        _watch_items([*map(value.get, back)], [*back.values()], where)
+    elif isinstance(value, (list, tuple)) and isinstance(back, (list, tuple)):
+        for one, other in zip(value, back, strict=False):
+            _watch_items(one, other, where)
+    elif value is not None and type(back) is not type(value) and differs(back, value):
+        warn_of_confused(type(value), type(back), where)
 
 
 class _Member:

@@ -58,6 +58,8 @@ def container(hint: object, where: str, compile_part: Compile, *, sorts_sets: bo
     made = _container(hint, where, compile_noted, sorts_sets=sorts_sets)
     if made and made.kinds == ARRAY and len(parts) == 1 and (inner := parts[0].tuples):
         made = replace(made, tuples=inner._replace(depth=inner.depth + 1))
+    if made and parts and (made.kinds == MAP or len(parts) == 1) and (objects := parts[-1].objects):
+        made = replace(made, objects=objects._replace(depth=objects.depth + 1))
     return made and replace(made, has_datetimes=any(part.has_datetimes for part in parts))
 
 

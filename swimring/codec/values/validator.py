@@ -155,6 +155,15 @@ class Tuples(NamedTuple):
     """The number of lists around it."""
 
 
+class Objects(NamedTuple):
+    """The fields of a class, by which a union chooses among containers. Another class would ignore some of them."""
+
+    names: frozenset[str]
+    aliases: frozenset[str]
+    depth: int = 0
+    """The number of lists and maps around it."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Validator:
     """A compiled annotation."""
@@ -175,6 +184,8 @@ class Validator:
     """Whether a sender can make the hashes of its values collide, although they are text on the wire."""
     tuples: Tuples | None = None
     """Of a NamedTuple, and of lists of one."""
+    objects: Objects | None = None
+    """Of a class whose maps have no other names, and of containers of one."""
     is_delegated: bool = False
     """Whether pydantic reads its values: see `delegation`."""
     has_checks: bool = False
