@@ -175,8 +175,14 @@ class ServiceLimits:
                 if places.total != math.inf:
                     await places.hold(call, taken)
             if handler.breaker is None:
-                return await invoke()
-            return await _run_behind(handler, call, endpoint, invoke)
+                value = await invoke()
+            else:
+                value = await _run_behind(handler, call, endpoint, invoke)
+            if call.streams and handler.places.total != math.inf:
+                # Streams that arrive together begin in one iteration of the event loop. If their handler never waits,
+                # each would find a free place, and no line would form that could change its order.
+                await trio.lowlevel.cancel_shielded_checkpoint()
+            return value
 
 
 def _check_breaker(breaker: CircuitBreaker, call: IncomingCall, endpoint: BaseEndpoint[...]) -> None:

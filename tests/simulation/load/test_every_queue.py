@@ -13,6 +13,7 @@ pytestmark = pytest.mark.costly
 GOODPUT = {
     queues.calls: 0.85,
     queues.streams: 0.85,
+    queues.computing_streams: 0.85,
     queues.turns: 0.85,
     queues.commits: 0.6,
     queues.openings: 0.6,

@@ -128,13 +128,16 @@ def threads():
 
 
 @asynccontextmanager
-async def streams(*, needs=0.4, **settings):
+async def streams(*, needs=0.4, computes=False, **settings):
     app = Service("app")
 
     @app.on("pieces", at_once=4)
     async def pieces(request: Request) -> AsyncIterator[str]:
         for piece in "ab":
-            await trio.sleep(needs / 2)
+            if computes:
+                compute(needs / 2)
+            else:
+                await trio.sleep(needs / 2)
             yield piece
 
     async def ask(_number):
@@ -142,7 +145,11 @@ async def streams(*, needs=0.4, **settings):
             assert [item async for item in items] == ["a", "b"]
 
     async with serving(app, **settings) as (_, server, caller):
-        yield Queue(ask, 4 / needs, partial(paused, server))
+        yield Queue(ask, (1 if computes else 4) / needs, partial(paused, server))
+
+
+def computing_streams():
+    return streams(needs=0.04, computes=True)
 
 
 @asynccontextmanager
