@@ -12,6 +12,7 @@ pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "_build" not in path.parts)]
+PAGES += [ROOT / "tests" / "README.md", ROOT / "tests" / "ownership" / "guarantee-tests.md"]
 
 
 def page_name(page: Path) -> str:
