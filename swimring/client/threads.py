@@ -6,7 +6,6 @@ limiter of its own.
 
 from __future__ import annotations
 
-import asyncio
 import socket
 import sys
 from functools import partial
@@ -51,8 +50,8 @@ def _has_custom_resolver() -> bool:
     """Return whether the program or a simulation has replaced the resolver of the event loop."""
     trio = sys.modules.get("trio")
     if trio is None or not trio.lowlevel.in_trio_task():
-        method = asyncio.get_running_loop().getaddrinfo
-        return getattr(method, "__module__", None) != asyncio.BaseEventLoop.__module__
+        method = sys.modules["asyncio"].get_running_loop().getaddrinfo
+        return getattr(method, "__module__", None) != "asyncio.base_events"
     resolver = trio.socket.set_custom_hostname_resolver(None)  # Trio has no function that only reads it
     trio.socket.set_custom_hostname_resolver(resolver)
     return resolver is not None
