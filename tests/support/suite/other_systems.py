@@ -25,6 +25,7 @@ NOT_ON_WINDOWS = {
     "modes of files": ("all_users", "only_its_user", "files_are_private"),
     "symbolic links": ("a_link_leads",),
     "the deletion of an open file": ("write_to_a_deleted_file",),
+    "a limit of descriptors": ("callers_are_refused_at_once_while_no_descriptor_is_left",),
     "uname": ("without_a_boot_id",),
     "the paths of Unix": (
         "own_name_is_a_tilde",
