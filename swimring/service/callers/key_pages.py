@@ -24,7 +24,7 @@ def list_keys(
     request: Callable[..., Awaitable[Any]], service: OwnedKeys[Any] | Service | str, *, prefix: KeyLike
 ) -> AsyncIterator[Key]:
     """Iterate over the keys of a service, in one task: see `TypedCaller.keys`."""
-    return PagedItems(KeyPages(request, service, prefix=prefix).read_next, None)
+    return PagedItems(KeyPages(request, service, prefix=prefix).read_next, lambda: None)
 
 
 class KeyPages:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import AsyncGenerator
+from functools import cached_property
+from types import AsyncGeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from swimring.calls.fair_queue import FairLock
@@ -22,15 +24,26 @@ class PagedItems(AsyncGenerator[T, None]):
     A real generator would end in silence after such a step, and its reader would take half of a listing for the whole.
     """
 
-    def __init__(self, read_page: Callable[[], Awaitable[Iterable[T] | None]], event_loop: EventLoop | None) -> None:
+    def __init__(
+        self, read_page: Callable[[], Awaitable[Iterable[T] | None]], event_loop: Callable[[], EventLoop | None]
+    ) -> None:
         """``read_page`` returns the next page, or None after the last. It must not move on unless it returns.
 
-        With an ``event_loop``, several tasks can read at once.
+        ``event_loop`` is called at the first step. If it returns a loop, several tasks can read at once.
         """
         self._read_page = read_page
-        self._reading = FairLock(event_loop)
+        self._event_loop = event_loop
         self._items = deque[T]()
         self._is_closed = False
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type[Any]:
+        """Pass `inspect.isasyncgen`, by which frameworks decide whether to stream a result and to close it."""
+        return AsyncGeneratorType
+
+    @cached_property
+    def _reading(self) -> FairLock:
+        return FairLock(self._event_loop())
 
     async def asend(self, _value: None, /) -> T:
         """Return the next item."""

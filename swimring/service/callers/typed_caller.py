@@ -287,7 +287,7 @@ class TypedCaller:
             CallError: as for `call`.
             NodeClosed: as for `call`.
         """
-        return PagedItems(KeyPages(self.request, service, prefix=prefix).read_next, self.event_loop)
+        return PagedItems(KeyPages(self.request, service, prefix=prefix).read_next, lambda: self.event_loop)
 
     async def find(
         self,
