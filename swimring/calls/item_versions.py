@@ -58,7 +58,7 @@ class VersionedSender(Generic[T]):
         self._mark = [True] if snapshots and not _has_middleware.get() else []
         self._items = items
         self._entries = entries
-        self._positions = CallPositions(items._loop)  # noqa: SLF001 - `ItemStream` is public
+        self._positions = CallPositions()
         self._taken: float = -1
         """The greatest number of an item that the caller has taken; `math.inf` if it does not say."""
 

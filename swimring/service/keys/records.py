@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections import deque
 from dataclasses import dataclass, replace
@@ -9,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.calls import POSITION, note_position, resume_at
+from swimring.calls.stream_positions import ReadRecord
 from swimring.errors import ConfigError, LocalProtocolError, UnreadableValues
 from swimring.state import MAX_STATE_BYTES, Point, RecordLog, Span, combine, place_of, read_place, span_of
 
@@ -259,11 +261,10 @@ class KeyRecords(Generic[T]):
         Followers that keep up with the writes cause no query to the database. A live page whose URL has about 100 keys
         or more does not resume: each key begins anew.
 
-        If a child task reads the records, as with ``trio.as_safe_channel``, yield exactly one item for each. If the
-        handler also has other tasks or other items, that item has to be the record itself or its value. Otherwise a
-        break repeats records. It also does if the child is more than 4 MiB ahead.
-        Yield a greeting before you start the child: an item that the handler adds while a record waits can count for
-        that record, which a break then skips.
+        If a child task reads the records, as with ``trio.as_safe_channel``, yield each record or its value unchanged,
+        in order. In doubt, a break repeats records instead of skipping them: if you convert or omit one, follow twice,
+        or read more than 4 MiB ahead. Values that Python shares, such as None, small numbers and members of enums,
+        count for their records only until the handler yields any other item.
 
         Raises:
             OwnershipLost: from the iteration: the key moves, and its next owner goes on.
@@ -357,7 +358,9 @@ class _Following(Generic[T]):
             self._items += items
         place, raw = self._items.popleft()
         record = self._load(place, raw)
-        note_position(self._name, self._life, int(record.id), forms=(record, record.value), size=len(raw))
+        is_shared = sys.getrefcount(record.value) > 2  # the record and this argument refer to it
+        read = ReadRecord(self, record, record.value, is_shared, len(raw))
+        note_position(self._name, self._life, int(record.id), read)
         return record
 
 
