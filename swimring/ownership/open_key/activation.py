@@ -44,6 +44,7 @@ from swimring.errors import ConfigError, DeadlineExceeded, InvalidRequest, Overl
 from swimring.ownership.leases.states import LeaseEvent, State
 from swimring.rpc import current_handler, held_turns, hold_turns, is_below, turns_of
 from swimring.service import REMINDER_COMMAND, KeyState, Reply
+from swimring.service.keys.first_states import comes_back_whole
 from swimring.state import MAX_STATE_BYTES, Pending, replace_reminder
 
 from .abandoned_writes import AbandonedWrites
@@ -649,7 +650,8 @@ class Activation:
         except BaseException as error:
             if not is_valid:
                 raise self._instead_of(error) from None
-            if (lost := _sole_loss_in(error)) is not None:
+            is_moving_stream = bool(streams) and not self.is_open
+            if is_moving_stream and (lost := _sole_loss_in(error)) is not None:
                 raise lost from None
             raise
         if not is_valid:
@@ -988,6 +990,8 @@ class Activation:
             # Nothing is stored, and the next call might begin with another state.
             if self.owned._first_class is None:  # noqa: SLF001 - no program needs it
                 return False  # a function runs at most once in the idle time, and bytes may be dropped before that
+            if not comes_back_whole(kept.state_object, partial(self.owned.form.load, state)):
+                return False
             until = self.idle_since + min(self.owned.idle, self.owned.limits.forget_after)
             self._table.leases.first_states.put(self.lease, state, until=until)
         self._table.leases.rest(self.lease)

@@ -2,7 +2,7 @@
 
 A key that was only read has stored nothing. If it is closed for lack of memory, its next call makes a first state anew.
 That goes unnoticed for ``count: int = 0``. But with ``token: UUID = field(default_factory=uuid4)``, a session would get
-another token between two calls, so such a state rests as bytes.
+another token between two calls, so such a state rests as bytes. If these would lose a part of it, the key stays open.
 
 Trying a factory proves little: ``date.today`` returns the same value until midnight. So only factories that are known
 to be constant count. Hooks such as ``__post_init__`` are tried instead, because nearly all of them only validate.
@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import builtins
 import inspect
+from collections import deque
 from dataclasses import MISSING
 from typing import TYPE_CHECKING, Any, Final, get_origin
 
@@ -23,6 +24,7 @@ if TYPE_CHECKING:
 
 _SAMPLES: Final = 32
 """First states that have to be equal. With only two, a hook that tosses a coin would pass half of the time."""
+_MARKS_OF_FIELDS: Final = ("__dataclass_fields__", "__attrs_attrs__", "__pydantic_fields_set__")
 
 
 def constant_first_state(kind: object, make: Callable[[], bytes]) -> bytes | None:
@@ -67,3 +69,22 @@ def _parts_of(factory: Any) -> list[object] | None:
         return []
     # Beside a default, a factory only copies that default.
     return [field.factory for field in described.fields if field.factory and field.default is MISSING]
+
+
+def comes_back_whole(state: object, load: Callable[[], object]) -> bool:
+    """Return whether ``load`` makes an equal of ``state``, also in the attributes that are not stored or compared."""
+    try:
+        return _contents(state) == _contents(load())
+    except Exception:  # noqa: BLE001 - hooks and comparisons are code of the program, and attributes may form a cycle
+        return False
+
+
+def _contents(value: object) -> object:
+    """Return ``value`` with each object that has fields replaced by all its attributes."""
+    if isinstance(value, dict):
+        return {name: _contents(part) for name, part in value.items() if name != "__pydantic_fields_set__"}
+    if isinstance(value, list | tuple | deque):
+        return [_contents(part) for part in value]
+    if any(hasattr(type(value), mark) for mark in _MARKS_OF_FIELDS):
+        return _contents(object.__getstate__(value))
+    return value

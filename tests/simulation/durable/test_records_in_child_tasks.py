@@ -5,10 +5,12 @@ from collections.abc import AsyncIterator
 import pytest
 import trio
 
-from swimring import Request, Service
+from swimring import HandlerFailed, OwnershipLost, Request, Service
 from swimring.calls import stream_positions
 
 RECORDS = 12
+UNSHARED = 10_000
+"""Python makes a new object for each number of this size."""
 app = Service("chats")
 lines = app.own_keys(int, durable=True).records("lines", int)
 
@@ -34,7 +36,7 @@ async def through_a_safe_channel(request: Request) -> AsyncIterator[int]:
 
 @app.on("pumped", idempotent=True, shared=True)
 async def pumped(
-    request: Request, buffer: int, *, has_ticks: bool = False, converts: bool = True
+    request: Request, buffer: int, *, has_ticks: bool = False, converts: bool = False
 ) -> AsyncIterator[int | str]:
     async def pump():
         async for record in lines.of(request).follow():
@@ -55,7 +57,7 @@ async def pumped(
             await trio.sleep(1)
 
 
-async def follow_across(cluster, fault, handler, *args, **kwargs):
+async def follow_across(cluster, fault, handler, *args, base=0, **kwargs):
     """Return the numbers that arrive, and the gaps. The handler is behind its child task when its node ends."""
     nodes = await cluster.start(2, app)
     await cluster.settled()
@@ -65,9 +67,9 @@ async def follow_across(cluster, fault, handler, *args, **kwargs):
     with trio.fail_after(100):
         async with node.follow(handler, "k", *args, **kwargs) as items:
             await trio.sleep(0.5)
-            await node.call(say, "k", list(range(1, RECORDS + 1)))
+            await node.call(say, "k", list(range(base + 1, base + RECORDS + 1)))
             while RECORDS not in found:
-                if number := int(await anext(items)):
+                if number := int(await anext(items)) % UNSHARED:
                     found.append(number)
                 if number == 6 and owner.running:
                     await owner.drain() if fault == "drain" else owner.crash()
@@ -81,12 +83,12 @@ async def test_each_record_arrives_once_although_the_child_reads_ahead(cluster, 
 
 
 async def test_items_of_another_source_do_not_take_the_positions_of_waiting_records(cluster):
-    found, gaps = await follow_across(cluster, "crash", pumped, 1, has_ticks=True)
+    found, gaps = await follow_across(cluster, "crash", pumped, 1, has_ticks=True, converts=True)
     assert (set(found), gaps) == (set(range(1, RECORDS + 1)), 1)
 
 
 async def test_unchanged_values_among_the_items_of_another_source_arrive_once(cluster):
-    found, _ = await follow_across(cluster, "drain", pumped, 1, has_ticks=True, converts=False)
+    found, _ = await follow_across(cluster, "drain", pumped, 1, has_ticks=True, base=UNSHARED)
     assert found == list(range(1, RECORDS + 1))
 
 
@@ -113,5 +115,68 @@ async def greeted(request: Request) -> AsyncIterator[int]:
 
 
 async def test_a_greeting_does_not_take_the_position_of_a_waiting_record(cluster):
-    found, _ = await follow_across(cluster, "crash", greeted)
+    found, _ = await follow_across(cluster, "crash", greeted, base=UNSHARED)
     assert found == list(range(1, RECORDS + 1))
+
+
+@app.on("adding", idempotent=True, shared=True)
+async def adding(request: Request, added: list[int], *, converts: bool) -> AsyncIterator[int | str]:
+    async with trio.as_safe_channel(values)(request) as items:
+        async for value in items:
+            for item in [*added, str(value) if converts else value]:
+                yield item
+                await trio.sleep(1)
+
+
+@app.on("twice", idempotent=True, shared=True)
+async def following_twice(request: Request) -> AsyncIterator[int]:
+    async def pump(after):
+        async for record in lines.of(request).follow(after):
+            await sender.send(record.value)
+
+    sender, receiver = trio.open_memory_channel(100)
+    async with trio.open_nursery() as nursery:
+        for after in 2, 0:
+            nursery.start_soon(pump, after)
+            await trio.sleep(1)
+        async for value in receiver:
+            yield value
+            await trio.sleep(1)
+
+
+async def items_around_a_crash(cluster, count, handler, *args, **kwargs):
+    """Return the items for the records 1 to 3, whose owner crashes after ``count`` items."""
+    nodes = await cluster.start(2, app)
+    await cluster.settled()
+    owner = cluster.owner_of("k")
+    node = next(one for one in nodes if one is not owner).node
+    await node.call(say, "k", [1, 2, 3])
+    async with node.follow(handler, "k", *args, **kwargs) as items:
+        found = {await anext(items) for _ in range(count)}
+        owner.crash()
+        with trio.move_on_after(30):
+            while True:
+                found.add(await anext(items))
+    return found
+
+
+@pytest.mark.parametrize("count", [1, 2, 4])
+@pytest.mark.parametrize(("added", "kind"), [([0], int), ([0, 0], int), ([0], str), ([0, 1], str)])
+async def test_no_record_is_skipped_for_an_item_that_the_handler_adds(cluster, added, kind, count):
+    found = await items_around_a_crash(cluster, count, adding, added, converts=kind is str)
+    assert found == {*added, *map(kind, [1, 2, 3])}
+
+
+async def test_no_record_is_skipped_for_one_of_another_iteration(cluster):
+    assert await items_around_a_crash(cluster, 1, following_twice) == {1, 2, 3}
+
+
+@app.on("fan_out")
+async def fan_out(request: Request) -> None:
+    raise ExceptionGroup("calls", [OwnershipLost("another key has moved") for _ in range(2)])
+
+
+async def test_a_group_with_the_loss_of_another_key_stays_a_group(cluster):
+    [one] = await cluster.start(1, app)
+    with pytest.RaisesGroup(HandlerFailed, HandlerFailed):
+        await one.node.call(fan_out, "k")

@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
+import pydantic
 import pytest
 import trio
 
@@ -21,9 +22,9 @@ class Session:
 
 
 class Sessions:
-    def __init__(self, name="sessions", **options):
+    def __init__(self, name="sessions", kind=Session, **options):
         app = self.app = Service(name)
-        sessions = app.own_keys(Session, replicas=0, **options)
+        sessions = app.own_keys(kind, replicas=0, **options)
 
         @app.on("token", idempotent=True)
         async def token(request: Request) -> UUID:
@@ -115,3 +116,34 @@ async def test_keys_with_an_initial_function_stay_open_and_are_logged(cluster, c
     assert open_bytes(node) > MEMORY
     [line] = logged(caplog, "key.crowded")
     assert "idle=" in line
+
+
+@dataclass
+class Unstored:
+    id: UUID = field(default_factory=uuid4)
+
+    def __post_init__(self):
+        self.token = uuid4()
+
+
+@dataclass(slots=True)
+class Nested:
+    parts: list[Unstored] = field(default_factory=lambda: [Unstored()])
+
+    @property
+    def token(self):
+        return self.parts[0].token
+
+
+class Model(pydantic.BaseModel):
+    token: UUID = pydantic.Field(default_factory=uuid4)
+    tags: set[str] = set()
+    _secret: UUID = pydantic.PrivateAttr(default_factory=uuid4)
+
+
+@pytest.mark.parametrize(("kind", "rests"), [(Unstored, False), (Nested, False), (Model, True)])
+async def test_a_first_state_rests_only_if_it_loses_no_attribute(cluster, kind, rests):
+    sessions = Sessions(kind=kind)
+    node = await start(cluster, 1, sessions.app, state_memory=MEMORY)
+    assert await sessions.tokens(node, 60) == await sessions.tokens(node, 60)
+    assert bool(resting_bytes(node)) == rests
