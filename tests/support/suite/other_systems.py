@@ -22,6 +22,7 @@ ON_WINDOWS = (
 NOT_ON_WINDOWS = {
     "Unix sockets": ("unix_socket",),
     "fork": ("_fork",),
+    "uvloop": ("uvloop",),
     "modes of files": ("all_users", "only_its_user", "files_are_private"),
     "symbolic links": ("a_link_leads",),
     "the deletion of an open file": ("write_to_a_deleted_file",),
