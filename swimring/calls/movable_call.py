@@ -144,23 +144,21 @@ class MovableCall:
         attempt = self._attempt
         if stream is not attempt.streams[stream.name]:  # another task has moved the call already
             return True
-        cause = attempt.source_failure
         # A node sends the answer before it ends the streams. Without an answer, a running handler has ended this one.
         # Only the items of a generator cannot end before it does, so there the answer is on its way.
         has_handler_ended = attempt.is_answered or self.only_yields
+        failure = None
         if has_handler_ended and attempt.outcome != "ok":
-            try:
-                await attempt.result()
-            except Exception as failure:  # noqa: BLE001 - also the error of a source; it becomes the cause
-                cause = failure
-            if isinstance(cause, CallError) and await self._move_from(attempt, cause):
-                return True
+            failure = await _failure_of(attempt)
+        if isinstance(failure, CallError) and await self._move_from(attempt, failure):
+            return True
         self.stay()  # the caller sees this end, so it must not get the result of another attempt
         if isinstance(error, StreamReset):
-            if isinstance(cause, HandlerFailed):
-                cause = self.rebuild_error(cause)
-            error.__cause__ = self._obstacle() or cause
+            error.__cause__ = self._obstacle() or self._as_declared(failure or attempt.source_failure)
         return False
+
+    def _as_declared(self, failure: Exception | None) -> Exception | None:
+        return self.rebuild_error(failure) if isinstance(failure, HandlerFailed) else failure
 
     def _is_answered(self) -> bool:
         return self._attempt.is_answered
@@ -187,8 +185,9 @@ class MovableCall:
 
     async def _make_next_attempt(self, movable: Movable, refusal: CallError) -> bool:
         refused = self._attempt
-        if refused.source_failure is not None:
+        if refused.source_failure is not None:  # the streams are incomplete, so no handler may get them
             self._phase = _Final(refused.source_failure)
+            self.stay()
             return False
         try:
             attempt = await movable.make_again(refusal)
@@ -226,3 +225,12 @@ class MovableCall:
                 text = "result() of %s waits, and no task reads its items: they fill the window, so read them first"
                 _log.warning(text, attempt.handler_name, extra={"event": "items.unread"})
                 return
+
+
+async def _failure_of(attempt: OpenCallHandle) -> Exception | None:
+    """Wait for the answer, and return the error of the handler, of the call or of a source, if there is one."""
+    try:
+        await attempt.result()
+    except Exception as failure:  # noqa: BLE001 - the caller gets it as the cause of a reset
+        return failure
+    return None

@@ -72,13 +72,13 @@ LAST_WITHOUT = "3b4de153"
 @pytest.mark.parametrize(
     ("kind", "caller", "node"),
     [
-        ("asyncio", "today", "today"),
-        ("trio", "today", "today"),
-        ("asyncio", "today", LAST_WITHOUT),
-        ("asyncio", LAST_WITHOUT, "today"),
-        ("node", LAST_WITHOUT, "today"),
-        ("asyncio", RELEASES[0], "today"),
         ("node", RELEASES[0], "today"),
+        ("asyncio", RELEASES[0], "today"),
+        ("node", LAST_WITHOUT, "today"),
+        ("asyncio", LAST_WITHOUT, "today"),
+        ("asyncio", "today", LAST_WITHOUT),
+        ("trio", "today", "today"),
+        ("asyncio", "today", "today"),
     ],
 )
 async def test_a_call_gets_back_the_time_of_a_stall_only_if_both_ends_can_do_that(tmp_path, kind, caller, node):

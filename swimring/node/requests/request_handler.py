@@ -204,7 +204,8 @@ class RequestHandler:
     def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> Awaitable[object]:
         if pipeline.limits is not None:
             pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
-        # The arguments are checked later if middleware may change them first, or if that takes a thread.
+        # Two kinds of calls have to wait before their arguments are checked: for a thread, or for middleware that may
+        # change them. This method cannot wait, so both go to `_pass_middleware`, even if there is no middleware.
         if is_heavy:
             return self._pass_middleware(incoming, pipeline, is_heavy=True)
         if pipeline.middleware:
@@ -330,7 +331,7 @@ class RequestHandler:
             span = handler_span(incoming, self._node.me.address)
             if self._instruments.begin(span):
                 incoming.span = span
-        incoming.begin(declare=incoming.declare)
+        incoming.begin(declare=incoming.declare)  # `begin` overwrites what `_check_caller` has set, so it gets that
         return bound.invoke(request, streams) if streams else bound.endpoint.run(request, bound.arguments)
 
     # ------------------------------------------------------------------------------------------- beside the stages
@@ -340,7 +341,9 @@ class RequestHandler:
         self._enter_handler(incoming.ns)
         if incoming.traceparent is not None:
             enter_trace(Trace.read(incoming.traceparent))
-        streams = incoming.streams and _named_streams(incoming.streams)
+        streams = incoming.streams
+        if streams:
+            streams = _named_streams(streams)
         return make_request(
             self._node, incoming.key, incoming.message, incoming.peer, incoming.deadline, streams, own, incoming.caller
         )
