@@ -184,7 +184,7 @@ import multiprocessing, os, trio
 from concurrent.futures import ProcessPoolExecutor
 
 def primes_below(limit):
-    os.killpg(0, signal.SIGTERM)
+    os.killpg(os.getpgid(os.getppid()), signal.SIGTERM)
     return limit
 
 @app.on("count_in_executor")
@@ -207,6 +207,23 @@ async def test_a_call_in_a_pool_of_the_manual_survives_a_sigterm_to_the_group(cl
             answer = await swimring("call", "primes", handler, "below=7", "--join", *pids.values(), "--within", "60")
             assert answer == (0, "7\n", "")
             assert await node.wait_ended() == 0
+
+
+TERMINATED_WORKER = """
+import multiprocessing, os, signal
+from concurrent.futures import ProcessPoolExecutor
+
+with ProcessPoolExecutor(1, multiprocessing.get_context("fork"), {advice}) as pool:
+    print(type(pool.submit(signal.raise_signal, signal.SIGTERM).exception()).__name__)
+"""
+
+
+async def test_the_executor_of_the_manual_can_terminate_its_workers(pytestconfig):
+    """When one worker dies, an executor sends SIGTERM to the others, and waits for them without a time limit."""
+    page = (pytestconfig.rootpath / "docs/howto/run-blocking-work.md").read_text()
+    program = TERMINATED_WORKER.format(advice=re.search(r"`(initializer=.*?)`", page)[1])
+    done = await trio.run_process([sys.executable, "-c", program], capture_stdout=True)
+    assert done.stdout == b"BrokenProcessPool\n"
 
 
 def test_the_unit_of_systemd_signals_only_the_main_process(pytestconfig):
