@@ -15,6 +15,7 @@ import sys
 import threading
 from collections import deque
 from functools import lru_cache
+from itertools import takewhile
 from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from typing import TYPE_CHECKING, Any, Final
 
@@ -59,11 +60,16 @@ def leave_to_program(record: logging.LogRecord, *, write: Callable[[logging.LogR
         unwatched = [one for one in path if one.filters and not isinstance(one.filter, _WatchedFilter)]
         for handler in unwatched:
             handler.filter = _WatchedFilter(handler, write)  # type: ignore[method-assign]
-        # The handler of a named logger has run already. Had it accepted the record, it would have formatted it.
+        # A handler before swimring's has run already. Had it accepted the record, it would have formatted it.
         # If another handler has formatted it, this one refusal is missed.
-        has_run_unwatched = path[0] in unwatched and path[0] not in logging.getLogger().handlers
+        has_run_unwatched = path[0] in unwatched and path[0] not in _later_handlers()
         is_left |= hasattr(record, "message") or not has_run_unwatched
     return is_left
+
+
+def _later_handlers() -> list[logging.Handler]:
+    """Return the handlers that get a record after the one of swimring."""
+    return list(takewhile(lambda one: not is_own_handler(one), reversed(logging.getLogger().handlers)))
 
 
 class _WatchedFilter:

@@ -307,3 +307,19 @@ def test_swimring_writes_only_the_lines_that_all_console_handlers_refuse(capsys)
         logging.getLogger(name).info(name)
     out, err = capsys.readouterr()
     assert (out.split(), json.loads(err)["msg"]) == (["shop", "bank"], "other")
+
+
+@pytest.mark.parametrize("names", [("shop", "other"), ("other", "shop")])
+def test_the_first_line_is_written_once_beside_an_earlier_queue_with_a_filter(capsys, names):
+    queued = QueueHandler(SimpleQueue())
+    queued.addFilter(logging.Filter("shop"))
+    logging.getLogger().handlers[:] = [queued]
+    set_up_logging("info", form="json")
+    listener = QueueListener(queued.queue, logging.StreamHandler(sys.stdout))
+    listener.start()
+    for name in names:
+        logging.getLogger(name).info(name)
+    listener.stop()
+    out, err = capsys.readouterr()
+    assert out.split() == ["shop"]
+    assert [json.loads(each)["msg"] for each in err.splitlines()] == ["other"]
