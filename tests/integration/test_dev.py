@@ -419,3 +419,32 @@ async def test_with_several_nodes_a_breakpoint_gets_advice_and_a_late_command_is
             await dev.press("p request.key\n")
             await dev.wait_said("this line of text is ignored")
             assert "is paused" not in dev.said
+
+
+SETS_A_VARIABLE = """
+import os, sys, swimring
+os.environ["OTEL_PROPAGATORS"] = "baggage"
+print("the variable is set", "too late" if "fastapi" in sys.modules else "in time", flush=True)
+app = swimring.Service("variables")
+"""
+
+
+async def test_at_a_reload_a_program_sets_the_variables_of_the_web_libraries_before_their_import(cluster, tmp_path):
+    (tmp_path / "app.py").write_text(COUNTER)
+    arguments = "dev", "app:app", "-n", "1", "--cluster", cluster, "--reload", "--http", "0"
+    with trio.fail_after(HANGS):
+        async with started(*arguments, cwd=tmp_path) as dev:
+            await serving(dev, "n1")
+            (tmp_path / "app.py").write_text(SETS_A_VARIABLE)
+            assert (await dev.wait_said("the variable is set")).endswith("in time")
+
+
+async def test_a_killed_dev_leaves_no_check_of_a_program_whose_import_never_ends(tmp_path):
+    (tmp_path / "app.py").write_text(f"import sys, time\nprint('hangs', file=sys.stderr)\ntime.sleep({2 * HANGS})")
+    with trio.fail_after(HANGS):
+        async with started("dev", "app:app", cwd=tmp_path) as dev:
+            await dev.wait_said("hangs")
+            [end] = [open_pidfd(pid) for pid in children_of(dev)]
+            dev.signal(signal.SIGKILL)
+            await trio.lowlevel.wait_readable(end)
+            os.close(end)

@@ -29,7 +29,7 @@ from .debugger import LABEL_VARIABLE, open_debugger_socket, serve_debugger, why_
 from .process_output import ProcessOutput
 from .program_files import PAGES, ProgramFiles, drop_bytecode, program_files
 from .shutdown import INTERRUPTED, open_shutdown_signals
-from .spares import Spare
+from .spares import SETS_WEB_VARIABLES, Spare
 from .typed_keys import TypedKeys
 
 if TYPE_CHECKING:
@@ -147,6 +147,8 @@ class _Session:
         self._check = check
         """The command that checks whether the program loads."""
         self._spares: dict[str, Spare] = {}
+        self._needs_new_processes = False
+        """Whether the program configures a library that the spares have imported already."""
         self._has_http = has_http
         self._selected = 1
         self._ports: dict[str, int] = {}
@@ -223,9 +225,12 @@ class _Session:
         if check is None:
             new = self._create_check(NodeProcess)
             await new.run()
-            return new.status == 0
-        check.release()
-        return await check.wait_ended() == 0
+            status = new.status
+        else:
+            check.release()
+            status = await check.wait_ended()
+        self._needs_new_processes = self._has_http and status == SETS_WEB_VARIABLES
+        return status in {0, SETS_WEB_VARIABLES}
 
     def _create_check(self, kind: type[_Process]) -> _Process:
         environment = {**os.environ, "SWIMRING_CONFIG": os.devnull}
@@ -293,7 +298,9 @@ class _Session:
                 self._spares[label] = self._fleet.start_spare(label, self._variables(label))
 
     async def _take_spare(self, label: str) -> Spare | None:
-        """Return the confirmed spare of a label; None if there is none, or it has ended."""
+        """Return the confirmed spare of a label; None if there is none that can run the program."""
+        if self._needs_new_processes:
+            return None
         spare = self._spares.pop(label, None)
         if spare is not None and await spare.confirm():
             return spare

@@ -38,6 +38,10 @@ _BYTE: Final = b"!"
 """Each of the three messages."""
 _WEB_LIBRARIES: Final = ("fastapi", "hypercorn.trio")
 """swimring's own web server is imported later, so that it gets what the program patches in these libraries."""
+_WEB_VARIABLES: Final = ("FASTAPI_", "OTEL_", "PYDANTIC_")
+"""Prefixes of the settings of FastAPI and its dependencies. Some, such as ``OTEL_PROPAGATORS``, are read at import."""
+SETS_WEB_VARIABLES: Final = 79
+"""The status of the load check if the program loads, and changes `web_variables`. In a spare that would be too late."""
 
 
 # ------------------------------------------------------------------------------------------------------- the parent
@@ -113,6 +117,11 @@ def wait_if_spare(*, for_web: bool) -> None:
         channel_to_parent().sendall(_BYTE)
     _wait_for_parent()
     importlib.invalidate_caches()  # Python has listed the folders before the user added a module
+
+
+def web_variables() -> dict[str, str]:
+    """Return the variables that configure the libraries which a spare imports for the web."""
+    return {name: value for name, value in os.environ.items() if name.startswith(_WEB_VARIABLES)}
 
 
 def _wait_for_parent() -> None:
