@@ -141,7 +141,8 @@ if sys.platform == "win32":
             while is_console and not pressed:
                 await trio.lowlevel.WaitForSingleObject(console)
                 while msvcrt.kbhit():
-                    pressed += msvcrt.getwch()
+                    # An arrow key has two codes. After `getwch`, `kbhit` misses the second, which spoils the next key.
+                    pressed += msvcrt.getch().decode(errors="replace")
                 # A released key or a move of the mouse would end each further wait at once.
                 kernel.FlushConsoleInputBuffer(ctypes.c_void_p(console))
             return pressed.replace("\r", "\n")

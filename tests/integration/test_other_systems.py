@@ -140,3 +140,22 @@ async def test_on_macos_workers_say_which_nodes_share_the_connections_of_a_port(
     with trio.fail_after(HANGS):
         async with started("run", HELLO, *options, environ=imitating(MACOS, tmp_path)) as workers:
             await workers.wait_said("only --workers share the connections")
+
+
+GIVES_UP_READING = """
+import os, anyio
+from swimring.cli.common.standard_input import read_some
+
+async def main():
+    reading, writing = os.pipe()
+    os.write(writing, b"item")
+    print(await read_some(reading, 10))
+    with anyio.move_on_after(0.1):
+        await read_some(reading, 10)
+
+anyio.run(main)
+"""
+
+
+def test_on_windows_a_command_ends_although_its_input_stays_open(tmp_path):
+    assert python(WINDOWS, tmp_path, "-c", GIVES_UP_READING) == (0, "b'item'\n")
