@@ -729,7 +729,7 @@ class OwnedKeys(Generic[S]):
             ConfigError: the reminder has a handler already, the function has other parameters, or both options are set.
         """
         if not isinstance(name, str):
-            allowed = "name the reminder, as in @keys.on_reminder('renew') for own.remind('renew')"
+            allowed = "name the reminder, as in @on_reminder('renew') for own.remind('renew')"
             found = "a decorator without a name" if callable(name) else name
             raise ConfigError(f"own_keys of {self.service}: on_reminder", found, allowed)
 
