@@ -173,6 +173,7 @@ class MongoServers:
     def paused(self, server):
         """Stop a server, as if its machine were lost: it does not answer, and closes no connection."""
         self._processes[server].send_signal(signal.SIGSTOP)
+        os.waitpid(self._processes[server].pid, os.WUNTRACED)  # on a busy machine, its other threads still answer
         try:
             yield
         finally:
