@@ -26,8 +26,9 @@ def _check(target: str, *options: str) -> None:
     os.dup2(nothing, sys.stdin.fileno())
     os.dup2(nothing, sys.stdout.fileno())
     before = web_variables()
+    sys.argv[1:] = "schema", target, "--json"  # the program may read which command imports it
     try:
-        main(["schema", target, "--json"])
+        main(sys.argv[1:])
     except SystemExit as end:
         if end.code == 0 and web_variables() != before:
             raise SystemExit(SETS_WEB_VARIABLES) from None
