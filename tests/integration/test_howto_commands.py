@@ -36,7 +36,7 @@ RUN = {
 WITH_OTHER_PROGRAMS = {"open-it-to-browsers", "roll-without-downtime", "ship-it", "spread-over-database-servers"}
 """test_other_programs.py, test_the_way_to_production.py and test_mongodb_shards.py run their commands."""
 NOT_RUN = {
-    "debug": "tests/libraries/test_debugging.py follows it",
+    "debug": "tests/libraries/test_debugging.py follows it, and test_dev.py stops in the debugger",
     "erase-a-persons-data": "tests/simulation/workflows/test_erasure.py follows it",
     "grow-the-database": "tests/storage/test_partitions.py runs its statements",
     "guard-and-audit-calls": "test_howto.py runs its tests",

@@ -34,7 +34,7 @@ BUGS = {
         cycles.test_a_cycle_of_two_identities_shows_no_key_to_the_other,
     ),
     "a short wait gets a victim": (
-        (deadlocks._Wait.refuse, " + HUNG_AFTER", ""),
+        (deadlocks._Wait.refuse, " + after", ""),
         cycles.test_a_cycle_with_short_time_limits_ends_by_them,
     ),
     "a victim's error is stored": (
