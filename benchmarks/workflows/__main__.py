@@ -31,13 +31,14 @@ CASES = (("3", 1), ("3", 32), ("13", 1), ("50 parallel", 1))
 def processor_time_of(server):
     """Return the seconds that the server and its children have computed, also those that have ended."""
     main = (server.folder / "data/postmaster.pid").read_text().split()[0]
-    children = Path(f"/proc/{main}/task/{main}/children").read_text().split()
     ticks = 0
-    for process in [main, *children]:
+    for file in Path("/proc").glob("[0-9]*/stat"):  # not every kernel lists the children of a process
         try:
-            ticks += sum(map(int, Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()[11:15]))
+            fields = file.read_text().rpartition(")")[2].split()
         except OSError:
             continue
+        if main in (file.parent.name, fields[1]):
+            ticks += sum(map(int, fields[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
