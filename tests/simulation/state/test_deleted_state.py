@@ -143,6 +143,12 @@ async def test_a_key_is_not_kept_during_a_deletion_behind_its_first_write(cluste
 # ------------------------------------------------------------------------------------------------------- full replicas
 
 
+@pytest.fixture(autouse=True)
+def _answers_have_the_bound_of_states(monkeypatch):
+    """Answers may exceed ``state_memory`` by half. Without that, a replica that is full of states refuses one."""
+    monkeypatch.setattr("swimring.state.replica_store.RESCUE_SHARE", 1.0)
+
+
 class FullBank(Bank):
     """Its replica has no room for the answer of `close_with_report`, which is stored with the deletion."""
 

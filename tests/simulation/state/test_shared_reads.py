@@ -129,7 +129,7 @@ def test_the_log_names_a_handler_that_keeps_others_waiting_once(seed: int, caplo
     assert "chat:answer has kept other calls of key 'k' waiting" in slow_turns(caplog)[0]
 
 
-def test_the_log_does_not_advise_shared_for_a_reminder_that_keeps_others_waiting(seed: int, caplog) -> None:
+def test_the_log_advises_shared_for_a_reminder_that_keeps_others_waiting(seed: int, caplog) -> None:
     alarms = Service("alarms")
     keys = alarms.own_keys(int)
 
@@ -149,7 +149,7 @@ def test_the_log_does_not_advise_shared_for_a_reminder_that_keeps_others_waiting
 
     run_simulation(scenario, seed=seed)
     (warning,) = slow_turns(caplog)
-    assert ("reminder ring has kept" in warning, "shared=True" in warning) == (True, False)
+    assert ("reminder ring has kept" in warning, "shared=True" in warning) == (True, True)
 
 
 def test_reminders_that_call_each_other_s_keys_get_on_with_a_time_limit(seed, caplog) -> None:

@@ -26,7 +26,7 @@ class Allowance(Enum):
         "state.md",
         "Unless the handler then repairs the state, the next call gets the state of the last successful checkpoint.",
     )
-    EXPIRY = "state.md", "With `forget_after`, swimring deletes a state that is not used."
+    EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
         "state.md",
         "The handler can go on using `own.state` afterwards, but only `own.checkpoint()` gives the key a stored state",
@@ -38,10 +38,13 @@ class Allowance(Enum):
         "If you change the deleted one, your call fails with `OwnershipLost`, or runs again if it has `once=True`",
     )
     FOLLOWER_WITHOUT_TURN = "state.md", "Otherwise another call's rollback can erase the write."
-    REMINDER_OF_DELETED_KEY = "state.md", "A running reminder whose key another call deletes stores nothing more."
+    REMINDER_OF_DELETED_KEY = (
+        "state.md",
+        "If a call deletes the key while a reminder runs, that reminder stores nothing more.",
+    )
     REMINDER_DELETES_TOO_LATE = (
         "state.md",
-        "its changes are still stored, unless it has `once=True` and deletes the key.",
+        "The exception is a `once=True` reminder that goes on to delete its key: it is rolled back.",
     )
     EARLY_RECORDS = (
         "records.md",
@@ -50,7 +53,10 @@ class Allowance(Enum):
     NEWER_RECORDS = "records.md", "So the records may be newer than its `own.state`."
     CALL_AFTER_IMPORT = "repetitions.md", "An export has the answers of a key only if that key has receipts."
     LATE_CALL_IN_MEMORY = "repetitions.md", "**runs again**, and the log has `once.uncertain`"
-    LATE_AMBIGUOUS_CALL = "repetitions.md", "Such a call gets its first answer for a minute. Later it runs again"
+    LATE_AMBIGUOUS_CALL = (
+        "repetitions.md",
+        "For a minute, such a call gets the answer of the earlier one. Later it runs again",
+    )
 
     def __init__(self, page, sentence):
         self.page = page
