@@ -1,4 +1,4 @@
-# The quick checks. .ci/run has the whole suite, with the servers that it needs.
+# The quick checks. .ci/run adds slow tests, with the servers that they need.
 name: checks
 
 on:

@@ -41,6 +41,8 @@ def follow_moves(folder):
     for line in git("diff", "--name-status", "--diff-filter=R", "-M30%", RELEASE, "--", "swimring/*.py").splitlines():
         before, after = (path.removesuffix(".py").replace("/", ".") for path in line.split("\t")[1:])
         moves[before] = after
+    if not moves:
+        return
 
     def follow_import(found):
         """Rewrite the line ``from package import a, b``, of whose names some are modules that have moved."""

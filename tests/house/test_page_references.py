@@ -54,7 +54,9 @@ def test_files_that_the_map_of_a_package_names_exist() -> None:
 
 
 def test_sessions_that_pages_name_exist() -> None:
-    sessions = set(re.findall(r"^@nox\.session.*\ndef (\w+)", (ROOT / "noxfile.py").read_text(), re.MULTILINE))
+    sessions = set(
+        re.findall(r"^@(?:nox\.session|unlisted).*\ndef (\w+)", (ROOT / "noxfile.py").read_text(), re.MULTILINE)
+    )
     named = {name for page in PAGES for name in re.findall(r"nox -s (\w+)", page.read_text())}
     assert named <= sessions
 

@@ -150,7 +150,6 @@ class Model:
             self.send(owner, newest, at_once=True)
 
 
-@pytest.mark.slow
 @pytest.mark.invariant
 def test_keys_end_in_time_and_no_older_state_returns(seed: int) -> None:
     """Ten runs for each seed, because one takes a hundredth of a second."""

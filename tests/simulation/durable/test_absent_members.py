@@ -15,8 +15,6 @@ from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.rolls import keys_in_memory, restart_with, storages
 
-pytestmark = pytest.mark.slow
-
 old, new = KeyValue("kv", int, replicas=2), KeyValue("kv", int, replicas=2, durable=True)
 KEYS = [f"k{number}" for number in range(12)]
 

@@ -140,7 +140,6 @@ def test_writes_of_one_side_win_over_reads_of_the_other(seed: int) -> None:
     assert run_simulation(one_side_writes, KINDS[seed % len(KINDS)], seed=seed) == []
 
 
-@pytest.mark.slow
 def test_writes_are_lost_if_an_opening_counts_as_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug: versions alone decide which copy wins."""
     monkeypatch.setattr(settings, "STATE_LEVEL", 0)

@@ -412,7 +412,6 @@ async def test_a_wrong_age_is_refused(cluster, age, stored_errors):
 
 
 @pytest.mark.invariant
-@pytest.mark.slow
 @pytest.mark.costly
 async def test_each_order_debits_once_under_random_faults_and_a_long_outage(cluster, seed):
     shop, rng, placed = Shop(), dice("orders"), set()

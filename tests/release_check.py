@@ -1,0 +1,121 @@
+"""Run every check of the project: `nox -s release_check`, or some parts, as in `nox -s release_check -- simulations`.
+
+Each part takes less than 30 minutes on two cores. A step that has passed is not repeated until the package changes, so
+a second run goes on where the first has failed. When all have passed, the version is written into the record of costs,
+where CI looks for it. So set the version first. `. .ci/install release` installs the servers and the Pythons.
+"""
+
+# ruff: noqa: T201 - a program that prints
+from __future__ import annotations
+
+import argparse
+import hashlib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+from typing import TYPE_CHECKING
+
+from swimring import __version__
+from tests.support.databases.postgres_server import find_pooler, find_programs
+from tests.support.suite.cost_record import ROOT, Record
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from pathlib import Path
+
+_FOLDERS = {
+    "simulations": "tests/simulation",
+    "processes": "tests/integration tests/house",
+    "servers": "tests/compatibility tests/contracts tests/storage",
+}
+_SUITE = _FOLDERS | {"packages": " ".join(f"--ignore={path}" for path in " ".join(_FOLDERS.values()).split())}
+_INTERPRETER = "tests/codec tests/internal tests/ownership tests/recipes tests/service tests/testing"
+"""The tests of what looks into the interpreter: annotations, frames, counts of references."""
+
+PARTS = {
+    "static": ["lint", "types", "docs", "deploy"],
+    **{name: [f"tests -- --record-costs {paths}"] for name, paths in _SUITE.items()},
+    **{f"last-{name}": [f"last_release -- {paths}"] for name, paths in _SUITE.items()},
+    "pythons": [
+        *(f"matrix({version}) -- -m 'not slow' {_INTERPRETER}" for version in ("3.12", "3.13", "3.14")),
+        "matrix(3.15) -- -m 'not slow'",
+    ],
+    "dependencies": ["lowest", "newest", "libraries", "dashboard"],
+    "laptops": ["laptops"],
+    "sweeps": [
+        *(f"simulate -- {name} --seeds 1" for name in ("sweep", "claims", "ledger", "twins")),
+        "chaos -- --swimring-seeds 2",
+        "chaos -- sweep --seeds 1",
+        "chaos -- rolling --quick",
+        "fuzz -- --examples 20",
+        "sanitize -- --minutes 1",
+        "mongodb -- --seeds 1",
+        "leavers -- --seeds 1",
+        "million -- --keys 40000 --called 1000",
+        "scale -- --nodes 50 --seed 1",
+        "smoke",
+        "coverage -- tests/ring",
+    ],
+    "package": ["release", "bench -- start_costs"],
+}
+"""The steps of each part, as the arguments of `nox -s`."""
+
+
+def digest_of_package() -> str:
+    listing = ["git", "ls-files", "--cached", "--others", "--exclude-standard", "swimring", "pyproject.toml"]
+    digest = hashlib.sha256()
+    for name in sorted(subprocess.check_output(listing, cwd=ROOT, text=True).splitlines()):
+        if (ROOT / name).exists():
+            digest.update(name.encode() + (ROOT / name).read_bytes())
+    return digest.hexdigest()[:16]
+
+
+def missing_programs() -> list[str]:
+    """Return the programs without which tests are skipped, so that their step would pass."""
+    found = {"postgres": find_programs(), "pgbouncer": find_pooler()}
+    for name in ("mongod", "mongos", "nginx", "promtool", "chromium", "sqlite3", "dig", "curl"):
+        found[name] = shutil.which(name) or shutil.which(name, path="/usr/sbin")
+    return [name for name, place in found.items() if place is None]
+
+
+def run_nox(step: str) -> bool:
+    options = "--default-venv-backend", "uv", "--reuse-existing-virtualenvs"
+    command = [sys.executable, "-m", "nox", *options, "-s", *shlex.split(step)]
+    return subprocess.call(command, cwd=ROOT, env=os.environ | {"UV_VENV_SEED": "1"}) == 0  # some tests need pip
+
+
+def run_parts(names: list[str], progress: Path, run: Callable[[str], bool] = run_nox) -> list[str]:
+    """Run the steps of these parts that the file ``progress`` lacks; return all parts that have yet to pass."""
+    progress.touch()
+    for name in names:
+        for step in PARTS[name]:
+            if step not in progress.read_text().splitlines() and run(step):
+                with progress.open("a") as passed:
+                    print(step, file=passed)
+    passed = set(progress.read_text().splitlines())
+    return [name for name, steps in PARTS.items() if not passed.issuperset(steps)]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("parts", nargs="*", default=list(PARTS), help=", ".join(PARTS))
+    names = parser.parse_args().parts
+    if unknown := set(names) - PARTS.keys():
+        parser.error(f"there is no part {min(unknown)}. The parts are: {', '.join(PARTS)}")
+    if missing := missing_programs():
+        sys.exit(f"the release check needs {', '.join(missing)}: run `. .ci/install release`")
+    digest = digest_of_package()
+    left = run_parts(names, ROOT / ".nox" / f"release-check-{digest}.txt")
+    if digest_of_package() != digest:
+        sys.exit("the package has changed during the check: run it again")
+    if left:
+        print("These parts have yet to pass:", *left)
+        sys.exit(any(name in left for name in names))
+    Record(__version__, Record.read().costs).write()
+    print(f"The release check has passed for {__version__}. Commit tests/costs.txt.")
+
+
+if __name__ == "__main__":
+    main()
