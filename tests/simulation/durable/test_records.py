@@ -172,9 +172,9 @@ def test_a_shared_handler_sees_no_record_before_its_state():
             with trio.move_on_after(1):
                 await node.call(chats.say_plainly, "k", "b")
             assert stored_records(cluster) == 2
-            for _ in range(2):  # before the answer of the save, and after it, for which no checkpoint waits any more
-                assert await node.call(chats.peek, "k") == (1, [Record(1, "a")])
-                await trio.sleep(2)
+            assert await node.call(chats.peek, "k") == (1, [Record(1, "a")])
+            await trio.sleep(2)  # the answer of the save finishes the abandoned commit, with state and record
+            assert await node.call(chats.peek, "k") == (2, [Record(1, "a"), Record(2, "b")])
 
     simulate(scenario)
 
