@@ -43,6 +43,10 @@ NOT_ON_WINDOWS = {
     "an interface with the name lo": ("link_local_address",),
 }
 """Parts of the ids of tests in those files, by what the tests need."""
+NOT_ON_MACOS = {
+    "a second loopback address": ("every_loopback_address_counts",),
+    "datagrams of 60 kB": ("beyond_the_receive_buffer_are_lost[sockets",),
+}
 
 
 def pytest_configure():
@@ -62,8 +66,7 @@ def pytest_pycollect_makemodule(module_path, parent):
 
 
 def pytest_itemcollected(item):
-    if sys.platform != "win32":
-        return
-    for need, parts in NOT_ON_WINDOWS.items():
+    lacking = {"win32": NOT_ON_WINDOWS, "darwin": NOT_ON_MACOS}.get(sys.platform, {})
+    for need, parts in lacking.items():
         if any(part in item.nodeid for part in parts):
-            item.add_marker(pytest.mark.skip(f"it needs {need}: run it on Linux, macOS or WSL"))
+            item.add_marker(pytest.mark.skip(f"it needs {need}: run it on Linux or WSL"))
