@@ -1,7 +1,7 @@
 """Annotations without a rule of the compiler, which pydantic reads. The classes have the shapes of real libraries."""
 
 import math
-from collections import defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import InitVar, dataclass, field, make_dataclass, replace
 from datetime import datetime
@@ -360,6 +360,14 @@ def test_bounds_hold_for_a_delegated_part():
         compile_validator(Annotated[dict[Any, Any], Field(max_length=1)]).load({"a": 1, "b": 2})
     with pytest.raises(ShapeError, match="at most 4096"):
         compile_validator(set[int] | File).load(list(range(4097)))
+
+
+@pytest.mark.parametrize("hint", [dict[T, int], defaultdict[T, int], OrderedDict[T, int], Counter[T]], ids=str)
+def test_each_kind_of_map_has_a_bound_if_its_keys_can_collide(hint):
+    wire = {str(number): 1 for number in range(4097)}
+    assert compile_validator(hint[str] | File).load(wire) == wire
+    with pytest.raises(ShapeError, match="at most 4096"):
+        compile_validator(hint[int] | File).load(wire)
 
 
 def test_a_web_client_gets_no_secret_and_no_excluded_or_foreign_field():

@@ -66,7 +66,8 @@ class EagerSchema:
                 self._validated.append(part["schema"])
             case "set" | "frozenset":
                 self.can_collide |= part.get("items_schema", {}).get("type") not in _HASHED_SAFELY
-            case "dict":  # keys of any type stay the text that they are on the wire
+            case "dict" | "frozendict" | "ordered-dict" | "counter":
+                # Keys of any type stay the text that they are on the wire.
                 self.can_collide |= part.get("keys_schema", {}).get("type", "any") not in {*_HASHED_SAFELY, "any"}
             case "model-fields":
                 self._note_aliases(owner, part["fields"])
