@@ -11,8 +11,10 @@ Invariant: one handler gets each byte, in order, and the caller sees the streams
     request, "ab" again, "c" ---------------------------------------> reads, and returns credit
     drops what it has kept
 
-A stream sends at most one *window* of bytes before its reader returns *credit* for more. Credit or data before the
-answer proves that the handler has begun, so a stream keeps at most one window. A call has one of two phases:
+The buffer is bounded by flow control: a stream sends at most one *window* of bytes before its reader returns *credit*
+for more. Once credit or data comes back, a handler has begun. The call cannot move then, so the buffer is dropped.
+
+A call is in one of two phases:
 
     `Movable`    the first task that meets a refusal makes the next attempt, and other tasks wait for it
     `_Final`     the current attempt is the last: the caller has seen a stream end or has left its block, or a further
@@ -49,7 +51,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger("swimring.calls")
 
 _UNREAD_PAUSES: Final = tuple(10.0 * 2**step for step in range(10))
-"""Seconds between the checks for unread items. A steady timer would keep a simulation from skipping time."""
+"""Seconds between the checks for unread items. They double, so that a simulation can skip long idle times."""
 
 
 class Movable(NamedTuple):
@@ -65,7 +67,7 @@ class _Final(NamedTuple):
     """The phase in which no further attempt follows."""
 
     obstacle: Exception | None = None
-    """The error that has prevented one, if any. The caller gets it in place of the refusal."""
+    """The error that has prevented the next attempt, if any. The caller gets it in place of the refusal."""
 
 
 _FINAL: Final = _Final()
@@ -79,8 +81,9 @@ class MovableCall:
         self._attempt = attempt
         self._phase: Movable | _Final = movable or _FINAL
         self._has_warned = False
+        # A caller that knows the declaration of the handler sets `only_yields` and `rebuild_error`.
         self.only_yields = False
-        """Whether the handler is a generator, and the caller sends nothing. A typed caller sets this and the next."""
+        """Whether the handler is a generator, and the caller sends nothing."""
         self.rebuild_error: Callable[[HandlerFailed], Exception] = lambda failed: failed
         """Returns the error of the handler as its declared type."""
         self.streams: Final[dict[str, CallStream]] = {}
@@ -136,16 +139,20 @@ class MovableCall:
             stream._stay()
 
     async def recover(self, stream: SessionStream, error: CallError | None) -> bool:
-        """Return whether ``stream``, which has ended with ``error`` or before any data, goes on in another attempt.
+        """Try to continue a stream that has ended; return whether it goes on in another attempt.
 
-        A `CallStream` asks this before it shows an end to the caller. If the end is a reset and stands, the failure of
-        the call becomes its cause.
+        A `CallStream` calls this when ``stream`` fails with ``error``, or ends before any data. There are three cases:
+
+            another task has moved the call already     True
+            the node has refused the call               True if the call can be moved now
+            the handler has ended the stream            False, and the caller sees that end
         """
         attempt = self._attempt
         if stream is not attempt.streams[stream.name]:  # another task has moved the call already
             return True
-        # A node sends the answer before it ends the streams. Without an answer, a running handler has ended this one.
-        # Only the items of a generator cannot end before it does, so there the answer is on its way.
+        # A node that refuses or finishes a call sends its answer first, and then ends the streams. So if there is no
+        # answer yet, the handler has closed this stream and still runs, and we must not wait for it. A generator is
+        # the exception: the end of its items means that it has finished, and its answer is about to arrive.
         has_handler_ended = attempt.is_answered or self.only_yields
         failure = None
         if has_handler_ended and attempt.outcome != "ok":
@@ -154,11 +161,16 @@ class MovableCall:
             return True
         self.stay()  # the caller sees this end, so it must not get the result of another attempt
         if isinstance(error, StreamReset):
-            error.__cause__ = self._obstacle() or self._as_declared(failure or attempt.source_failure)
+            error.__cause__ = self._cause_of_reset(failure or attempt.source_failure)
         return False
 
-    def _as_declared(self, failure: Exception | None) -> Exception | None:
-        return self.rebuild_error(failure) if isinstance(failure, HandlerFailed) else failure
+    def _cause_of_reset(self, failure: Exception | None) -> Exception | None:
+        """Return the error that explains to the caller why its stream was reset."""
+        if obstacle := self._obstacle():
+            return obstacle
+        if isinstance(failure, HandlerFailed):
+            return self.rebuild_error(failure)
+        return failure
 
     def _is_answered(self) -> bool:
         return self._attempt.is_answered
@@ -206,13 +218,21 @@ class MovableCall:
         return True
 
     def _may_move_after(self, refusal: CallError) -> bool:
-        """A call that only receives may be repeated after any refusal, as a plain call is. Others follow their key."""
+        """Return whether another attempt may follow ``refusal``.
+
+        A call that only receives is retried after any refusal, like a call without streams. A call that sends is
+        retried only if its key has moved or its node is unreachable.
+        """
         belongs_elsewhere = is_redirection(refusal) or isinstance(refusal, Unreachable)
         can_replay = all(stream._can_move for stream in self.streams.values())
         return (belongs_elsewhere or self.only_yields) and can_replay
 
     async def _warn_of_unread_items(self, attempt: OpenCallHandle) -> None:
-        """Wait for the answer, or log a deadlock: the caller awaits the result, and the handler credit for an item."""
+        """Wait for the answer, and log a warning if the call is deadlocked.
+
+        ``ITEMS`` is the stream of the values that a handler yields. If the caller waits for the result without reading
+        them, they fill the window, and the handler can never finish.
+        """
         event_loop = attempt.event_loop
         items = attempt.streams[ITEMS]
         for pause in _UNREAD_PAUSES:

@@ -78,7 +78,7 @@ class BlockingConnection:
         return block
 
     def _lock(self) -> threading.RLock:
-        """Return a lock that a signal handler can take again. That of a parent process may be held for ever."""
+        """Return a lock that a signal handler can take again. That of a parent process may be held forever."""
         return self._locks.setdefault(os.getpid(), threading.RLock())
 
     def _start(self) -> Block[Any]:

@@ -3,18 +3,16 @@
     method              stage
     `__call__`          forward the call if a client asks for that; refuse it if another node owns its key, or if the
                         same call has blocked the event loops of other nodes
-    `_read_heavy`       decode a heavy message in a thread
+    `_read_heavy`       decode the message in a thread if it is *heavy*: so slow to decode that it would block the loop
     `_dispatch`         refuse it above a rate; find its handler
     `_pass_middleware`  run the program's middleware around the rest
     `_run`              open the state of its key, and wait for the key's *turn*: the lock that one handler holds
     `_invoke_within`    wait for a place among the ``at_once`` handlers that may run together
     `_invoke`           run the handler
 
-Each method calls the next one that the call needs. An *endpoint* is a handler with its declaration, and a `BoundCall`
-is an endpoint with the checked arguments of one call. ``ns`` is the name of a service, and ``cmd`` that of a
-command. A node *owns* the keys that the hash ring gives it. A service may keep a state for each: ``owned`` declares
-these states, and ``own`` is the state of one key. A handler with ``once`` stores its answer with that state, so that a
-repeated call gets the same answer and does not run. *Items* are the values in the stream of a handler.
+Each method calls the next one that the call needs. A call names its service (``ns``), its command (``cmd``) and often
+a key. The hash ring gives each key to one node, its *owner*, which keeps the state of that key. An *endpoint* is a
+handler with its declared options, and a `BoundCall` is an endpoint with the checked arguments of one call.
 
 Each stage may refuse the call, and a caller repeats a refused call elsewhere. Invariant: every refusal comes before
 `IncomingCall.begin`, and the handler after it, so a call that is repeated has not run. And a call holds nothing scarce
@@ -27,9 +25,6 @@ while it is in an earlier stage. The order is the design:
 
 Likewise the owner is checked before the rates, so that a misrouted call uses up no rate. Most services have none of the
 optional stages. The methods return an awaitable and are not ``async``, so such a call costs no coroutine here.
-
-A *heavy* message has so many small values that reading it would hold the event loop for a second. A worker thread reads
-it. The time that its bytes take shows such a message, so there is none in a simulation, whose clock stands still.
 """
 
 from __future__ import annotations
@@ -83,6 +78,8 @@ _SAMPLE: Final = 16 * 1024
 """Bytes at its beginning that are decoded to estimate the time for all."""
 _SLOW: Final = 0.005
 """Seconds of decoding above which a message is heavy. Building its objects takes several times as long."""
+_MARGIN: Final = 4
+"""An estimate from a sample is rough, so it counts only if it is this many times `_SLOW`."""
 _MOST_WAITING: Final = 8
 """Heavy messages that wait for the thread. Each may take thirty times the memory of its bytes."""
 
@@ -116,7 +113,7 @@ class RequestHandler:
         self._overrides: Mapping[str, LimitOverrides] = {}
         self._limits: dict[Service, ServiceLimits] = {}
         self._promises = PromiseCheck()
-        self._thread = trio.CapacityLimiter(1)  # the loop waits for each busy thread after each system call
+        self._thread = trio.CapacityLimiter(1)  # each further thread would compete with the event loop for the GIL
         self._stalls = StallCheck(stalls, rings, me=self._me)
         self.use(services)
         stalls.subscribe(self._build_pipelines)
@@ -184,10 +181,10 @@ class RequestHandler:
         # two nodes would serve the key.
         if key is not None:
             owner = self._rings.place(ns, key)[0]
-            if owner is None or owner.name != self._me:
+            if owner is None or owner.name != self._me:  # a cheap test, which spares most calls the full check
                 refuse_unless_owner(self._rings, self._me, incoming)
-        # The keys whose handlers wait for this call. They travel on with the calls of this handler, so that a call back
-        # to one of them is refused and does not deadlock.
+        # `turns` are the locks of keys that the callers of this call hold. The calls that this handler makes carry them
+        # too, so that a call back to one of those keys is refused instead of deadlocking.
         if incoming.turns:
             hold_turns(incoming.turns)
         pipeline = self._pipelines.get(ns, _NO_STAGES)
@@ -204,8 +201,8 @@ class RequestHandler:
     def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> Awaitable[object]:
         if pipeline.limits is not None:
             pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
-        # Two kinds of calls have to wait before their arguments are checked: for a thread, or for middleware that may
-        # change them. This method cannot wait, so both go to `_pass_middleware`, even if there is no middleware.
+        # The arguments of a heavy message are checked in a thread, which this method cannot wait for.
+        # `_pass_middleware` does that, even if there is no middleware.
         if is_heavy:
             return self._pass_middleware(incoming, pipeline, is_heavy=True)
         if pipeline.middleware:
@@ -220,7 +217,7 @@ class RequestHandler:
 
     def _check_caller(self, incoming: IncomingCall, endpoint: BaseEndpoint[...]) -> None:
         """Refuse a caller that declares the handler differently: with other streams, or as safe to repeat."""
-        if incoming.streams or endpoint.has_items:
+        if incoming.streams or endpoint.has_items:  # items are the values that a handler yields or receives
             check_streams(endpoint, incoming.streams)
         # From here on, the errors that the handler declares reach the caller as their own classes.
         incoming.declare = endpoint._describe_error  # noqa: SLF001 - programs have no use for it
@@ -234,7 +231,7 @@ class RequestHandler:
         endpoint = self.dispatcher.find(message)
         self._check_caller(incoming, endpoint)
         # A reminder, the timer of a key, is a call of this node to itself. It skips the middleware, since it has no
-        # login to check. The same command from a peer must not.
+        # login to check. If a peer sends the same command, the middleware runs.
         if incoming.peer == self._me and pipeline.runs_reminder(incoming.cmd):
             return await self._run(incoming, self.dispatcher.match(message), pipeline)
         has_run = False
@@ -258,7 +255,8 @@ class RequestHandler:
             chain = Chain(pipeline.middleware, handle, is_stream=endpoint.has_items) if pipeline.middleware else handle
             return await chain(request)
         except CallError as error:
-            if not has_run:  # a call that the middleware itself has made may have run its handler, but not this one
+            # The error may come from a call that the middleware has made. Its flag has to describe our handler.
+            if not has_run:
                 error.maybe_executed = False
             raise
 
@@ -269,11 +267,11 @@ class RequestHandler:
 
         `Ownership.run` opens the state, calls the next stage with it, and *commits*: it saves the changes.
 
-            access    takes the turn    and
+            access    takes the turn    the handler
             turn      yes               may change the state
             shared    no                reads only the committed state
-            once      yes               commits its answer with the state
-            pure      yes               does the same, but passes the turn on before that commit
+            once      yes               commits its answer with the state, so a retry gets that answer and does not run
+            pure      yes               is like ``once``, but releases the turn before the commit
         """
         key = incoming.key
         streams = incoming.streams
@@ -304,8 +302,8 @@ class RequestHandler:
             call_id=incoming.once,
             errors=endpoint.errors,
             name=incoming.cmd,
-            # If the key moves, its handler has to end. `end_by` does that by cancelling the whole call. Without
-            # it, only the handler is cancelled, so that middleware sees an error and streams are ended.
+            # If the key moves, its handler is cancelled. A plain call lends its own cancel scope for that, which is
+            # cheaper. With None, the handler gets an inner scope, so that middleware and streams see an error.
             end_by=incoming.end_by if request is None and not streams else None,
             call=incoming,
         )
@@ -318,7 +316,7 @@ class RequestHandler:
         passed: Request | None,
         own: KeyState[Any] | None,
     ) -> Awaitable[object]:
-        """Take places after the turn of the key, so that the waiters of a hot key hold none."""
+        """Wait for a place of ``at_once``. The turn comes first, or the calls of one busy key would fill all places."""
         return limits.run(incoming, bound.endpoint, partial(self._invoke, incoming, bound, passed, own))
 
     def _invoke(
@@ -331,7 +329,7 @@ class RequestHandler:
             span = handler_span(incoming, self._node.me.address)
             if self._instruments.begin(span):
                 incoming.span = span
-        incoming.begin(declare=incoming.declare)  # `begin` overwrites what `_check_caller` has set, so it gets that
+        incoming.begin()
         return bound.invoke(request, streams) if streams else bound.endpoint.run(request, bound.arguments)
 
     # ------------------------------------------------------------------------------------------- beside the stages
@@ -361,7 +359,7 @@ class RequestHandler:
         return await self(incoming, here=True)
 
     def _takes_thread(self, incoming: IncomingCall) -> bool:
-        # Beyond the bound a message is read on the event loop, which then takes no further ones from the sockets.
+        # If the thread's queue is full, the event loop decodes the message itself, which slows the senders down.
         return self._thread.statistics().tasks_waiting < _MOST_WAITING and _is_heavy(incoming)
 
     async def _read_in_thread(self, read: Callable[[], T]) -> T:
@@ -383,7 +381,7 @@ class _Pipeline:
     """What calls of a service pass besides its handler."""
 
     owned: KeyedStates | None
-    """The states of its keys, if it has any."""
+    """The declarations of the states that it keeps for its keys, if any."""
     middleware: Sequence[Middleware]
     """What runs around its handlers, the outermost function first."""
     limits: ServiceLimits | None
@@ -405,13 +403,17 @@ _NO_STAGES: Final = _Pipeline(None, (), None, None)
 
 
 def _is_heavy(incoming: IncomingCall) -> bool:
-    """Return whether a message is heavy. Unless its beginning shows that, it is decoded here."""
+    """Return whether a message is heavy, by timing its decoding: first of a sample, and if that is quick, of all.
+
+    No message is heavy in a simulation, because the virtual clock stands still meanwhile.
+    """
     began = trio.current_time()
     with suppress(RemoteProtocolError):  # the sample ends amid a value
         decode_first(incoming.body[:_SAMPLE])
-    if (trio.current_time() - began) * incoming.size / _SAMPLE > 4 * _SLOW:
+    estimate = (trio.current_time() - began) * incoming.size / _SAMPLE
+    if estimate > _MARGIN * _SLOW:
         return True
-    _ = incoming.message
+    _ = incoming.message  # decodes it, and keeps the result for the handler
     return trio.current_time() - began > _SLOW
 
 

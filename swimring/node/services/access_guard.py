@@ -84,7 +84,7 @@ class AccessGuard:
         return self._serve(incoming)
 
     def _refusal_to_forward(self, incoming: IncomingCall, peer: PeerRights) -> str:
-        """The owner takes a forwarded call for one of this node, so another identity would gain this node's rights."""
+        """The owner treats a forwarded call as coming from this node, so the caller would gain this node's rights."""
         if peer.identity != self._access.me:
             return self._access.refuse(f"{self._access.me} forwards no calls of {peer}: connect without forward")
         # This decodes the body, and raises if it is malformed. The owner would blame this node, and disconnect it.
@@ -122,7 +122,7 @@ class AccessGuard:
 
 def _has_right(peer: PeerRights, service: Service, cmd: str) -> bool:
     """Return whether one of three rules opens ``cmd`` to ``peer``."""
-    # Usually these are the command and `*`. A service leaves `*` out for a command that is not meant for its callers.
+    # A command is opened by the right with its name, and by `*` unless the service has marked it as internal.
     if peer.has_any(service.name, service._rights_for(cmd)):
         return True
     # Some commands are sent by the nodes of other services, as when a workflow wakes its parent.

@@ -41,7 +41,7 @@ class TimedWaits:
         self._deadlines: dict[Signal, float] = {}
         self._has_timer = False
 
-    async def wait(self, signal: Signal) -> None:
+    async def wait_or_time_out(self, signal: Signal) -> None:
         """Wait until ``signal`` is notified or the limit has passed."""
         self._deadlines[signal] = self._context.now() + self._limit
         if not self._has_timer:
