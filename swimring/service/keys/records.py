@@ -264,7 +264,8 @@ class KeyRecords(Generic[T]):
         If a child task reads the records, as with ``trio.as_safe_channel``, yield each record or its value unchanged,
         in order. In doubt, a break repeats records instead of skipping them: if you convert or omit one, follow twice,
         or read more than 4 MiB ahead. Values that Python shares, such as None, small numbers and members of enums,
-        count for their records only until the handler yields any other item.
+        count for their records only until the handler yields any other item. An added item that is the shared value of
+        the next record passes for that record, which a break can then skip. Yield whole records to rule that out.
 
         Raises:
             OwnershipLost: from the iteration: the key moves, and its next owner goes on.
