@@ -389,3 +389,19 @@ def test_a_class_is_described_once_until_it_is_rebuilt():
     assert struct_type(kind, "") is before
     kind.model_rebuild(force=True)
     assert struct_type(kind, "") is not before
+
+
+def test_a_stored_field_that_pydantic_would_skip_is_refused_and_does_not_get_its_default():
+    class Usage(BaseModel):
+        token_count: float = Field(math.nan, alias="tokenCount")
+        since: tuple[datetime, ...] = Field((PARIS,), alias="Since")
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    delegated = Serializer(dict[Any, Usage])
+    assert delegated.load(delegated.dump({"a": Usage(tokenCount=2)}))["a"].token_count == 2
+    assert math.isnan(delegated.load(delegated.dump({"a": Usage()}))["a"].token_count)
+    stored = Serializer(dict[str, Usage]).dump({"a": Usage(tokenCount=2)})
+    with pytest.raises(RemoteProtocolError, match=r"a\.token_count.*validate_by_name=True on Usage"):
+        delegated.load(stored)

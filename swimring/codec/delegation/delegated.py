@@ -96,6 +96,8 @@ class Delegated:
         """Keep each entry that pydantic has ignored: with its object, or in its TypedDict. Refuse it in an argument."""
         serialized = None
         for one, entries in self._maps_in(made, wire):
+            if self._adapter.aliases.get(type(one)):
+                self._refuse_skipped_fields(one, entries, wire)
             names = self._ignored_names(one, entries)
             if names and not isinstance(one, dict):  # a serializer may write more than fields, such as computed ones
                 if serialized is None:
@@ -111,6 +113,24 @@ class Delegated:
             else:
                 path = (*(_path_to(entries, wire) or ()), str(next(iter(unknown))))
                 raise UnknownName("an unknown name", f"a field in {self.name}", path)
+
+    def _refuse_skipped_fields(self, made: object, entries: dict[str, Any], wire: object) -> None:
+        """Raise if a field with an alias has got its default in place of the different value under its name.
+
+        pydantic ignores ``by_name`` in a model with its own ``__init__``, and before 2.14 also in a wrap validator.
+        """
+        if not isinstance(made, pydantic.BaseModel) or is_serialized(entries):
+            return
+        for name in self._adapter.aliases[type(made)].values():
+            if name not in entries or name in made.model_fields_set:
+                continue
+            default = Writer(self._form).write(getattr(made, name))
+            try:
+                compare(default, entries[name], ())
+            except Violation:
+                path = (*(_path_to(entries, wire) or ()), name)
+                allowed = f"its alias: set validate_by_name=True on {type(made).__name__}, or use the former annotation"
+                raise ShapeError("the name of a field, which pydantic skips", allowed, path) from None
 
     def _ignored_names(self, made: Any, entries: dict[str, Any]) -> set[str]:
         layout = layout_of(type(made))
