@@ -2,7 +2,8 @@
 
 A change of behaviour usually comes with a change of its test, so today's tests cannot show it. A released test may fail
 for two reasons, which `last_release.toml` records: it uses a private name, or it expects a result whose correction the
-changes list. Any other failure is a bug, and fails this run.
+changes list. Any other failure is a bug, and fails this run. A test that would hang for one of the two reasons does
+not run, and the report names it.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -21,6 +22,14 @@ from tests.compatibility.conftest import RELEASES, ROOT
 
 RELEASE = RELEASES[-1]
 REASONS = Path(__file__).with_suffix(".toml")
+FORGET_FALLBACKS = """
+
+def pytest_runtest_setup():
+    from swimring._internal import fallbacks
+
+    fallbacks._taken.clear()
+"""
+"""Appended to the released `conftest.py`, or `doctor` reports a library that an earlier test has changed."""
 
 
 def git(*arguments, cwd=ROOT):
@@ -33,6 +42,8 @@ def check_out(folder):
     git("checkout", "--quiet", RELEASE, cwd=folder)
     shutil.rmtree(folder / "swimring")
     shutil.copytree(ROOT / "swimring", folder / "swimring")
+    with (folder / "tests" / "conftest.py").open("a") as settings:
+        settings.write(FORGET_FALLBACKS)
 
 
 def follow_moves(folder):
@@ -101,16 +112,29 @@ def sort_by_reason(failed):
     return private, listed, others
 
 
+def endless_tests():
+    """Return the tests that would hang instead of failing. Each needs a reason, like a test that fails."""
+    endless = tomllib.loads(REASONS.read_text())["endless"]
+    _private, _listed, others = sort_by_reason(endless)
+    if others:
+        sys.exit(f"{REASONS.name} gives no reason to leave out {others[0]}")
+    return endless
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
     parser.add_argument("--changed", action="store_true", help="only the files of which today's suite lacks a line")
     options, arguments = parser.parse_known_args()
     if options.changed:
         arguments += changed_tests()
+    endless = endless_tests()
+    arguments += [f"--deselect={test}" for test in endless]
     with tempfile.TemporaryDirectory() as place:
         check_out(Path(place))
         follow_moves(Path(place))
         private, listed, others = sort_by_reason(run_tests(Path(place), arguments))
+    for test in endless:
+        print("never run, and not counted, since it would hang:", test)
     for test in others:
         print("unexplained:", test)
     print(f"{len(private)} use a private name, {len(listed)} expect what the changes list, {len(others)} are bugs")
