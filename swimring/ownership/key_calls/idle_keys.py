@@ -69,6 +69,7 @@ class IdleKeys:
         self._is_freeing = False
         self._closed_early: Counter[str] = Counter()
         self._next_warning: dict[str, float] = {}
+        self._next_drop_warning: dict[str, float] = {}
         self._next_overflow_warning: dict[str, float] = {}
 
     def add(self, key: Activation) -> None:
@@ -147,6 +148,8 @@ class IdleKeys:
         """Look at the memory regularly: copies arrive, and resting first states end, without any call."""
         if self._leases.first_states.size:
             self._trim_first_states()
+        if self._leases.first_states.dropped:
+            self._warn_of_drops()
         self.check_memory()
 
     def _trim_first_states(self) -> None:
@@ -214,6 +217,18 @@ class IdleKeys:
                 "%d keys of %s were closed before their idle time for lack of memory. They keep what they have stored, "
                 "but their next calls cost more, and unstored defaults may be drawn again: raise state_memory",
                 *(self._closed_early.pop(service), service),
+                extra={"event": "key.crowded"},
+            )
+
+    def _warn_of_drops(self) -> None:
+        now = self._context.now()
+        dropped = self._leases.first_states.dropped
+        for service in [name for name in dropped if self._next_drop_warning.get(name, now) <= now]:
+            self._next_drop_warning[service] = now + WARNING_INTERVAL
+            _log.warning(
+                "%d keys of %s have lost their unstored defaults for lack of memory, and will draw new ones: "
+                "checkpoint a default that matters, or raise state_memory",
+                *(dropped.pop(service), service),
                 extra={"event": "key.crowded"},
             )
 

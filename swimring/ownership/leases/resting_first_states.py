@@ -38,6 +38,8 @@ class RestingFirstStates:
         self._sizes: Counter[str] = Counter()
         self.size = 0
         """The bytes that they take."""
+        self.dropped: Final[Counter[str]] = Counter()
+        """How many of each service were dropped at the bound, and are not logged yet."""
 
     def state_keys(self) -> list[StateKey]:
         """Return the keys that have an entry."""
@@ -72,6 +74,7 @@ class RestingFirstStates:
         while self.size > max(room / 2, LEAST_BOUND):
             [(largest, _)] = self._sizes.most_common(1)
             self._drop_oldest(largest)
+            self.dropped[largest] += 1
 
     def _drop_oldest(self, service: str) -> None:
         self.drop((service, next(iter(self._entries[service]))))

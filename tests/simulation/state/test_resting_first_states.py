@@ -75,6 +75,15 @@ async def test_look_ups_drop_only_the_oldest_of_the_largest_service_and_refuse_n
     assert await few.tokens(node, 60) == of_few
 
 
+async def test_first_states_that_are_dropped_at_the_bound_are_logged(cluster, caplog):
+    sessions = Sessions()
+    node = await start(cluster, 1, sessions.app, state_memory=MEMORY)
+    for keys, lines in [(100, 0), (300, 1), (300, 1)]:
+        await sessions.tokens(node, keys)
+        await trio.sleep(2)
+        assert sum("of sessions have lost" in line for line in logged(caplog, "key.crowded")) == lines
+
+
 @pytest.mark.parametrize("option", ["idle", "forget_after"])
 async def test_a_first_state_ends_when_its_key_would_have(cluster, option):
     sessions = Sessions(**{option: 10})
