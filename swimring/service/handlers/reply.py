@@ -34,9 +34,9 @@ class Reply(Generic[T]):
     and receive. If the caller leaves its block normally, the function ``take`` sees the end of the stream. If the
     caller fails or is gone, the function is cancelled. A cast never starts the streams.
 
-    A node that leaves waits for the function while it reads, within ``drain_within``: 2 s for its first read, 10 s for
-    each further one, and 1 s after the last. If input stays unread, the node logs ``reply.unread``. When a key with
-    state moves, its streams end with ``StreamReset``, whose cause is ``OwnershipLost``.
+    Within ``drain_within``, a node that leaves waits for the function while it has unread input, and for a second
+    after its last read. If input stays unread, the node logs ``reply.unread``. When a key with state moves, its
+    streams end with ``StreamReset``, whose cause is ``OwnershipLost``.
     """
 
     __slots__ = ("run_stream", "sources", "streams", "value")

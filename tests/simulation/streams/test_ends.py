@@ -87,6 +87,25 @@ async def test_a_drain_waits_for_the_function_of_a_reply_while_it_has_input(pair
     assert stored == [*range(5)]
 
 
+@pytest.mark.parametrize("is_own_call", [False, True])
+@pytest.mark.parametrize("set_up_takes", [4, 45])
+@with_pairs
+async def test_a_drain_waits_for_the_first_read_of_the_function_of_a_reply(pairs, caplog, set_up_takes, is_own_call):
+    async def store(stream):
+        await trio.sleep(set_up_takes)
+        stored.append(await stream.receive())
+
+    stored = []
+    pairs.source = store
+    caller = pairs.server.node if is_own_call else pairs.caller
+    async with caller.open(pairs.reply) as call:
+        await (await call.result()).streams["pipe"].send(b"row")
+    with trio.fail_after(set_up_takes + 2):
+        await pairs.server.drain()
+    assert stored == [b"row"]
+    assert not logged(caplog, "reply.unread")
+
+
 @with_pairs
 async def test_a_drain_does_not_wait_for_an_idle_function_of_a_reply(pairs):
     async def wait_for_news(stream):
@@ -140,7 +159,7 @@ async def test_a_drain_gives_up_on_a_function_that_leaves_its_input_unread(pairs
     caller = pairs.server.node if is_own_call else pairs.caller
     async with caller.open(pairs.reply) as call:
         await (await call.result()).streams["pipe"].send(b"unread")
-    with trio.fail_after(3.5):
+    with trio.fail_after(62):  # drain_within, since a long set-up looks the same
         await pairs.server.drain()
     [warning] = logged(caplog, "reply.unread")
     assert "pipe" in warning

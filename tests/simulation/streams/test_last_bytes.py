@@ -1,5 +1,7 @@
 """A connection that ends in order delivers the bytes that are still in the buffers of a slow link."""
 
+from collections.abc import AsyncIterator
+
 import pytest
 import trio
 
@@ -14,6 +16,24 @@ app = Service("files")
 @app.on("download")
 async def download(request: Request) -> Reply[None]:
     return Reply(None, {"file": DATA})
+
+
+@app.on("items")
+async def items(request: Request) -> AsyncIterator[bytes]:
+    for _ in range(5):
+        yield PART
+
+
+@app.on("slow_answer")
+async def slow_answer(request: Request) -> bytes:
+    await trio.sleep(0.1)
+    return PART
+
+
+@app.on("slow_download")
+async def slow_download(request: Request) -> Reply[None]:
+    await trio.sleep(0.1)
+    return Reply(None, {"file": PART * 5})
 
 
 @app.on("download_parts")
@@ -72,6 +92,43 @@ async def test_a_reader_that_does_not_confirm_delays_a_drain_only_by_its_limit(c
     async with caller.node.open(download, "k") as call:
         stream = (await call.result()).streams["file"]
         assert b"".join([piece async for piece in stream]) == DATA
+    await trio.sleep(0.01)  # for the ping behind the last byte
     caller.pause()
     with trio.fail_after(5):  # keep-alive would end the connection only after 15 s
         await server.drain()
+
+
+async def read_items(node):
+    async with node.open(items, "k") as call:
+        assert [item async for item in call] == [PART] * 5
+
+
+@pytest.mark.parametrize(("streams", "rest"), [(1, 0.1), (3, 11)])
+async def test_a_drain_does_not_wait_for_a_paused_peer_that_has_everything(cluster, streams, rest):
+    [server] = await cluster.start(1, app, drain_within=60)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    for _ in range(streams):
+        await read_items(caller.node)
+    await trio.sleep(rest)
+    caller.pause()
+    with trio.fail_after(5):
+        await server.drain()
+
+
+@pytest.mark.parametrize("endpoint", [slow_download, slow_answer], ids=["stream", "answer"])
+async def test_a_drain_waits_for_a_peer_that_pauses_with_bytes_in_flight(cluster, endpoint):
+    [server] = await cluster.start(1, app, drain_within=60)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    await read_items(caller.node)  # the receipt for these does not cover the next call
+    [connection] = [one for one in connections_of(server.node)[0].connections if one.peer_name == caller.name]
+    with trio.fail_after(8):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(caller.node.call, endpoint, "k")
+            await trio.sleep(0.05)
+            caller.pause()
+            nursery.start_soon(server.drain)
+            await trio.sleep(5)
+            assert not connection.ended.is_set(), "a real socket would answer the next credit with a reset"
+            caller.resume()
