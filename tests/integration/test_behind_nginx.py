@@ -3,7 +3,6 @@
 import getpass
 import json
 import re
-import shutil
 import ssl
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -16,18 +15,9 @@ from trio_websocket import open_websocket
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import running, started
+from tests.support.web.nginx import AROUND, NGINX
 
 GUIDE = Path(__file__).parents[2] / "docs" / "howto" / "open-it-to-browsers.md"
-NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
-AROUND = """
-daemon off; master_process off; user {user}; pid nginx.pid; error_log stderr notice;
-events {{}}
-http {{
-    access_log off; gzip on; gzip_types *; gzip_proxied any;
-    client_body_temp_path t; proxy_temp_path t; fastcgi_temp_path t; uwsgi_temp_path t; scgi_temp_path t;
-    include shop.conf;
-}}
-"""
 WITH_A_CHANNEL = """
 from swimring import Channel
 

@@ -10,10 +10,10 @@ import pytest
 import trio
 import trustme
 
-from tests.integration.test_behind_nginx import AROUND, NGINX
 from tests.integration.test_howto_commands import machines, typed  # noqa: F401 - fixtures
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.page_files import WAY, apply, blocks_of, project_before
+from tests.support.web.nginx import AROUND, NGINX
 
 SHIP, DEPLOY = WAY[-2:]
 BLOCKS = blocks_of(SHIP.read_text() + DEPLOY.read_text())

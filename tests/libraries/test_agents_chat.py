@@ -16,6 +16,9 @@ import trio
 from chat import agent, app, ask, history
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
+from swimring import CallError
+from tests.support.simulation.ordinary_day import Day
+
 
 @dataclass
 class Price:
@@ -52,6 +55,18 @@ async def test_callers_that_ask_at_once_or_leave_keep_the_history_whole(cluster,
         contents = [getattr(message.parts[0], "content", None) for message in await one.node.call(history, key)]
         assert contents[2::4] == [{"cents": 3}] * 3
         assert contents[3::4] == ["0 before", "1 before", "2 before"]
+
+
+async def test_answers_finish_in_a_roll_and_each_complete_one_is_stored_once(cluster, monkeypatch):
+    async def act(visit):
+        async with day.node.open(ask, visit.user, visit.id) as answer:
+            assert "".join([text async for text in answer]).endswith(" before")
+
+    monkeypatch.setattr("chat.agent", type(agent)(FunctionModel(stream_function=count), tools=[price]))
+    day = await Day.begin(cluster, app)
+    await day.run(act, crash_may_raise=CallError)
+    histories = [await day.node.call(history, user) for user in day.users]
+    day.assert_each_counts_once(question.parts[0].content for messages in histories for question in messages[::4])
 """
 
 

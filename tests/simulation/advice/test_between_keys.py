@@ -172,3 +172,96 @@ async def test_a_named_call_counts_once_only_for_a_minute(cluster):
         await one.node.repeated_as("order 1").call(wallets.credit, "ada", 1)
         coins.append((await one.node.call(wallets.show, "ada")).coins)
     assert coins == [101, 101, 102]
+
+
+async def test_a_declined_card_is_reported_to_its_key_once(cluster):
+    app, provider = Service("donations"), Provider()
+    declined = app.own_keys(list[str], durable=True)
+
+    @app.on("donate", once=True)
+    async def donate(request: Request, donation: str) -> None:
+        await declined.of(request).remind("charge", after=0, data=donation)
+
+    async def charge_card(donation, idempotency_key):
+        await provider.charge(idempotency_key, donation)
+        raise PermissionError("declined")
+
+    @declined.on_reminder("charge", shared=True)
+    async def charge(request: Request, reminder: Reminder[str]) -> None:
+        try:
+            with trio.fail_after(10):
+                await charge_card(reminder.data, reminder.call_id)
+        except PermissionError:
+            await request.node.call(report, request.key_text, [reminder.data])
+
+    @app.on("report", once=True)
+    async def report(request: Request, donations: list[str]) -> list[str]:
+        declined.of(request).state += donations
+        return declined.of(request).state
+
+    day = await Day.begin(cluster, app)
+    await day.run(lambda visit: day.node.call(donate, visit.user, visit.id), evening=40)
+    reported = [donation for user in USERS for donation in await day.node.call(report, user, [])]
+    day.assert_each_counts_once(reported)
+    assert sorted(reported) == sorted(provider.charges.values())
+
+
+async def test_handlers_call_in_one_direction_and_an_outbox_answers_in_the_other(cluster, caplog):
+    posts, read = posts_and_reader()
+
+    @posts.app.on("order", once=True)
+    async def order(request: Request, text: str) -> None:
+        await request.node.call(posts.post, "stock", text, [request.key_text])
+
+    day = await Day.begin(cluster, posts.app)
+    await day.run(lambda visit: day.node.call(order, visit.user, visit.id), evening=40)
+    answers = [text for user in USERS for text in await day.node.call(read, user)]
+    day.assert_each_counts_once(answers)
+    assert sorted(answers) == sorted(await day.node.call(read, "stock"))
+    assert "turn.deadlock" not in {getattr(record, "event", "") for record in caplog.records}
+
+
+async def test_a_friend_who_fails_for_minutes_gives_no_other_friend_a_text_twice(cluster):
+    (posts, read), mended = posts_and_reader(), trio.Event()
+    friends = [f"friend{number}" for number in range(100)]
+
+    @posts.app.on("announce", once=True)
+    async def announce(request: Request) -> None:
+        await posts.walls.of(request).remind("send to all", after=0, data=(friends, "news"))
+
+    @posts.app.middleware
+    async def fail_for_one(request, call_next):
+        if request.key == friends[0] and not mended.is_set():
+            await trio.sleep_forever()
+        return await call_next(request)
+
+    day = await Day.begin(cluster, posts.app)
+    await day.node.call(announce, "ada")
+    await day.run(lambda visit: day.node.call(posts.receive, friends[1 + visit.number % 99], visit.id), evening=100)
+    mended.set()
+    await trio.sleep(140)
+    assert {wall.value.count("news") for wall in (await day.node.call_many(read, friends)).values()} == {1}
+
+
+@pytest.mark.parametrize(("pause", "total"), [(0, 195), (10, 200)])
+async def test_a_repair_overwrites_a_transfer_unless_its_reminder_has_finished(cluster, pause, total):
+    wallets = program_of(PAGE, "# wallets.py")
+
+    @wallets.app.middleware
+    async def delay(request, call_next):
+        await trio.sleep(1)
+        return await call_next(request)
+
+    async def operate(command, **fields):
+        """Send what ``swimring state export`` and ``import`` send."""
+        message = {"ns": "swimring", "cmd": command, "service": "wallets", "of": b"bob", **fields}
+        return await one.node.peer(one.name).request(message)
+
+    [one] = await cluster.start(1, wallets.app)
+    await one.node.call(wallets.credit, "bob", 1000)  # the refusal creates the key
+    await one.node.call(wallets.pay, "ada", "bob", 5)
+    await trio.sleep(pause)
+    state, reminders, *_ = await operate("read_key")
+    await trio.sleep(10)
+    await operate("write_state", state=state, reminders=reminders, replace=True)
+    assert sum([(await one.node.call(wallets.show, user)).coins for user in ("ada", "bob")]) == total

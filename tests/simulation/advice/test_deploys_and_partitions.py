@@ -77,6 +77,47 @@ async def test_messages_count_once_in_a_roll_that_changes_their_class(cluster, m
     await assert_delivery(day)
 
 
+def posts_in_a_renaming(sets, calls):
+    """Return an outbox that sets the reminder ``sets``. ``calls`` has the command that each reminder calls."""
+    app = Service("posts")
+    walls = app.own_keys(list[str], durable=True)
+
+    @app.on("post", once=True)
+    async def post(request: Request, to: str, text: str) -> None:
+        await walls.of(request).remind(sets, after=0, data=(to, text))
+
+    async def receive(request: Request, text: str) -> None:
+        walls.of(request).state.append(text)
+
+    async def send(request: Request, reminder: Reminder[tuple[str, str]]) -> None:
+        await request.node.call(handlers[calls[reminder.name]], *reminder.data)
+        await trio.sleep(2)  # so that the key moves between the call and the end
+
+    @app.on("read", idempotent=True)
+    async def read(request: Request) -> list[str]:
+        return walls.of(request).state
+
+    handlers = {command: app.on(command, once=True)(receive) for command in ("old", "new")}
+    for name in calls:
+        walls.on_reminder(name, shared=True)(send)
+    return app, post, read
+
+
+@pytest.mark.parametrize("has_new_reminder", [True, False])
+async def test_a_renamed_handler_counts_once_in_the_roll_only_if_a_new_reminder_calls_it(cluster, has_new_reminder):
+    calls = {"send": "old", "send anew": "new"}
+    old, post, read = posts_in_a_renaming("send", {"send": "old"})
+    change = ("send anew", calls) if has_new_reminder else ("send", {"send": "new"})
+    new, _, _ = posts_in_a_renaming(*change)
+    day = await Day.begin(cluster, old)
+    for server in day.servers:
+        server.setup = replace(server.setup, services=(new,))
+    await day.run(lambda visit: day.node.call(post, visit.user, visit.friend, visit.id), evening=60)
+    texts = Counter([text for user in USERS for text in await day.node.call(read, user)])
+    day.assert_each_counts_once(texts.keys())
+    assert max(texts.values()) == (1 if has_new_reminder else 2)
+
+
 async def test_messages_count_once_under_a_rate_for_each_key(cluster):
     app, assert_delivery = orders_of(Text, "text", rate=Rate(1, per="key", burst=1))
     await assert_delivery(await Day.begin(cluster, app))
@@ -154,3 +195,21 @@ async def test_a_fence_lets_both_sides_write_for_one_due_time_unless_the_job_is_
     await cluster.settled()
     await cut_off_each_in_turn(cluster, nodes)
     assert max(written.values()) == (1 if durable else 2)
+
+
+async def test_a_job_that_skips_duplicate_rows_finishes_although_it_moves_with_the_same_due_time(cluster):
+    jobs, attempts, unique_index = Schedule("jobs"), [], set()
+
+    @jobs.run("bill", every=10**7)
+    async def bill(run: Run) -> None:
+        attempts.append(run.due)
+        for row in range(run.saved or 0, 50):
+            unique_index.add((run.due, row))
+            await trio.sleep(0.5)
+            await run.save(row + 1)
+
+    day = await Day.begin(cluster, jobs)
+    await jobs.start(day.node, "bill")
+    await day.run(lambda _: jobs.statuses(day.node), give_up_within=0.005, evening=30)
+    assert len(unique_index) == 50
+    assert attempts[0] == attempts[1], "an index of the due time alone would refuse the resumed run"

@@ -1,5 +1,6 @@
 """The advice of the tutorial and the guide about calls, state and streams, followed on an ordinary day."""
 
+import math
 import sys
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -242,3 +243,37 @@ async def test_streams_say_goodbye_and_a_task_does_its_last_work_in_a_roll(clust
     await day.run(lambda visit: day.node.call(poll.vote, visit.user, "tea"), beside=listeners)
     assert min(ends[news], ends[follow], ends[streams.news]) >= len(USERS)
     assert await day.node.call(poll.result, "left") == {server.name: 1 for server in day.servers}
+
+
+async def test_a_handler_merges_generators_in_a_nursery_and_its_caller_lifts_the_deadline_of_the_opening(cluster):
+    streams = new_streams()
+
+    @trio.as_safe_channel
+    async def numbers(node, key):
+        async with node.open(streams.count, key, 2) as items:
+            async for item in items:
+                yield item
+
+    @streams.app.on("merge")
+    async def merge(request: Request) -> AsyncIterator[int]:
+        async def pump(key, sender):
+            async with sender, numbers(request.node, key) as items:
+                async for item in items:
+                    await sender.send(item)
+
+        sender, receiver = trio.open_memory_channel(0)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pump, "a", sender.clone())
+            nursery.start_soon(pump, "b", sender)
+            async for item in receiver:
+                yield item
+
+    async def act(visit):
+        with trio.fail_after(0.8) as opening:
+            async with day.node.open(merge, visit.user) as items:
+                opening.deadline = math.inf
+                assert sorted([item async for item in items]) == [0, 0, 1, 1]
+
+    day = await Day.begin(cluster, streams.app)
+    await day.run(act, crash_may_raise=(CallError, ExceptionGroup))
+    await cluster.nothing_left()

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, nullcontext
 import pytest
 import trio
 
-from swimring import ConnectionLost, Request, Service, asyncio_loop
+from swimring import ConnectionLost, Reminder, Request, Service, asyncio_loop
 from tests.support.simulation.ordinary_day import USERS, Day, Provider
 from tests.support.suite.page_programs import program_of
 
@@ -229,3 +229,50 @@ async def test_a_transaction_on_asyncio_ends_with_its_caller(cluster):
     await day.run(lambda visit: day.node.call(write, visit.user, visit.id), crash_may_raise=ConnectionLost)
     day.assert_each_counts_once(table)
     assert not [visit for visit in day.visits if visit.id in table and not (visit.is_answered or visit.error)]
+
+
+async def test_a_time_limit_around_a_read_on_asyncio_loses_no_message(cluster):
+    app, taken, handled = Service("consumer"), [], []
+    app.resource(asyncio_loop)
+
+    async def read(text, seconds):
+        await asyncio.sleep(seconds)
+        taken.append(text)
+        return text
+
+    @app.on("consume")
+    async def consume(request: Request, text: str, seconds: float) -> None:
+        with trio.move_on_after(0.01):
+            handled.append(await asyncio_loop.of(request).run(read, text, seconds))
+
+    async def act(visit):
+        await day.node.call(consume, visit.user, visit.id, day.dice.choice([0.009, 0.01, 0.011]))
+
+    day = await Day.begin(cluster, app)
+    await day.run(act, crash_may_raise=ConnectionLost)
+    assert sorted(taken) == sorted(handled)
+    assert 0 < len(handled) < len(day.answered)
+
+
+async def test_an_outbox_passes_the_middleware_only_with_a_token(cluster):
+    class Accounts:
+        async def user_of(self, token):
+            return token or None
+
+    shop, received = program_of("howto/guard-and-audit-calls.md", "# shop.py"), []
+
+    @shop.app.on("share", once=True)
+    async def share(request: Request, item: str, *, token: str = "", user: str = "") -> None:
+        await shop.baskets.of(request).remind("send", after=0, data=(user, item))
+
+    @shop.baskets.on_reminder("send", shared=True)
+    async def send(request: Request, reminder: Reminder[tuple[str, str]]) -> None:
+        user, item = reminder.data
+        with pytest.raises(PermissionError):
+            await request.node.call(shop.put, f"{user}/2", item)
+        await request.node.call(shop.put, f"{user}/2", item, token=user)
+        received.append(item)
+
+    day = await Day.begin(cluster, shop.app, resources=[shop.accounts.opened_by(lambda _: nullcontext(Accounts()))])
+    await day.run(lambda visit: day.node.call(share, f"{visit.user}/1", visit.id, token=visit.user), evening=20)
+    assert {visit.id for visit in day.answered} <= set(received)

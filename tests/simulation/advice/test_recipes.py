@@ -23,7 +23,7 @@ from swimring.recipes import (
     SortedSets,
     Topics,
 )  # fmt: skip
-from tests.support.simulation.ordinary_day import USERS, Day, Provider
+from tests.support.simulation.ordinary_day import USERS, Day, Provider, Visit
 from tests.support.suite.page_programs import program_of
 
 pytestmark = [pytest.mark.costly, pytest.mark.usefixtures("seed")]
@@ -128,6 +128,31 @@ async def test_callers_share_a_slow_load_and_get_its_declared_error_or_its_time_
     day = await Day.begin(cluster, pages)
     await day.run(act)
     assert len(loads) <= 2  # once more after the crash
+
+
+async def test_a_created_value_replaces_a_cached_none_and_its_near_copies_after_invalidate(cluster):
+    store = KeyValue("store", str, durable=True)
+    pages = Cache("pages", str, load=store.get, fresh_for=60, stale_for=3600, near_for=5)
+    app = Service("site")
+
+    @app.on("show", idempotent=True)
+    async def show(request: Request, page: str) -> str | None:
+        return await pages.get(request.node, page)
+
+    async def act(visit):
+        assert await day.node.call(show, visit.user, visit.id) is None
+        await store.put(day.node, visit.id, "new")
+        await pages.invalidate(day.node, visit.id)
+        assert await pages.get(day.node, visit.id) == "new"
+        await trio.sleep(1.5)
+        soon = await day.node.call(show, visit.user, visit.id)
+        await trio.sleep(3.5)
+        assert await day.node.call(show, visit.user, visit.id) == "new"
+        return soon
+
+    day = await Day.begin(cluster, store, pages, app)
+    await day.run(act)
+    assert [await act(Visit(-number, USERS[number], "")) for number in (1, 2, 3)] == ["new"] * 3, "on a quiet evening"
 
 
 async def test_an_outbox_invalidates_a_cache_although_its_callers_give_up(cluster):

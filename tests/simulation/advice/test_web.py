@@ -10,7 +10,7 @@ import trio
 from fastapi import FastAPI
 from fastapi import Request as WebRequest
 
-from swimring import CallError, Channel, Request, Service, asgi
+from swimring import CallError, Channel, NoSuchKey, Request, Service, asgi
 from swimring.recipes import KeyValue, Presence, Topics
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
@@ -160,3 +160,101 @@ async def test_an_upload_through_a_route_is_saved_whole_or_not_at_all(cluster):
     async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://test") as client:
         await day.run(act, crash_may_raise=CallError)
     day.assert_each_counts_once(files)
+
+
+async def test_transfers_that_pages_repeat_count_once(cluster):
+    wallets = program_of("guide/between-keys.md", "# wallets.py")
+    day = await Day.begin(cluster, wallets.app)
+    site = serve(day, wallets.pay)
+
+    async def act(visit):
+        for _ in range(2):
+            body = {"to": visit.id, "coins": 1}
+            answer = await site.post(f"/wallets/pay?key={visit.user}", body, idempotency_key=visit.id)
+            assert answer.status == 200, answer.body
+
+    await day.run(act, evening=40)
+    found = await day.node.call_many(wallets.show, [*USERS, *(visit.id for visit in day.visits)])
+    gains = {key: wallet.value.coins - 100 for key, wallet in found.items()}
+    assert sum(gains.values()) == 0
+    day.assert_each_counts_once(key for key, gain in gains.items() for _ in range(gain))
+
+
+class Closed(Exception):
+    pass
+
+
+async def test_the_problem_of_an_undone_handler_that_has_changed_another_key_has_maybe_executed(cluster):
+    app, hits = Service("tabs", errors=[Closed]), KeyValue("hits", int, durable=True)
+    tabs = app.own_keys(int, durable=True, auto_create=False)
+
+    @app.on("add", once=True)
+    async def add(request: Request, visit: str, way: int) -> int:
+        await hits.add(request.node, visit)
+        if way:
+            raise Closed if way == 1 else ValueError
+        return tabs.of(request).state
+
+    async def act(visit):
+        answer = await site.post(f"/tabs/add?key={visit.user}", {"visit": visit.id, "way": visit.number % 3})
+        return answer.status, answer.json["maybe_executed"], await hits.get(day.node, visit.id)
+
+    day = await Day.begin(cluster, app, hits)
+    site = serve(day, add)
+    await day.run(act)
+    assert {visit.value for visit in day.answered} == {(404, True, 1), (409, True, 1), (400, True, 1)}
+
+
+async def test_a_person_is_present_while_their_websocket_is_read_and_can_write_to_the_place(cluster):
+    app, room, news = Service("chat"), Presence("room", str), Topics("news", str)
+    tabs, received = app.own_keys(int, durable=True, auto_create=False), []
+
+    @app.on("show", idempotent=True)
+    async def show(request: Request) -> int:
+        return tabs.of(request).state
+
+    @app.on("talk")
+    async def talk(channel: Channel[str, bool], name: str) -> None:
+        node = channel.request.node
+        async with room.join(node, "lobby", name, "here"):
+            async for text in channel:
+                with pytest.raises(NoSuchKey):
+                    await node.call(show, name)
+                await news.publish(node, "lobby", text)
+                await channel.send(name in await room.people(node, "lobby"))
+
+    async def act(visit):
+        async with site.connect("WS", f"/chat/talk?name={visit.user}") as socket:
+            await socket.send({"item": visit.id})
+            answer = await socket.receive()
+        if "problem" in answer:
+            raise ConnectionError(answer)
+        assert answer == {"item": True}
+
+    day = await Day.begin(cluster, app, room, news)
+    site = serve(day, talk, news)
+    page = partial(live, site, '/news/messages?filters=["lobby"]', received.append)
+    await day.run(act, beside=[page], crash_may_raise=ConnectionError)
+    day.assert_each_counts_once(message.data["payload"] for message in received)
+    assert await room.people(day.node, "lobby") == {}
+
+
+async def test_a_user_starts_a_run_once_and_reaches_no_run_of_another(cluster):
+    async def signed_in(request: WebRequest) -> str:
+        return request.headers["user"]
+
+    web = FastAPI()
+    shop = program_of("recipes/workflows.md", "class Declined", "listed =", web=web, asgi=asgi, signed_in=signed_in)
+    day = await Day.begin(cluster, shop.orders, shop.wallets)
+    web.state.swimring = day.node
+    site = RunningProgram(web, {})
+
+    async def act(visit):
+        key = visit.number // 4
+        assert (await site.post(f"/api/orders/purchase?key={key}", {"card": "valid"}, user="ada")).status == 200
+        assert (await site.post(f"/api/orders/purchase.result?key={key}", user="ada")).json == "paid"
+        assert (await site.post(f"/api/orders/status?key={key}", user="eve")).status in {403, 404}
+
+    await day.run(act, evening=40)
+    runs = [run async for run in shop.orders.runs(day.node)]
+    assert await day.node.call(shop.add, "ada", 0) == 100 - 30 * len(runs)

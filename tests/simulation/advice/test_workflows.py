@@ -1,7 +1,8 @@
 """The advice of the page on workflows, followed on an ordinary day. A run is costly, so several visits share one."""
 
 from collections import Counter
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from dataclasses import replace
 
 import pytest
 import trio
@@ -175,3 +176,157 @@ async def test_a_parent_waits_for_a_child_whose_workers_take_their_steps_from_a_
     assert set(ends.values()) == {"done"}
     sent = [await campaign.result(day.node, run_id) for run_id in ends if run_id.startswith("run")]
     assert len(provider.charges) == sum(sent)
+
+
+async def test_a_wait_that_races_a_sleep_loses_no_signal(cluster):
+    meters, provider = Workflows("meters"), Provider(loses_replies=False)
+    used = meters.signal("used", str)
+
+    async def bill(step: Step, usage: str) -> None:
+        await provider.charge(step.id, usage)
+
+    @meters.workflow("meter")
+    async def meter(run: WorkflowRun) -> None:
+        received = []
+
+        async def wait():
+            received.append(await run.wait(used))
+            nursery.cancel_scope.cancel()
+
+        while True:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(wait)
+                await run.sleep(2)
+                nursery.cancel_scope.cancel()
+            if received:
+                await run.step(bill, received.pop())
+
+    day = await Day.begin(cluster, meters)
+    for number in range(4):
+        await meter.start(day.node, number)
+    await day.run(lambda visit: used.send(day.node, visit.number % 4, visit.id), evening=40)
+    day.assert_each_counts_once(provider.charges.values())
+
+
+async def test_parallel_calls_are_undone_when_a_step_beside_them_is_declined(cluster):
+    shop = program_of(PAGE, FIRST)
+
+    @shop.orders.workflow("share")
+    async def share(run: WorkflowRun) -> None:
+        async def debit(customer):
+            await run.call(shop.add, customer, -1)
+            undo.push_async_callback(run.call, shop.add, customer, 1)
+
+        async with AsyncExitStack() as undo, trio.open_nursery() as nursery:
+            nursery.start_soon(debit, "ada")
+            nursery.start_soon(debit, "bob")
+            await run.step(shop.charge, "expired")
+
+    day = await Day.begin(cluster, shop.orders, shop.wallets)
+    await day.run(lambda visit: share.start(day.node, run_of(visit)), evening=40)
+    assert set((await statuses(day, shop.orders)).values()) == {"failed"}
+    assert [await day.node.call(shop.add, customer, 0) for customer in ("ada", "bob")] == [100, 100]
+
+
+async def test_a_cancelled_child_leaves_its_loop_of_steps_and_ends_the_wait_of_its_parent(cluster):
+    orders = Workflows("orders")
+
+    async def work(step: Step) -> None:
+        await trio.sleep(1)
+
+    @orders.workflow("child")
+    async def child(run: WorkflowRun) -> None:
+        while True:
+            await run.step(work)
+            await run.sleep(0)
+
+    async def withdraw(step: Step, run_id: str) -> None:
+        await orders.cancel(step.node, run_id)
+
+    @orders.workflow("parent")
+    async def parent(run: WorkflowRun) -> None:
+        async def wait():
+            with suppress(RunCancelled):
+                await child.result(run, f"child of {run.id}")
+
+        await child.start(run, f"child of {run.id}")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await run.sleep(2)
+            await run.step(withdraw, f"child of {run.id}")
+
+    day = await Day.begin(cluster, orders)
+    await day.run(lambda visit: parent.start(day.node, f"run {visit.number // 8}"), evening=60)
+    ends = {(run_id.split()[0], status) for run_id, status in (await statuses(day, orders)).items()}
+    assert ends == {("run", "done"), ("child", "cancelled")}
+
+
+async def test_a_handler_that_makes_a_checkpoint_before_its_charge_has_a_run_for_each_charge(cluster):
+    shop, provider = program_of(PAGE, FIRST), Provider(loses_replies=False)
+    shop.orders.started_by(shop.balances)
+
+    @shop.wallets.on("buy", idempotent=True)
+    async def buy(request: Request, order: str) -> None:
+        own = shop.balances.of(request)
+        await shop.purchase.start(own, order, "ada", "valid")
+        await own.checkpoint()
+        await provider.charge(order, order)
+
+    day = await Day.begin(cluster, shop.orders, shop.wallets)
+    await day.run(lambda visit: day.node.call(buy, visit.user, visit.id), evening=60)
+    ends = await statuses(day, shop.orders)
+    assert {ends.get(order) for order in provider.charges} == {"done"}
+    assert await day.node.call(shop.add, "ada", 0) == 100 - 30 * len(ends)
+
+
+async def test_runs_of_both_versions_end_in_a_roll_that_adds_a_step(cluster):
+    shop = program_of(PAGE, FIRST)
+
+    def orders_of(version):
+        orders = Workflows("orders")
+
+        @orders.workflow("purchase", version=version)
+        async def purchase(run: WorkflowRun) -> int:
+            if version >= 2 and run.version >= 2:
+                await run.call(shop.add, "ada", -1)
+            await run.sleep(3)
+            await run.call(shop.add, "ada", -1)
+            return run.version
+
+        return orders, purchase
+
+    (old, purchase), (new, _) = orders_of(1), orders_of(2)
+    day = await Day.begin(cluster, old, shop.wallets)
+    for server in day.servers:
+        server.setup = replace(server.setup, services=(new, shop.wallets))
+    await day.run(lambda visit: purchase.start(day.node, run_of(visit)), evening=60)
+    ends = await statuses(day, new)
+    assert set(ends.values()) == {"done"}
+    versions = [await purchase.result(day.node, run_id) for run_id in ends]
+    assert set(versions) == {1, 2}
+    assert await day.node.call(shop.add, "ada", 0) == 100 - sum(versions)
+
+
+async def test_stuck_runs_charge_once_after_retry_or_resolve(cluster):
+    orders, provider, mended = Workflows("orders", tries=2), Provider(loses_replies=False), trio.Event()
+
+    async def charge(step: Step, order: str) -> str:
+        await provider.charge(step.id, order)
+        if not mended.is_set():
+            raise ConnectionError
+        return "paid"
+
+    @orders.workflow("purchase")
+    async def purchase(run: WorkflowRun) -> str:
+        return await run.step(charge, run.id)
+
+    day = await Day.begin(cluster, orders)
+    await day.run(lambda visit: purchase.start(day.node, run_of(visit)), evening=60)
+    mended.set()
+    stuck = [run_id async for run_id, _ in orders.runs(day.node, "stuck")]
+    for run_id in stuck[::2]:
+        await orders.retry(day.node, run_id)
+    for run_id in stuck[1::2]:
+        await orders.resolve(day.node, run_id, "charge", result="paid")
+    assert {await purchase.result(day.node, run_id) for run_id in stuck} == {"paid"}
+    assert sorted(provider.charges.values()) == sorted(stuck)
