@@ -16,7 +16,8 @@ for more. Once credit or data comes back, a handler has begun. The call cannot m
 
 A call is in one of two phases:
 
-    `Movable`    the first task that meets a refusal makes the next attempt, and other tasks wait for it
+    `Movable`    the first task that meets a refusal makes the next attempt, provided that each stream still has its
+                 buffer. Other tasks wait for that attempt
     `_Final`     the current attempt is the last: the caller has seen a stream end or has left its block, or a further
                  attempt has failed
 
@@ -66,8 +67,8 @@ class Movable(NamedTuple):
 class _Final(NamedTuple):
     """The phase in which no further attempt follows."""
 
-    obstacle: Exception | None = None
-    """The error that has prevented the next attempt, if any. The caller gets it in place of the refusal."""
+    retry_error: Exception | None = None
+    """Why the next attempt could not be made, if one was tried. The caller gets it in place of the refusal."""
 
 
 _FINAL: Final = _Final()
@@ -89,7 +90,7 @@ class MovableCall:
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
             kept = None if movable is None else SentBytes(self._is_answered)
-            self.streams[name] = CallStream(stream, weakref.ref(self), kept)
+            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak, to avoid a reference cycle
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:
@@ -98,7 +99,7 @@ class MovableCall:
 
     @property
     def outcome(self) -> str:
-        """How the last attempt has ended, such as "ok", "failed" or "cancelled"."""
+        """The state of the last attempt: "open" until it ends, and then "ok", "failed", "cancelled" or the like."""
         return self._attempt.outcome
 
     def note_error(self, error: CallError) -> None:
@@ -116,10 +117,10 @@ class MovableCall:
             except CallError as error:
                 if await self._move_from(attempt, error):
                     continue
-                obstacle = self._obstacle()
-                if obstacle is None:
+                retry_error = self._retry_error()
+                if retry_error is None:
                     raise
-            raise obstacle
+            raise retry_error
 
     async def reopen(self, refusal: CallError) -> Self | None:
         """Make the call again after ``refusal``; return None if that is not possible."""
@@ -138,45 +139,60 @@ class MovableCall:
         for stream in self.streams.values():
             stream._stay()
 
-    async def recover(self, stream: SessionStream, error: CallError | None) -> bool:
+    async def recover(self, stream: SessionStream, stream_error: CallError | None) -> bool:
         """Try to continue a stream that has ended; return whether it goes on in another attempt.
 
-        A `CallStream` calls this when ``stream`` fails with ``error``, or ends before any data. There are three cases:
+        A `CallStream` calls this when ``stream`` fails with ``stream_error``, or ends before any data:
 
             another task has moved the call already     True
             the node has refused the call               True if the call can be moved now
             the handler has ended the stream            False, and the caller sees that end
+
+        A reset does not say why a stream has ended, so the error of the whole call is attached as its ``__cause__``.
         """
         attempt = self._attempt
         if stream is not attempt.streams[stream.name]:  # another task has moved the call already
             return True
-        # A node that refuses or finishes a call sends its answer first, and then ends the streams. So if there is no
-        # answer yet, the handler has closed this stream and still runs, and we must not wait for it. A generator is
-        # the exception: the end of its items means that it has finished, and its answer is about to arrive.
-        has_handler_ended = attempt.is_answered or self.only_yields
-        failure = None
-        if has_handler_ended and attempt.outcome != "ok":
-            failure = await _failure_of(attempt)
-        if isinstance(failure, CallError) and await self._move_from(attempt, failure):
+        call_error = await self._error_behind_stream_end(attempt)
+        if isinstance(call_error, CallError) and await self._move_from(attempt, call_error):
             return True
         self.stay()  # the caller sees this end, so it must not get the result of another attempt
-        if isinstance(error, StreamReset):
-            error.__cause__ = self._cause_of_reset(failure or attempt.source_failure)
+        if isinstance(stream_error, StreamReset):
+            stream_error.__cause__ = self._cause_of_reset(call_error or attempt.source_failure)
         return False
 
-    def _cause_of_reset(self, failure: Exception | None) -> Exception | None:
+    async def _error_behind_stream_end(self, attempt: OpenCallHandle) -> Exception | None:
+        """Return the error of an attempt whose stream has ended; None if it has succeeded or still runs."""
+        # A node that refuses or finishes a call sends its answer first, and then ends the streams. So if there is no
+        # answer yet, the handler has closed one stream and still runs, and we must not wait for it. A generator is
+        # the exception: the end of its items means that it has finished, and its answer is about to arrive.
+        is_running = not attempt.is_answered and not self.only_yields
+        if is_running or attempt.outcome == "ok":
+            return None
+        try:
+            await attempt.result()
+        except Exception as call_error:  # noqa: BLE001 - the caller gets it as the cause of a reset
+            return call_error
+        return None
+
+    def _cause_of_reset(self, call_error: Exception | None) -> Exception | None:
         """Return the error that explains to the caller why its stream was reset."""
-        if obstacle := self._obstacle():
-            return obstacle
-        if isinstance(failure, HandlerFailed):
-            return self.rebuild_error(failure)
-        return failure
+        if retry_error := self._retry_error():
+            return retry_error
+        if isinstance(call_error, HandlerFailed):
+            return self.rebuild_error(call_error)
+        return call_error
+
+    def _give_up(self, retry_error: Exception) -> None:
+        """Make no further attempt, and let the caller get ``retry_error``."""
+        self._phase = _Final(retry_error)
+        self.stay()
 
     def _is_answered(self) -> bool:
         return self._attempt.is_answered
 
-    def _obstacle(self) -> Exception | None:
-        return self._phase.obstacle if isinstance(self._phase, _Final) else None
+    def _retry_error(self) -> Exception | None:
+        return self._phase.retry_error if isinstance(self._phase, _Final) else None
 
     @cached_property  # most calls never move
     def _move_lock(self) -> FairLock:
@@ -184,7 +200,7 @@ class MovableCall:
 
     async def _move_from(self, refused: OpenCallHandle, refusal: CallError) -> bool:
         """Make the attempt after ``refused``, once for all tasks; return whether there is one."""
-        if not self._move_lock.acquire_nowait():
+        if not self._move_lock.acquire_nowait():  # a free lock is taken without a task switch
             await self._move_lock.acquire()
         try:
             if refused is not self._attempt:  # an earlier holder of the lock has made it
@@ -198,16 +214,15 @@ class MovableCall:
     async def _make_next_attempt(self, movable: Movable, refusal: CallError) -> bool:
         refused = self._attempt
         if refused.source_failure is not None:  # the streams are incomplete, so no handler may get them
-            self._phase = _Final(refused.source_failure)
-            self.stay()
+            self._give_up(refused.source_failure)
             return False
         try:
             attempt = await movable.make_again(refusal)
         except CallError as error:
             refused.note_error(error)
-            self._phase = _Final(error)
-            attempt = None
-        if attempt is None:
+            self._give_up(error)
+            return False
+        if attempt is None:  # a retry is not safe, so the caller gets the refusal
             self.stay()
             return False
         self._attempt = attempt
@@ -245,12 +260,3 @@ class MovableCall:
                 text = "result() of %s waits, and no task reads its items: they fill the window, so read them first"
                 _log.warning(text, attempt.handler_name, extra={"event": "items.unread"})
                 return
-
-
-async def _failure_of(attempt: OpenCallHandle) -> Exception | None:
-    """Wait for the answer, and return the error of the handler, of the call or of a source, if there is one."""
-    try:
-        await attempt.result()
-    except Exception as failure:  # noqa: BLE001 - the caller gets it as the cause of a reset
-        return failure
-    return None

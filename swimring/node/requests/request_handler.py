@@ -5,7 +5,7 @@
                         same call has blocked the event loops of other nodes
     `_read_heavy`       decode the message in a thread if it is *heavy*: so slow to decode that it would block the loop
     `_dispatch`         refuse it above a rate; find its handler
-    `_pass_middleware`  run the program's middleware around the rest
+    `_pass_middleware`  run the program's middleware, if any, around the rest; check the arguments
     `_run`              open the state of its key, and wait for the key's *turn*: the lock that one handler holds
     `_invoke_within`    wait for a place among the ``at_once`` handlers that may run together
     `_invoke`           run the handler
@@ -112,7 +112,7 @@ class RequestHandler:
         self._load = load
         self._overrides: Mapping[str, LimitOverrides] = {}
         self._limits: dict[Service, ServiceLimits] = {}
-        self._promises = PromiseCheck()
+        self._idempotency = PromiseCheck()
         self._thread = trio.CapacityLimiter(1)  # each further thread would compete with the event loop for the GIL
         self._stalls = StallCheck(stalls, rings, me=self._me)
         self.use(services)
@@ -190,46 +190,50 @@ class RequestHandler:
         pipeline = self._pipelines.get(ns, _NO_STAGES)
         if pipeline.stalls is not None:
             pipeline.stalls.admit(incoming)
-        if incoming.size > _LARGE and ns not in self._load.built_in and self._takes_thread(incoming):
+        if incoming.size > _LARGE and ns not in self._load.built_in and self._needs_thread(incoming):
             return self._read_heavy(incoming, pipeline)
         return self._dispatch(incoming, pipeline)
 
     async def _read_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
-        await self._read_in_thread(lambda: incoming.message)  # the property decodes the message, and keeps it
+        """Decode the message in the thread, unless `_is_heavy` has had to decode it. `incoming.message` caches it."""
+        await self._read_in_thread(lambda: incoming.message)
         return await self._dispatch(incoming, pipeline, is_heavy=True)
 
     def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> Awaitable[object]:
         if pipeline.limits is not None:
             pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
-        # The arguments of a heavy message are checked in a thread, which this method cannot wait for.
-        # `_pass_middleware` does that, even if there is no middleware.
+        # The general path.
         if is_heavy:
             return self._pass_middleware(incoming, pipeline, is_heavy=True)
         if pipeline.middleware:
             return self._pass_middleware(incoming, pipeline)
-        # A caller may have only a description of the service, without its classes. `input_note` then marks the
-        # arguments that need conversion.
+        # The fast path does the same without waiting. `match` finds the handler and checks the arguments.
+        # `input_note` marks those that need conversion, because the caller lacks the classes of the service.
         bound = self.dispatcher.match(incoming.message, incoming.input_note)
-        self._check_caller(incoming, bound.endpoint)
+        self._match_declarations(incoming, bound.endpoint)
         if pipeline is _NO_STAGES and not bound.endpoint.once:  # `_run` would only pass it on
             return self._invoke(incoming, bound, None, None)
         return self._run(incoming, bound, pipeline)
 
-    def _check_caller(self, incoming: IncomingCall, endpoint: BaseEndpoint[...]) -> None:
-        """Refuse a caller that declares the handler differently: with other streams, or as safe to repeat."""
+    def _match_declarations(self, incoming: IncomingCall, endpoint: BaseEndpoint[...]) -> None:
+        """Apply what the handler declares to the call: its streams, its error classes, and whether it is idempotent.
+
+        The caller has its own copy of that declaration, which may be of another version. It is refused if it opens
+        other streams, or would retry a handler that is not idempotent.
+        """
         if incoming.streams or endpoint.has_items:  # items are the values that a handler yields or receives
             check_streams(endpoint, incoming.streams)
-        # From here on, the errors that the handler declares reach the caller as their own classes.
+        # `incoming.declare` encodes the handler's errors, so that they reach the caller as their own classes.
         incoming.declare = endpoint._describe_error  # noqa: SLF001 - programs have no use for it
         if incoming.idempotent and not endpoint.idempotent:
-            self._promises.check(incoming, endpoint)
+            self._idempotency.check(incoming, endpoint)
 
     async def _pass_middleware(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> object:
-        """Answer a call through the middleware around its handler."""
+        """Run the middleware, if any. Inside it, check the arguments (in the thread, if heavy) and go on to `_run`."""
         message = incoming.message
         streams = incoming.streams
         endpoint = self.dispatcher.find(message)
-        self._check_caller(incoming, endpoint)
+        self._match_declarations(incoming, endpoint)
         # A reminder, the timer of a key, is a call of this node to itself. It skips the middleware, since it has no
         # login to check. If a peer sends the same command, the middleware runs.
         if incoming.peer == self._me and pipeline.runs_reminder(incoming.cmd):
@@ -299,11 +303,12 @@ class RequestHandler:
             idempotent=endpoint.idempotent,
             access=access,
             confirmed=endpoint.confirmed,
-            call_id=incoming.once,
+            call_id=incoming.once,  # the id that all retries of a ``once`` call share
             errors=endpoint.errors,
             name=incoming.cmd,
-            # If the key moves, its handler is cancelled. A plain call lends its own cancel scope for that, which is
-            # cheaper. With None, the handler gets an inner scope, so that middleware and streams see an error.
+            # If the key moves away, its handler is cancelled with `end_by(deadline, error)`. That of `incoming` cancels
+            # the whole call, which is the cheapest way. But middleware and streams have to outlive the handler to see
+            # the error. So they pass None, and `Ownership.run` puts a cancel scope around the handler alone.
             end_by=incoming.end_by if request is None and not streams else None,
             call=incoming,
         )
@@ -358,7 +363,7 @@ class RequestHandler:
         incoming.check_handler_load()
         return await self(incoming, here=True)
 
-    def _takes_thread(self, incoming: IncomingCall) -> bool:
+    def _needs_thread(self, incoming: IncomingCall) -> bool:
         # If the thread's queue is full, the event loop decodes the message itself, which slows the senders down.
         return self._thread.statistics().tasks_waiting < _MOST_WAITING and _is_heavy(incoming)
 
