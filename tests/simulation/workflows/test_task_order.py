@@ -192,6 +192,33 @@ async def test_a_run_is_stuck_when_a_time_limit_around_an_event_ends_and_no_earl
         await program.order.result(one.node, "late")
 
 
+@pytest.mark.parametrize("goes_on", [False, True])
+async def test_a_time_limit_that_ends_during_a_step_is_harmless_unless_its_task_goes_on(cluster, goes_on):
+    flows = Workflows("flows")
+
+    async def work(step: Step) -> None:
+        await trio.sleep(5)
+
+    @flows.workflow("watched")
+    async def watched(run: WorkflowRun) -> None:
+        async def watch():
+            with trio.move_on_after(2):
+                await done.wait()
+            if goes_on:
+                await run.sleep(1)
+
+        done = trio.Event()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            await run.step(work)
+            done.set()
+
+    [one] = await cluster.start(1, flows)
+    await watched.start(one.node, "a")
+    await trio.sleep(10)
+    assert (await flows.status(one.node, "a")).status == ("stuck" if goes_on else "done")
+
+
 async def test_runs_under_time_limits_hold_up_neither_other_runs_nor_a_drain(cluster):
     program = Approvals(at_once=4)
     [one] = await cluster.start(1, program.flows)
