@@ -23,7 +23,7 @@ from functools import partial
 import sentry_sdk
 import trio
 
-from swimring import Reminder, Request, SwimringError, open_node
+from swimring import Overloaded, Reminder, Request, SwimringError, open_node
 
 events, reminded = [], trio.Event()
 
@@ -52,6 +52,16 @@ async def fail(request: Request) -> None:
     raise ValueError(request.key)
 
 
+@app.on("refuse")
+async def refuse(request: Request) -> None:
+    raise Overloaded("busy")
+
+
+@app.on("pass_on")
+async def pass_on(request: Request) -> None:
+    await request.node.request({"ns": "shop", "cmd": request.key, "key": "inner"})
+
+
 @app.on("remind")
 async def remind(request: Request) -> None:
     sentry_sdk.set_user({"id": "of the call"})
@@ -75,6 +85,8 @@ async def main():
             for user in "abcdefghijkl":
                 nursery.start_soon(call, node, "fail", user)
         await call(node, "share", "without its arguments")
+        await call(node, "pass_on", "refuse")
+        await call(node, "pass_on", "missing")
         await call(node, "remind", "k")
         assert events
         await reminded.wait()
