@@ -63,6 +63,13 @@ def test_an_object_that_changes_its_class_is_logged_once(caplog):
     assert message.startswith("Holder.part: an item of type Named will come back as Open")
 
 
+def test_an_object_that_changes_its_class_in_an_inner_container_is_logged(caplog):
+    kind = create_model("Groups", part=(dict[str, list[Open]] | dict[str, list[Named]], ...))
+    Serializer(kind).dump(kind(part={"a": [], "b": [NAMED]}))
+    (message,) = caplog.messages
+    assert message.startswith("Groups.part: an item of type Named will come back as Open")
+
+
 def test_pydantic_chooses_the_container_in_a_class_with_a_delegated_part():
     kind = create_model("Prompt", part=(list[str | Point] | list[str | Point | Named], ...), more=(dict[Any, Any], {}))
     serializer = Serializer(kind)

@@ -81,6 +81,7 @@ def subclass_error(found: ClassType, value: object) -> Violation:
     """Return the error for an object of a subclass, which would come back as one of its base."""
     name, base = distinct_names(type(value), found.kind)
     advice = f"declare {base} | {name}, each with a tag such as `kind: Literal[{name.lower()!r}]`"
+    advice += f"; or convert it to {base} first"
     return Violation(f"{name}, a subclass that would come back as {base}", f"{base} itself: {advice}")
 
 
@@ -262,14 +263,16 @@ class ObjectValidator:
 
     def _read(self, wire: Any) -> _Parts:
         found = self._type
-        if type(wire) is not dict and not isinstance(wire, Mapping):
-            raise mismatch(wire, found.name)
         parts = _Parts()
-        if type(wire) is UpgradedMap:
-            parts.declared = wire.declared
+        if type(wire) is not dict:
+            if not isinstance(wire, Mapping):
+                raise mismatch(wire, found.name)
+            if type(wire) is UpgradedMap:
+                parts.declared = wire.declared
         if not self._known.issuperset(wire):
-            aliases = {alias: name for alias, name in found.aliases.items() if name not in wire}
-            wire = {aliases.get(name, name): item for name, item in wire.items()}
+            if found.aliases:
+                aliases = {alias: name for alias, name in found.aliases.items() if name not in wire}
+                wire = {aliases.get(name, name): item for name, item in wire.items()}
             self._take_unknown({name: item for name, item in wire.items() if name not in self._known}, parts)
         if AS_IS in wire and type(wire[AS_IS]) is list:
             parts.noted = wire[AS_IS]
@@ -284,7 +287,7 @@ class ObjectValidator:
             except ShapeError as error:
                 parts.unparsed += self._leave_unparsed(name, item, error)
                 parts.values[name] = item
-        return self._with_written_ints(parts, wire)
+        return self._with_written_ints(parts, wire) if self._floats else parts
 
     def _leave_unparsed(self, name: str, item: object, error: ShapeError) -> tuple[str]:
         """Return the name of a field that does not fit, if the constructor may convert it; else raise ``error``."""
@@ -493,7 +496,6 @@ class ObjectValidator:
     def dump(self, value: object) -> dict[str, Any]:
         """Return the wire value of an object."""
         found = self._type
-        form = self._form
         is_exact = type(value) is found.kind
         if not is_exact and not found.is_instance(value):
             raise mismatch(value, found.name, found.kind)
@@ -503,17 +505,19 @@ class ObjectValidator:
             if taken := self._reserved.intersection(more):  # a reader would take it for a note or a hidden field
                 raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (min(taken),))
         else:
-            more = attached_unknown(value) if form.keeps_unknown else {}
+            more = attached_unknown(value) if self._form.keeps_unknown else {}
         if more:
             if PYDANTIC in more and is_serialized(more):  # a reader would take it for the note
                 raise UnknownName("an extra field", f"a name that {found.name} does not reserve", (PYDANTIC,))
-            done.update({name: item for name, item in more.items() if name not in done})
+            for name in more:
+                if name not in done:
+                    done[name] = more[name]
         if self._enums and (members := [name for name in self._enums if self._is_member(getattr(value, name))]):
             done[MEMBERS] = members
         rebuilt = self._rebuild(done) if self._rebuilds and not found.surely_keeps(value) else None
-        if self._hidden and (form.complete or rebuilt is not None):
+        if self._hidden and (self._form.complete or rebuilt is not None):
             self._dump_hidden(value, done, rebuilt)
-        if not is_exact and form.stored and differs(self.load(done), value):
+        if not is_exact and self._form.stored and differs(self.load(done), value):
             raise subclass_error(found, value)
         if self._lost is not None:
             self._lost.check(value, done, rebuilt)
@@ -564,13 +568,14 @@ class ObjectValidator:
         for field, part in self._hidden:
             name = field.name
             item = getattr(value, name, _MISSING)
-            if item is _MISSING or (not form.complete and not differs(item, getattr(rebuilt, name, _MISSING))):
+            if item is _MISSING:
                 continue
-            if form.stored and not form.complete:
-                if field.compared:
+            if not form.complete:
+                if not differs(item, getattr(rebuilt, name, _MISSING)) or (form.stored and not field.compared):
+                    continue
+                if form.stored:
                     allowed = "what the constructor gives it: members are compared by the fields that it takes"
                     raise Violation("a changed field", allowed, (name,))
-                continue
             try:
                 encode(wire := part.dump(item))
                 done[name] = wire

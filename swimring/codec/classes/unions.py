@@ -10,7 +10,7 @@ import enum
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, repeat
 from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
 
 from swimring.codec.values.hints import unwrap
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
 NONE: Final[frozenset[type[object]]] = frozenset({type(None)})
 _PRECISE: Final = (Violation, Namesake)
 """Errors of one member that say more than the list of all members."""
+_CONTAINERS: Final = (dict, list, tuple)
 _TAG: Final = 'a field with a Literal tag, such as `kind: Literal["cat"]`'
 
 
@@ -182,12 +183,11 @@ def _by_fields(able: list[Validator], in_order: Convert, allowed: str) -> Conver
 
 def _has_fields(wire: object, names: frozenset[str], depth: int) -> bool:
     """Return whether the first object at that depth has exactly these fields."""
-    if depth == 0:
-        return isinstance(wire, dict) and wire.keys() - NOTES == names
-    if not isinstance(wire, (dict, list, tuple)):
-        return False
-    items = wire.values() if isinstance(wire, dict) else wire
-    return _has_fields(next(filter(None, items), None), names, depth - 1)
+    for _ in range(depth):
+        if not isinstance(wire, _CONTAINERS):
+            return False
+        wire = next(filter(None, wire.values() if isinstance(wire, dict) else wire), None)
+    return isinstance(wire, dict) and wire.keys() - NOTES == names
 
 
 def _choose(able: list[Validator], kind: type[object]) -> list[Validator]:
@@ -197,12 +197,16 @@ def _choose(able: list[Validator], kind: type[object]) -> list[Validator]:
 
 def _first(converts: list[Convert], allowed: str) -> Convert:
     """Return a conversion that uses the first that fits. Its error is that with the longest path, the most precise."""
-    if len(converts) == 1:
-        return converts[0]
+    first, *others = converts
+    if not others:
+        return first
 
     def check(value: object) -> object:
-        errors = []
-        for convert in converts:
+        try:
+            return first(value)
+        except ShapeError as error:
+            errors = [error]
+        for convert in others:
             try:
                 return convert(value)
             except ShapeError as error:
@@ -231,8 +235,10 @@ def _watch_items(value: object, back: object, where: str) -> None:
     if isinstance(value, dict) and isinstance(back, dict):
         _watch_items([*map(value.get, back)], [*back.values()], where)
     elif isinstance(value, (list, tuple)) and isinstance(back, (list, tuple)):
-        for one, other in zip(value, back, strict=False):
-            _watch_items(one, other, where)
+        kinds = [*map(type, back)]  # a look at the types saves a call for each item
+        if kinds != [*map(type, value)] or any(map(issubclass, {*kinds}, repeat(_CONTAINERS))):
+            for one, other in zip(value, back, strict=False):
+                _watch_items(one, other, where)
     elif value is not None and type(back) is not type(value) and differs(back, value):
         warn_of_confused(type(value), type(back), where)
 
@@ -329,10 +335,14 @@ class _TaggedUnion:
         if type(value) is not dict and not isinstance(value, Mapping):
             raise mismatch(value, self.allowed)
         able = self._select_of_any_version(value) if self._has_upgrades else self._select(value)
+        if len(able) == 1:
+            return able[0].validator.load(value)
         return _first([member.validator.load for member in able], self.allowed)(value)
 
     def dump(self, value: object) -> object:
-        member = next((self._by_class[kind] for kind in type(value).__mro__ if kind in self._by_class), None)
+        member = self._by_class.get(type(value))
+        if member is None:
+            member = next((self._by_class[kind] for kind in type(value).__mro__ if kind in self._by_class), None)
         if member is None:
             able = self._select(value) if isinstance(value, Mapping) else self._members
             return _first([one.validator.dump for one in able], self.allowed)(value)
