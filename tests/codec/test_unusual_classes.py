@@ -1,12 +1,14 @@
 """Classes of libraries that the compiler reads itself, although their fields do not say all about them."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, make_dataclass, replace
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
-from pydantic import ImportString, create_model
+from pydantic import ImportString, create_model, with_config
+from typing_extensions import TypedDict
 
-from swimring import Request, Serializer, Service
+from swimring import LocalProtocolError, Request, Serializer, Service
 from swimring.codec import RESULT, STORED, Form, compile_validator, encode
 
 each_form = pytest.mark.parametrize("form", [Form(), RESULT, STORED], ids=["argument", "result", "stored"])
@@ -33,6 +35,78 @@ def test_a_dataclass_without_a_constructor_for_its_fields_comes_back(base, form)
     value = Origin()
     value.path, value.tags = "a", []
     assert through(Origin, value, form) == Serializer(Origin).load(encode({"path": "a"})) == value
+
+
+class TakesNothing:
+    def __new__(cls):
+        return super().__new__(cls)
+
+
+class IgnoresAll:
+    def __new__(cls, **_fields):
+        return super().__new__(cls)
+
+
+class TakesPath:
+    def __new__(cls, path=""):
+        made = super().__new__(cls)
+        made.path = path
+        return made
+
+
+class Entries(dict):
+    __getattr__ = dict.get
+
+
+def origin_on(base, *default):
+    documented = {"__doc__": "Without this, Python 3.11.2 asks a built-in base for its signature."}
+    value = make_dataclass("Origin", [("path", str, *default)], bases=(base,), namespace=documented, init=False)()
+    value.path = "a"
+    return value
+
+
+@pytest.mark.parametrize("default", [(), ("",)], ids=["required", "optional"])
+@pytest.mark.parametrize("base", [Exception, dict, list, str, TakesNothing, IgnoresAll])
+def test_a_dataclass_that_is_built_without_its_fields_is_refused_at_the_write(base, default):
+    value = origin_on(base, *default)
+    with pytest.raises(LocalProtocolError, match=r"\[0\]: found Origin, .* remove init=False"):
+        Serializer(list[type(value)]).dump([value])
+
+
+@each_form
+@pytest.mark.parametrize("base", [SimpleNamespace, TakesPath, Entries])
+def test_a_dataclass_whose_base_sets_its_fields_comes_back(base, form):
+    value = origin_on(base)
+    assert through(type(value), value, form).path == "a"
+
+
+def test_a_dataclass_that_may_never_be_built_again_is_written_and_logged_once(caplog):
+    value = origin_on(Exception)
+    for form in Form(), RESULT, replace(STORED, may_stay_unread=True):
+        made = compile_validator(type(value), form=form)
+        assert made.dump(value) == made.dump(value) == {"path": "a"}
+    (line,) = caplog.messages
+    assert line.startswith("Origin will not load")
+
+
+def test_an_object_in_extra_fields_is_refused_with_its_path():
+    kind = create_model("Open", __config__={"extra": "allow"})
+    with pytest.raises(LocalProtocolError, match=r"Named cannot be sent: .* at \[1\].more\[2\].by; plain data"):
+        Serializer(list[kind]).dump([kind(), kind(size=1, more=[0, {}, {"by": Named()}])])
+
+
+def test_an_extra_name_in_an_open_typed_dict_is_refused_with_the_way_out():
+    @with_config({"extra": "allow"})
+    class Usage(TypedDict):
+        words: int
+
+    with pytest.raises(LocalProtocolError, match=r"searches: .*declare the name, or use dict"):
+        Serializer(Usage).dump({"words": 1, "searches": 2})
+
+
+def test_the_refusal_of_a_subclass_has_a_way_out_that_changes_no_class():
+    with pytest.raises(LocalProtocolError, match="convert it to Named first"):
+        Serializer(Named).dump(make_dataclass("Titled", [], bases=(Named,))())
 
 
 class Deriving:

@@ -89,6 +89,13 @@ def log_unstable(kind: type, path: tuple[str | int, ...]) -> None:
         _log.error(text, ".".join(map(str, (kind.__name__, *path[:1]))), extra={"event": "field.unstable"})
 
 
+def log_unbuildable(kind: type, reason: object) -> None:
+    """Log, once for a class, that a state was written although its constructor does not set its fields."""
+    if (kind, "", "field.unstable") not in _logged:
+        _logged.add((kind, "", "field.unstable"))
+        _log.error("%s will not load as it was stored: %s", kind.__name__, reason, extra={"event": "field.unstable"})
+
+
 def _warn(kind: type, names: Iterable[str], text: str, facts: dict[str, str]) -> None:
     collected = _collected.get()
     for name in sorted(names):

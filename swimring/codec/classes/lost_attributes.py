@@ -1,19 +1,50 @@
-"""A warning about attributes that their class compares, but that are no fields, and so are not stored."""
+"""Checks for attributes that a stored object would lose.
+
+A field that the constructor does not set is refused. An attribute that is compared, but is no field, gets a warning.
+"""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from swimring.codec.values.validator import differs
+from swimring.codec.values.validator import Violation, differs
 
-from .field_warnings import warn_of_skipped
+from .field_warnings import log_unbuildable, warn_of_skipped
 
 if TYPE_CHECKING:
-    from swimring.codec.values.validator import Convert
+    from swimring.codec.values.validator import Convert, Form, Validator
 
     from .struct_types import ClassType
 
 _MISSING: Final = object()
+
+
+def refusing_dropped(made: Validator, found: ClassType, form: Form) -> Validator:
+    """Return the validator of a class that `may_drop_fields`, which reads back each value that it stores."""
+    names = [field.name for field in found.fields if not field.hidden]
+
+    def comes_back(value: object, wire: object) -> bool:
+        try:
+            back = made.load(wire)
+            # A field that was not set raises, or shows the default of its class.
+            unset = [name for name in names if getattr(back, name) is getattr(found.kind, name, _MISSING)]
+        except Exception:  # noqa: BLE001 - whatever the class raises, a reader could not use the value
+            return False
+        held = getattr(back, "__dict__", {})
+        return not any(differs(getattr(back, name), getattr(value, name)) for name in unset if name not in held)
+
+    def dump(value: object) -> object:
+        wire = made.dump(value)
+        if not comes_back(value, wire):
+            allowed = "a class that a reader can build: remove init=False, write an __init__, or codec.register it"
+            refusal = Violation(f"{found.name}, whose constructor does not take its fields", allowed)
+            if not form.may_stay_unread:
+                raise refusal
+            log_unbuildable(found.kind, refusal)
+        return wire
+
+    return replace(made, dump=dump)
 
 
 def may_compare_attributes(found: ClassType) -> bool:
@@ -34,10 +65,12 @@ class LostAttributes:
 
     def watching(self, dump: Convert) -> Convert:
         """Return ``dump`` with the `check`, for a class whose constructor sets only fields."""
+        is_settled = self._settled.issuperset
 
         def dump_and_check(value: object) -> object:
             wire = dump(value)
-            self.check(value, wire)
+            if not is_settled(getattr(value, "__dict__", ())):
+                self.check(value, wire)
             return wire
 
         return dump_and_check

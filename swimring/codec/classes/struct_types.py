@@ -119,6 +119,8 @@ class ClassType(StructType):
     """Whether its constructor runs code that may refuse or change values."""
     has_only_setter = False
     """Whether the only code that its constructor runs is a ``__setattr__`` of the program."""
+    may_drop_fields = False
+    """Whether only a trial shows if its constructor sets the fields: that of `SimpleNamespace` does, `dict` not."""
     descriptors: Collection[str] = ()
     """The fields that even `assign` cannot set without running code of the program."""
     is_dataclass = False
@@ -231,12 +233,27 @@ def dataclass_type(hint: Any, where: str) -> DataclassType:
     """Describe a dataclass; raises as `dataclass_fields`."""
     found = DataclassType(hint, where)
     kind = found.kind
+    if kind.__dataclass_params__.init:
+        return found
+    names = [one.name for one in found.fields if not one.hidden]
     has_own_code = found.has_checks or kind.__new__ is not object.__new__ or inspect.isfunction(type(kind).__call__)
-    if kind.__dataclass_params__.init or has_own_code:
+    if has_own_code:
+        constructor = kind.__new__ if kind.__init__ is object.__init__ else kind.__init__
+        is_tried_anyway = found.has_checks and inspect.isfunction(kind.__init__)
+        found.may_drop_fields = not (is_tried_anyway or _takes_by_name(constructor, names))
         return found
     taken = inspect.signature(kind).parameters
-    takes_all = all(one.name in taken for one in found.fields if not one.hidden)
+    takes_all = all(name in taken for name in names)
     return found if takes_all else AssembledDataclassType(hint, where)
+
+
+def _takes_by_name(method: Any, names: list[str]) -> bool:
+    """Return whether a method has a parameter for each of these keywords, and needs no other."""
+    try:
+        bound = inspect.signature(method).bind(None, **dict.fromkeys(names))
+    except (TypeError, ValueError):
+        return False
+    return all(name in bound.arguments and bound.arguments[name] is None for name in names)
 
 
 def _has_setter(kind: Any) -> bool:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from copy import copy
 from decimal import Decimal
 from functools import cache, lru_cache, partial
+from itertools import filterfalse
 from typing import Any, Final, TypeAlias, get_args, get_origin
 
 from swimring.codec.values.constraints import constraints_in
@@ -49,7 +50,7 @@ from .descriptors import refusing_drift
 from .drawn_fields import reporting_drawn
 from .field_code import dataclass_reader, writer
 from .field_warnings import warn_of_renamed
-from .lost_attributes import LostAttributes, may_compare_attributes
+from .lost_attributes import LostAttributes, may_compare_attributes, refusing_dropped
 from .objects import ObjectValidator, load_serialized, subclass_error
 from .struct_types import (
     AttrsType,
@@ -235,6 +236,8 @@ def _object(found: ClassType, fields: _Fields, form: Form) -> Validator:
         # Only a value that does not fit needs this search, which is slow in a large model.
         versioned = cache(lambda: [one.name for one, _part in fields if found.parses and upgrade_versions(one.hint)])
         made = ObjectValidator(found, fields, form, versioned=versioned).validator()
+    if found.may_drop_fields and form.stored:
+        made = refusing_dropped(made, found, form)
     return refusing_drift(made, found, fields, form) if found.descriptors and is_stored_or_result else made
 
 
@@ -283,6 +286,7 @@ def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator
     """Return the validator of a dataclass that only holds its fields, as most do. It is `ObjectValidator`, faster."""
     kind = found.kind
     stored = form.stored
+    names = [field.name for field, _part in fields]
     dumps = [(field, part.dump) for field, part in fields]
     dump_fields = writer(kind, dumps)
     load_fields = _map_fields(fields, kind, [part.load for _field, part in fields], strict=not form.keeps_unknown)
@@ -304,7 +308,7 @@ def _plain_dataclass(found: ClassType, fields: _Fields, form: Form) -> Validator
         if len(arguments) != len(value):
             unknown = _without(value, arguments)
             if form.warns_of_renamed:
-                missing = [field.name for field, _part in fields if field.name not in arguments]
+                missing = list(filterfalse(arguments.__contains__, names))
                 warn_of_renamed(kind, missing, unknown, stored=stored)
             attach_unknown(made, unknown)
         return made
@@ -369,7 +373,10 @@ def _map_fields(
                 raise ShapeError("nothing", f"a value: {allowed} needs it", (name,))
         if strict and len(done) != len(value):
             unknown = next(name for name in value if name not in known)
-            raise UnknownName("an unknown name", f"one of {allowed}: {', '.join(sorted(known))}", (str(unknown),))
+            choices = f"one of {allowed}: {', '.join(sorted(known))}"
+            if getattr(kind, "__pydantic_config__", {}).get("extra") == "allow":
+                choices += '; extra="allow" counts only in a model: declare the name, or use dict[str, Any]'
+            raise UnknownName("an unknown name", choices, (str(unknown),))
         return done
 
     return check
