@@ -10,7 +10,7 @@ class Allowance(Enum):
         "guarantees.md",
         "If `checkpoint` was cancelled or raised an error, the next owner may or may not have that state.",
     )
-    NO_CHECKPOINT = "guarantees.md", "**State without a checkpoint**, if its node crashes."
+    NO_CHECKPOINT = "guarantees.md", "**That unsaved changes survive a crash** of their node."
     BUDGET_EXCEEDED = "guarantees.md", "move to the next owner too, unless a handler exceeds that budget"
     FAILS_IN_A_FAULT = "guarantees.md", "A running call finishes, or fails with `maybe_executed`"
     HANDLER_RUNS_AGAIN = (
@@ -19,12 +19,13 @@ class Allowance(Enum):
     )
     FOLLOWER_LAGS = (
         "guarantees.md",
-        "This covers reads and errors, but not followers or handlers with `confirmed=False`.",
+        "That includes calls that only read or that raise. "
+        "It excludes streams that follow a key, and handlers with `confirmed=False`.",
     )
     REMINDER_RUNS_AGAIN = "state.md", "A reminder runs at least once."
     INVALID_STATE = (
         "state.md",
-        "The next call then gets the last saved state, unless the handler fixes the problem.",
+        "Unless the handler corrects the state, the next call gets the last saved one.",
     )
     EXPIRY = "state.md", "a state is deleted an hour after the last call or checkpoint"
     USES_OWN_DELETED_STATE = (
@@ -35,7 +36,8 @@ class Allowance(Enum):
     HOLDS_OLD_OBJECT = "state.md", "A deleted state is read-only."
     CHANGED_OLD_OBJECT = (
         "state.md",
-        "Changing it fails your call with `OwnershipLost`; a `once=True` call is retried instead.",
+        "If you change a state that another call has deleted, your call fails with `OwnershipLost`. "
+        "A `once=True` call is retried instead.",
     )
     FOLLOWER_WITHOUT_TURN = "state.md", "Otherwise another call's rollback can erase the write."
     REMINDER_OF_DELETED_KEY = (
@@ -44,18 +46,24 @@ class Allowance(Enum):
     )
     REMINDER_DELETES_TOO_LATE = (
         "state.md",
-        "However, if that reminder has `once=True` and then deletes its key, it is rolled back.",
+        "The exception is a `once=True` reminder that deletes its key after being removed or replaced: "
+        "all its changes are rolled back.",
     )
     EARLY_RECORDS = (
         "records.md",
-        "can also see another handler's `put` or `delete` just before the writer's checkpoint returns.",
+        "can also see another handler's `put` or `delete` slightly early, "
+        "before that handler's `checkpoint()` has returned.",
     )
     NEWER_RECORDS = "records.md", "So the records may be newer than its `own.state`."
-    CALL_AFTER_IMPORT = "repetitions.md", "An export includes remembered answers only for keys with receipts."
+    CALL_AFTER_IMPORT = (
+        "repetitions.md",
+        "An export includes a key's answers to `once=True` calls only if that key has {term}`receipts <receipt>`.",
+    )
     LATE_CALL_IN_MEMORY = "repetitions.md", "**runs again**, and logs `once.uncertain`"
     LATE_AMBIGUOUS_CALL = (
         "repetitions.md",
-        "In both cases, the call returns the earlier answer for one minute. After that, it runs again",
+        "In both cases, an identical call within a minute gets the earlier answer. "
+        "After that minute, the call runs again",
     )
 
     def __init__(self, page, sentence):
