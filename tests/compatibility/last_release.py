@@ -22,6 +22,8 @@ from tests.compatibility.conftest import RELEASES, ROOT
 
 RELEASE = RELEASES[-1]
 REASONS = Path(__file__).with_suffix(".toml")
+MONGO_SERVERS = "tests/support/databases/mongo_servers.py"
+"""Today's file replaces the released one, whose paused server can still answer on a busy machine."""
 FORGET_FALLBACKS = """
 
 def pytest_runtest_setup():
@@ -42,6 +44,7 @@ def check_out(folder):
     git("checkout", "--quiet", RELEASE, cwd=folder)
     shutil.rmtree(folder / "swimring")
     shutil.copytree(ROOT / "swimring", folder / "swimring")
+    shutil.copy(ROOT / MONGO_SERVERS, folder / MONGO_SERVERS)
     with (folder / "tests" / "conftest.py").open("a") as settings:
         settings.write(FORGET_FALLBACKS)
 
