@@ -24,6 +24,8 @@ A call is in one of two phases:
 An attempt is an `OpenCallHandle`, with a `SessionStream` for each name. The caller holds a `CallStream` instead, which
 keeps the sent bytes and passes each operation on to the current attempt. A *source* is a file or an iterator of the
 caller that fills a stream.
+
+If a retry was tried and has failed, the caller gets the error of that retry. Otherwise it gets that of the attempt.
 """
 
 # ruff: noqa: SLF001 - programs hold the streams, so the members that only this package uses are private
@@ -82,15 +84,15 @@ class MovableCall:
         self._attempt = attempt
         self._phase: Movable | _Final = movable or _FINAL
         self._has_warned = False
-        # A caller that knows the declaration of the handler sets `only_yields` and `rebuild_error`.
+        # `typed_calls.py`, which knows the declaration of the handler, sets `only_yields` and `rebuild_error`.
         self.only_yields = False
         """Whether the handler is a generator, and the caller sends nothing."""
         self.rebuild_error: Callable[[HandlerFailed], Exception] = lambda failed: failed
         """Returns the error of the handler as its declared type."""
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
-            kept = None if movable is None else SentBytes(self._is_answered)
-            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak, to avoid a reference cycle
+            kept = None if movable is None else SentBytes(self._is_answered)  # `stay` drops it
+            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak: no cycle outlives `stay`
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:
@@ -120,7 +122,7 @@ class MovableCall:
                 retry_error = self._retry_error()
                 if retry_error is None:
                     raise
-            raise retry_error
+            raise retry_error  # outside `except`, so that it keeps its own context
 
     async def reopen(self, refusal: CallError) -> Self | None:
         """Make the call again after ``refusal``; return None if that is not possible."""
@@ -232,13 +234,13 @@ class MovableCall:
             stream._move_to(attempt.streams[name], movable.tasks)
         return True
 
-    def _may_move_after(self, refusal: CallError) -> bool:
-        """Return whether another attempt may follow ``refusal``.
+    def _may_move_after(self, error: CallError) -> bool:
+        """Return whether the streams allow another attempt. `Movable.make_again` then decides whether one is safe.
 
-        A call that only receives is retried after any refusal, like a call without streams. A call that sends is
-        retried only if its key has moved or its node is unreachable.
+        A call that sends may move only if its key has moved or its node is unreachable. A call that only receives has
+        no such restriction.
         """
-        belongs_elsewhere = is_redirection(refusal) or isinstance(refusal, Unreachable)
+        belongs_elsewhere = is_redirection(error) or isinstance(error, Unreachable)
         can_replay = all(stream._can_move for stream in self.streams.values())
         return (belongs_elsewhere or self.only_yields) and can_replay
 

@@ -1,8 +1,8 @@
 """The *request pipeline*: what an incoming call passes on its way to its handler, and in which order.
 
     method              stage
-    `__call__`          forward the call if a client asks for that; refuse it if another node owns its key, or if the
-                        same call has blocked the event loops of other nodes
+    `__call__`          forward the call if a client asks for that; refuse it if another node owns its key, or if it is
+                        a poison request, which has blocked the event loops of other nodes
     `_read_heavy`       decode the message in a thread if it is *heavy*: so slow to decode that it would block the loop
     `_dispatch`         refuse it above a rate; find its handler
     `_pass_middleware`  run the program's middleware, if any, around the rest; check the arguments
@@ -197,15 +197,12 @@ class RequestHandler:
     async def _read_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
         """Decode the message in the thread, unless `_is_heavy` has had to decode it. `incoming.message` caches it."""
         await self._read_in_thread(lambda: incoming.message)
-        return await self._dispatch(incoming, pipeline, is_heavy=True)
+        return await self._dispatch(incoming, replace(pipeline, uses_thread=True))
 
-    def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> Awaitable[object]:
+    def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline) -> Awaitable[object]:
         if pipeline.limits is not None:
             pipeline.limits.admit(incoming, self.dispatcher.find(incoming.message))
-        # The general path.
-        if is_heavy:
-            return self._pass_middleware(incoming, pipeline, is_heavy=True)
-        if pipeline.middleware:
+        if pipeline.middleware or pipeline.uses_thread:  # the general path, which can wait for either
             return self._pass_middleware(incoming, pipeline)
         # The fast path does the same without waiting. `match` finds the handler and checks the arguments.
         # `input_note` marks those that need conversion, because the caller lacks the classes of the service.
@@ -228,7 +225,7 @@ class RequestHandler:
         if incoming.idempotent and not endpoint.idempotent:
             self._idempotency.check(incoming, endpoint)
 
-    async def _pass_middleware(self, incoming: IncomingCall, pipeline: _Pipeline, *, is_heavy: bool = False) -> object:
+    async def _pass_middleware(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
         """Run the middleware, if any. Inside it, check the arguments (in the thread, if heavy) and go on to `_run`."""
         message = incoming.message
         streams = incoming.streams
@@ -247,7 +244,7 @@ class RequestHandler:
                 raise LocalProtocolError("middleware changed ns, cmd or key, by which this call was routed")
             if has_run and streams:  # middleware may retry, but the first run has consumed the streams
                 raise LocalProtocolError("a call with items or streams runs once")
-            if is_heavy:
+            if pipeline.uses_thread:
                 bound = await self._match_heavy(request.message, incoming.input_note)
             else:
                 bound = self.dispatcher.match(request.message, incoming.input_note)
@@ -267,7 +264,7 @@ class RequestHandler:
     def _run(
         self, incoming: IncomingCall, bound: BoundCall, pipeline: _Pipeline, request: Request | None = None
     ) -> Awaitable[object]:
-        """Run the handler with the state of the key, if it has one. ``request`` is what middleware passed on.
+        """Run the handler with the state of the key, if it has one. ``request`` is None on the fast path.
 
         `Ownership.run` opens the state, calls the next stage with it, and *commits*: it saves the changes.
 
@@ -282,7 +279,7 @@ class RequestHandler:
         limits = pipeline.limits
         invoke = self._invoke if limits is None else partial(self._invoke_within, limits)
         # A call has no state if its service keeps none, if it has no key, or if no declaration covers its key.
-        if pipeline.owned is None or key is None or (owned := pipeline.owned.find(key)) is None:
+        if pipeline.owned is None or key is None or (declaration := pipeline.owned.find(key)) is None:
             if bound.endpoint.once:
                 raise InvalidRequest(f"{bound.endpoint} takes effect once, so it needs a key with state", key=key)
             return invoke(incoming, bound, request, None)
@@ -290,12 +287,15 @@ class RequestHandler:
         access: Literal["turn", "shared", "once", "pure"]
         if endpoint.once:
             access = "pure" if endpoint.pure else "once"
-        elif endpoint.shared or incoming.cmd in owned._shared_commands:  # noqa: SLF001 - no program needs it
+        elif endpoint.shared or incoming.cmd in declaration._shared_commands:  # noqa: SLF001 - not for programs
             access = "shared"
         else:
             access = "turn"
+        # The handler is cancelled if its key moves away. The cheapest way is to cancel the whole call. But middleware
+        # and streams have to see the error, so for them `Ownership.run` gets None, and cancels only the handler.
+        cancel_whole_call = incoming.end_by if request is None and not streams else None
         return self._ownership.run(
-            owned,
+            declaration,
             key,
             partial(invoke, incoming, bound, request),
             streams=streams.values() if streams else (),
@@ -306,10 +306,7 @@ class RequestHandler:
             call_id=incoming.once,  # the id that all retries of a ``once`` call share
             errors=endpoint.errors,
             name=incoming.cmd,
-            # If the key moves away, its handler is cancelled with `end_by(deadline, error)`. That of `incoming` cancels
-            # the whole call, which is the cheapest way. But middleware and streams have to outlive the handler to see
-            # the error. So they pass None, and `Ownership.run` puts a cancel scope around the handler alone.
-            end_by=incoming.end_by if request is None and not streams else None,
+            end_by=cancel_whole_call,
             call=incoming,
         )
 
@@ -319,17 +316,17 @@ class RequestHandler:
         incoming: IncomingCall,
         bound: BoundCall,
         passed: Request | None,
-        own: KeyState[Any] | None,
+        state: KeyState[Any] | None,
     ) -> Awaitable[object]:
         """Wait for a place of ``at_once``. The turn comes first, or the calls of one busy key would fill all places."""
-        return limits.run(incoming, bound.endpoint, partial(self._invoke, incoming, bound, passed, own))
+        return limits.run(incoming, bound.endpoint, partial(self._invoke, incoming, bound, passed, state))
 
     def _invoke(
-        self, incoming: IncomingCall, bound: BoundCall, passed: Request | None, own: KeyState[Any] | None
+        self, incoming: IncomingCall, bound: BoundCall, passed: Request | None, state: KeyState[Any] | None
     ) -> Awaitable[object]:
-        """Run the handler. ``passed`` is the request from middleware, if any, and ``own`` the state of the key."""
+        """Run the handler. ``passed`` is the request from middleware, if any, and ``state`` that of the key."""
         streams = incoming.streams
-        request = self._enter_request(incoming, own) if passed is None else replace(passed, own=own)
+        request = self._enter_request(incoming, state) if passed is None else replace(passed, own=state)
         if self._instruments.traced and incoming.span is None:  # middleware that retries gets one span for all runs
             span = handler_span(incoming, self._node.me.address)
             if self._instruments.begin(span):
@@ -339,7 +336,7 @@ class RequestHandler:
 
     # ------------------------------------------------------------------------------------------- beside the stages
 
-    def _enter_request(self, incoming: IncomingCall, own: KeyState[Any] | None) -> Request:
+    def _enter_request(self, incoming: IncomingCall, state: KeyState[Any] | None) -> Request:
         """Set the context variables for the program's code, its service and its trace, and return its request."""
         self._enter_handler(incoming.ns)
         if incoming.traceparent is not None:
@@ -348,7 +345,14 @@ class RequestHandler:
         if streams:
             streams = _named_streams(streams)
         return make_request(
-            self._node, incoming.key, incoming.message, incoming.peer, incoming.deadline, streams, own, incoming.caller
+            self._node,
+            incoming.key,
+            incoming.message,
+            incoming.peer,
+            incoming.deadline,
+            streams,
+            state,
+            incoming.caller,
         )
 
     def _enter_service(self, service: str) -> Node:
@@ -392,7 +396,9 @@ class _Pipeline:
     limits: ServiceLimits | None
     """Its rate limits, bounds of concurrent calls and circuit breakers, if it has any."""
     stalls: StallCheck | None
-    """The check for calls that block other nodes, while a member reports one."""
+    """The check for poison requests, while a member reports one."""
+    uses_thread: bool = False
+    """Whether the arguments are checked in the thread. Only the pipeline of a heavy message has this."""
 
     def runs_reminder(self, cmd: str) -> bool:
         """Return whether ``cmd`` is a reminder of a key, which the node itself calls.

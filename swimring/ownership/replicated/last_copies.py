@@ -55,25 +55,25 @@ class LastCopies:
         self._joined: tuple[int, set[str]] = -1, set()
         """The number of a ring snapshot, and the services that have a joining member in it."""
 
-    async def wait_taken(self, is_rebuilt: IsRebuilt) -> None:
+    async def wait_taken(self, skip: IsRebuilt) -> None:
         """Wait until no copy is left that is needed and has a taker. The caller bounds the time."""
         while len(self._store):
             self._context.rings.apply([])  # the rings may lack a member that has just joined
             sequence = self._context.rings.sequence
             has_waited = False
             for service in self._store.count_copies():
-                has_waited |= await self._wait_for_service(service, is_rebuilt)
+                has_waited |= await self._wait_for_service(service, skip)
             # Otherwise a copy that was passed over may have got a taker, and a key that closed may have left a copy.
             if not has_waited and sequence == self._context.rings.sequence:
                 return
 
-    async def _wait_for_service(self, service: str, is_rebuilt: IsRebuilt) -> bool:
+    async def _wait_for_service(self, service: str, skip: IsRebuilt) -> bool:
         """Go through the copies of one service once; return whether this node had to stay for any."""
         has_waited = False
         for count, (state_key, _, _) in enumerate(self._store.scan(service), 1):
             if not self._has_takers(service):
                 break
-            while not is_rebuilt(state_key) and self._stays_for(state_key):
+            while not skip(state_key) and self._stays_for(state_key):
                 has_waited = True
                 await self._transfer.wait_progress()
             if count % _BATCH == 0:
@@ -120,29 +120,29 @@ class LastCopies:
                 await trio.lowlevel.checkpoint()
         return 0
 
-    async def has_states(self, is_rebuilt: IsRebuilt) -> bool:
+    async def has_states(self, skip: IsRebuilt) -> bool:
         """Return whether any state is left that its service would miss."""
         for count, (state_key, _, _) in enumerate(self._store.scan(), 1):
-            if not is_rebuilt(state_key) and self._is_state(state_key):
+            if not skip(state_key) and self._is_state(state_key):
                 return True
             if count % _BATCH == 0:
                 await trio.lowlevel.checkpoint()
         return False
 
-    async def losses(self, is_rebuilt: IsRebuilt) -> list[Loss]:
+    async def losses(self, skip: IsRebuilt) -> list[Loss]:
         """Return what would be lost with this node. A service that stops as a whole is left out."""
         staying = [one for one in self._others() if one.serving_state.phase != Phase.DRAINING]
         losses = []
         for service in self._store.count_copies():
             goes_on = any(may_hold_states(one, service) for one in staying)
-            if goes_on and (loss := await self._loss_of(service, is_rebuilt)) is not None:
+            if goes_on and (loss := await self._loss_of(service, skip)) is not None:
                 losses.append(loss)
         return losses
 
-    async def _loss_of(self, service: str, is_rebuilt: IsRebuilt) -> Loss | None:
+    async def _loss_of(self, service: str, skip: IsRebuilt) -> Loss | None:
         causes = Counter[str]()
         for count, (state_key, _, replicas) in enumerate(self._store.scan(service), 1):
-            is_lost = not is_rebuilt(state_key) and not self._may_have_replica(state_key, replicas)
+            is_lost = not skip(state_key) and not self._may_have_replica(state_key, replicas)
             # To decode a million copies would take many seconds. So they are decoded only up to the first state.
             if is_lost and (causes or self._is_state(state_key)):
                 causes[self._cause(state_key)] += 1

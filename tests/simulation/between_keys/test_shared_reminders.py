@@ -289,7 +289,7 @@ async def test_a_reminder_has_its_turn_before_it_reads_its_state(cluster):
 
 
 async def test_a_planted_turn_of_a_shared_reminder_is_caught(cluster, monkeypatch):
-    plant(monkeypatch, RequestHandler._run, " or incoming.cmd in owned._shared_commands", "")
+    plant(monkeypatch, RequestHandler._run, " or incoming.cmd in declaration._shared_commands", "")
     with pytest.raises(AssertionError):
         await test_no_call_waits_for_a_shared_reminder(cluster, "durable")
 
