@@ -1,8 +1,9 @@
 """Run every check of the project: `nox -s release_check`, or some parts, as in `nox -s release_check -- simulations`.
 
-Each part takes less than 30 minutes on two cores. A step that has passed is not repeated until the package changes, so
-a second run goes on where the first has failed. When all have passed, the version is written into the record of costs,
-where CI looks for it. So set the version first. `. .ci/install release` installs the servers and the Pythons.
+Each part takes less than 30 minutes on two cores. A step that has passed is not repeated until the package changes, nor
+is a test that has passed in a long step. So a second run goes on where the first has failed or was interrupted. When
+all have passed, the version is written into the record of costs, where CI looks for it. So set the version first.
+`. .ci/install release` installs the servers and the Pythons.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -11,6 +12,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -61,6 +63,8 @@ PARTS = {
     "package": ["release", "bench -- start_costs"],
 }
 """The steps of each part, as the arguments of `nox -s`."""
+_LONG_SESSIONS = ("tests", "last_release", "lowest", "dashboard")
+"""The sessions that resume test by test."""
 
 
 def digest_of_package() -> str:
@@ -80,13 +84,17 @@ def missing_programs() -> list[str]:
     return [name for name, place in found.items() if place is None]
 
 
-def run_nox(step: str) -> bool:
+def run_nox(step: str, progress: Path) -> bool:
+    session, _, rest = step.partition(" -- ")
+    arguments = shlex.split(rest)
+    if session in _LONG_SESSIONS:
+        arguments += ["-p", "tests.support.suite.resuming", f"--passed={progress / session}.txt"]
     options = "--default-venv-backend", "uv", "--reuse-existing-virtualenvs"
-    command = [sys.executable, "-m", "nox", *options, "-s", *shlex.split(step)]
+    command = [sys.executable, "-m", "nox", *options, "-s", session, "--", *arguments]
     return subprocess.call(command, cwd=ROOT, env=os.environ | {"UV_VENV_SEED": "1"}) == 0  # some tests need pip
 
 
-def run_parts(names: list[str], progress: Path, run: Callable[[str], bool] = run_nox) -> list[str]:
+def run_parts(names: list[str], progress: Path, run: Callable[[str], bool]) -> list[str]:
     """Run the steps of these parts that the file ``progress`` lacks; return all parts that have yet to pass."""
     progress.touch()
     for name in names:
@@ -107,12 +115,18 @@ def main() -> None:
     if missing := missing_programs():
         sys.exit(f"the release check needs {', '.join(missing)}: run `. .ci/install release`")
     digest = digest_of_package()
-    left = run_parts(names, ROOT / ".nox" / f"release-check-{digest}.txt")
+    progress = ROOT / ".nox" / "progress" / digest
+    progress.mkdir(parents=True, exist_ok=True)
+    left = run_parts(names, progress / "steps.txt", lambda step: run_nox(step, progress))
     if digest_of_package() != digest:
         sys.exit("the package has changed during the check: run it again")
     if left:
         print("These parts have yet to pass:", *left)
         sys.exit(any(name in left for name in names))
+    for file in sorted(progress.glob("*.txt")):
+        if file.stem != "last_release":  # it expects some failures, and explains them itself
+            for test in sorted(set(re.findall("(?m)^FAILED (.*)", file.read_text()))):
+                print(f"In `{file.stem}`, {test} has failed before it passed. Find out why, unless you have mended it.")
     Record(__version__, Record.read().costs).write()
     print(f"The release check has passed for {__version__}. Commit tests/costs.txt.")
 

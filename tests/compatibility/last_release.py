@@ -24,6 +24,7 @@ RELEASE = RELEASES[-1]
 REASONS = Path(__file__).with_suffix(".toml")
 MONGO_SERVERS = "tests/support/databases/mongo_servers.py"
 """Today's file replaces the released one, whose paused server can still answer on a busy machine."""
+RESUMING = "tests/support/suite/resuming.py"
 FORGET_FALLBACKS = """
 
 def pytest_runtest_setup():
@@ -44,7 +45,8 @@ def check_out(folder):
     git("checkout", "--quiet", RELEASE, cwd=folder)
     shutil.rmtree(folder / "swimring")
     shutil.copytree(ROOT / "swimring", folder / "swimring")
-    shutil.copy(ROOT / MONGO_SERVERS, folder / MONGO_SERVERS)
+    for file in MONGO_SERVERS, RESUMING:
+        shutil.copy(ROOT / file, folder / file)
     with (folder / "tests" / "conftest.py").open("a") as settings:
         settings.write(FORGET_FALLBACKS)
 

@@ -123,6 +123,22 @@ def test_the_release_check_resumes_with_the_step_that_has_failed(tmp_path):
     assert repeated == ["types"]
 
 
+@pytest.mark.slow
+def test_a_long_step_repeats_only_the_tests_that_have_not_passed_or_have_changed(tmp_path):
+    def summary():
+        options = "-p", "tests.support.suite.resuming", f"--passed={tmp_path / 'passed'}"
+        command = [sys.executable, "-m", "pytest", "-q", "--disable-plugin-autoload", *options, file]
+        return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout.splitlines()[-1]
+
+    file = tmp_path / "test_two.py"
+    file.write_text("def test_good(): pass\ndef test_bad(): assert False\n")
+    assert "1 failed, 1 passed" in summary()
+    assert "1 failed, 1 deselected" in summary()
+    file.write_text("def test_good(): pass\ndef test_bad(): pass\n")
+    assert "2 passed" in summary()
+    assert re.search("FAILED .*test_bad", (tmp_path / "passed").read_text())
+
+
 def test_the_release_check_has_each_session_that_checks_something():
     sessions = set(re.findall(r"(?m)^@(?:nox\.session|unlisted).*\ndef (\w+)", NOXFILE))
     used = {re.match(r"\w+", step)[0] for steps in PARTS.values() for step in steps}
