@@ -277,3 +277,12 @@ async def test_a_handler_merges_generators_in_a_nursery_and_its_caller_lifts_the
     day = await Day.begin(cluster, streams.app)
     await day.run(act, crash_may_raise=(CallError, ExceptionGroup))
     await cluster.nothing_left()
+
+
+async def test_a_second_order_needs_a_name_of_its_own_even_after_minutes(cluster):
+    poll = new_poll()
+    [one] = await cluster.start(1, poll.app)
+    await one.node.repeated_as("ada").call(poll.vote, "drinks", "tea")
+    await trio.sleep(120)
+    assert await one.node.repeated_as("ada").call(poll.vote, "drinks", "tea") == 1
+    assert await one.node.repeated_as("order 2").call(poll.vote, "drinks", "tea") == 2

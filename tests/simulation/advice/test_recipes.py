@@ -357,3 +357,21 @@ async def test_a_job_that_moves_goes_on_from_its_progress_and_counts_each_named_
     assert await totals.get_many(day.node, ["pages", "rows"]) == {"pages": 50, "rows": 50}
     assert len(attempts) > 1
     assert list(provider.charges.values()) == sorted(provider.charges.values())
+
+
+async def test_the_timeout_of_a_job_starts_again_when_the_job_moves(cluster):
+    jobs, deadlines = Schedule("jobs"), []
+
+    @jobs.run("import", every=864_000)
+    async def hang(run: Run) -> None:
+        with trio.fail_after(600) as limit:
+            deadlines.append(limit.deadline)
+            await trio.sleep_forever()
+
+    one, _ = await cluster.start(2, jobs)
+    await cluster.settled()
+    await jobs.start(one.node, "import")
+    await trio.sleep(10)
+    await cluster.owner_of("import").drain()
+    await trio.sleep(5)
+    assert deadlines[-1] > deadlines[0] + 10
