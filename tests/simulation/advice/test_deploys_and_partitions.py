@@ -4,11 +4,12 @@ import sys
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from typing import Annotated
 
 import pytest
 import trio
 
-from swimring import CallError, Rate, Reminder, Request, Service
+from swimring import CallError, InvalidRequest, KeepUnknown, Rate, Reminder, Request, Service
 from swimring.recipes import LockLost, Locks, Run, Schedule, Topics
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
@@ -213,3 +214,29 @@ async def test_a_job_that_skips_duplicate_rows_finishes_although_it_moves_with_t
     await day.run(lambda _: jobs.statuses(day.node), give_up_within=0.005, evening=30)
     assert len(unique_index) == 50
     assert attempts[0] == attempts[1], "an index of the due time alone would refuse the resumed run"
+
+
+async def test_removing_an_unused_field_of_an_argument_needs_keep_unknown(cluster):
+    @dataclass
+    class TextWithNote(Text):
+        note: str = ""
+
+    def echo_of(name, kind):
+        app = Service(name)
+
+        @app.on("echo")
+        async def echo(request: Request, message: kind) -> str:
+            return message.text
+
+        return app, echo
+
+    strict, _ = echo_of("strict", Text)
+    lenient, _ = echo_of("lenient", Annotated[Text, KeepUnknown])
+    _, old_strict = echo_of("strict", TextWithNote)
+    _, old_lenient = echo_of("lenient", TextWithNote)
+    await cluster.start(1, strict, lenient)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    assert await caller.node.call(old_lenient, "ada", TextWithNote("hi")) == "hi"
+    with pytest.raises(InvalidRequest, match="note"):
+        await caller.node.call(old_strict, "ada", TextWithNote("hi"))
