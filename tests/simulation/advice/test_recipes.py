@@ -14,6 +14,7 @@ from swimring.recipes import (
     Conflict,
     KeyValue,
     Locked,
+    LockLost,
     Locks,
     Presence,
     Registry,
@@ -375,3 +376,41 @@ async def test_the_timeout_of_a_job_starts_again_when_the_job_moves(cluster):
     await cluster.owner_of("import").drain()
     await trio.sleep(5)
     assert deadlines[-1] > deadlines[0] + 10
+
+
+@pytest.mark.parametrize(("lease", "is_exclusive"), [(22, True), (92, False)])
+async def test_a_holder_with_a_much_longer_lease_than_the_owner_is_not_alone(cluster, lease, is_exclusive):
+    old, new = Locks("locks"), Locks("locks", lease=lease)
+    [owner] = await cluster.start(1, old)
+    [updated] = await cluster.start(1, new)
+    await cluster.settled()
+    name = next(name for name in USERS if cluster.owner_of(name) is owner)
+    with suppress(LockLost):
+        async with new.hold(updated.node, name):
+            with trio.move_on_after(17) as wait:
+                async with old.hold(owner.node, name):
+                    pass
+    assert wait.cancelled_caught == is_exclusive
+
+
+@pytest.mark.parametrize(("saves_every", "counts_once"), [(10, True), (1000, False)])
+async def test_named_rows_count_once_only_if_the_job_saves_often(cluster, saves_every, counts_once):
+    jobs, hits, done = Schedule("jobs"), KeyValue("hits", int), trio.Event()
+
+    @jobs.run("rows", every=864_000)
+    async def count(run: Run) -> None:
+        for row in range(run.saved or 0, 120):
+            await hits.add(run.node.repeated_as(f"{run.due} row {row}"), "sent")
+            await trio.sleep(1)
+            if row % saves_every == 0:
+                await run.save(row + 1)
+        done.set()
+
+    one, _ = await cluster.start(2, jobs, hits)
+    await cluster.settled()
+    await jobs.start(one.node, "rows")
+    await trio.sleep(105)
+    await cluster.owner_of("rows", service="jobs").drain()
+    await done.wait()
+    total = await hits.get(cluster.owner_of("sent", service="hits").node, "sent")
+    assert total == 120 if counts_once else total > 120
