@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from swimring import CallError, ConnectionLost, NodeView, OwnershipLost, Request, Service
+from swimring.recipes import Run, Schedule
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
 
@@ -286,3 +287,46 @@ async def test_a_second_order_needs_a_name_of_its_own_even_after_minutes(cluster
     await trio.sleep(120)
     assert await one.node.repeated_as("ada").call(poll.vote, "drinks", "tea") == 1
     assert await one.node.repeated_as("order 2").call(poll.vote, "drinks", "tea") == 2
+
+
+async def test_equal_calls_that_pass_on_a_missing_header_as_their_name_count_as_one(cluster):
+    poll = new_poll()
+    [one] = await cluster.start(1, poll.app)
+    for _ in range(2):
+        assert await one.node.repeated_as(None).call(poll.vote, "drinks", "tea") == 1
+
+
+async def test_a_row_counts_in_each_run_of_a_job_only_if_its_name_includes_the_run(cluster):
+    poll, jobs, counts = new_poll(), Schedule("jobs"), []
+
+    @jobs.run("import", every=100)
+    async def count_row(run: Run) -> None:
+        by_row = await run.node.repeated_as("row 1").call(poll.vote, "a", "tea")
+        by_run = await run.node.repeated_as(f"{run.due} row 1").call(poll.vote, "b", "tea")
+        counts.append((by_row, by_run))
+
+    await cluster.start(1, poll.app, jobs)
+    await trio.sleep(210)
+    assert counts[:2] == [(1, 1), (1, 2)]
+
+
+async def test_a_pattern_does_not_match_the_default_of_an_omitted_field(cluster):
+    app = Service("poll")
+    prices = program_of("guide/services.md", "end of app.py", app=app, Request=Request, Choice=str)
+    [one] = await cluster.start(1, app)
+    assert await one.node.call(prices.price, None, prices.Order(choice="tea"), "staff-1") == 300
+    assert await one.node.call(prices.price, None, prices.Order(choice="tea", cups=1), "staff-1") == 0
+
+
+async def test_a_cancelled_handler_without_once_keeps_its_change(cluster):
+    poll = new_poll()
+
+    @poll.app.on("slow vote")
+    async def slow_vote(request: Request) -> None:
+        poll.polls.of(request).state["tea"] = 1
+        await trio.sleep_forever()
+
+    [one] = await cluster.start(1, poll.app)
+    with trio.move_on_after(2):
+        await one.node.call(slow_vote, "drinks")
+    assert await one.node.call(poll.result, "drinks") == {"tea": 1}
