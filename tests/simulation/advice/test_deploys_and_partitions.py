@@ -9,7 +9,7 @@ from typing import Annotated
 import pytest
 import trio
 
-from swimring import CallError, InvalidRequest, KeepUnknown, Rate, Reminder, Request, Service
+from swimring import CallError, HandlerFailed, InvalidRequest, KeepUnknown, Rate, Reminder, Request, Service
 from swimring.recipes import LockLost, Locks, Run, Schedule, Topics
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
@@ -240,3 +240,43 @@ async def test_removing_an_unused_field_of_an_argument_needs_keep_unknown(cluste
     assert await caller.node.call(old_lenient, "ada", TextWithNote("hi")) == "hi"
     with pytest.raises(InvalidRequest, match="note"):
         await caller.node.call(old_strict, "ada", TextWithNote("hi"))
+
+
+async def test_a_rollback_rewrites_a_value_if_the_handler_has_once_and_the_old_form_can_hold_it(cluster, monkeypatch):
+    monkeypatch.setitem(sys.modules, "changes", program_of("howto/change-a-class.md", "# changes.py"))
+    orders = program_of("howto/change-a-class.md", "# orders.py")
+    nodes = []
+
+    async def deploy(kind):
+        app = Service("orders")
+        keys = app.own_keys(kind, durable=True)
+
+        @app.on("add", once=True)
+        async def add(request: Request, cents: int) -> None:
+            keys.of(request).state.price += cents
+
+        async def price(request: Request) -> int:
+            return keys.of(request).state.price
+
+        app.on("read", idempotent=True)(price)
+        app.on("rewrite", once=True)(price)
+        nodes.extend(await cluster.start(1, app))
+        await cluster.settled()
+        if len(nodes) > 1:
+            await nodes.pop(0).drain()
+
+    async def call(command, key, **fields):
+        return await nodes[0].node.request({"ns": "orders", "cmd": command, "key": key, **fields})
+
+    await deploy(orders.SecondDeploy)
+    for key, cents in [("only read", 100), ("rewritten", 100), ("odd", 150)]:
+        await call("add", key, cents=cents)
+    await deploy(orders.FirstDeploy)
+    await call("read", "only read")
+    await call("rewrite", "rewritten")
+    with pytest.raises(HandlerFailed, match="down and up do not restore"):
+        await call("add", "odd", cents=100)
+    await deploy(orders.Before)
+    assert await call("read", "rewritten") == 1
+    with pytest.raises(HandlerFailed, match="the stored state does not fit"):
+        await call("read", "only read")
