@@ -25,14 +25,15 @@ An attempt is an `OpenCallHandle`, with a `SessionStream` for each name. The cal
 keeps the sent bytes and passes each operation on to the current attempt. A *source* is a file or an iterator of the
 caller that fills a stream.
 
-If a retry was tried and has failed, the caller gets the error of that retry. Otherwise it gets that of the attempt.
+When a call fails for good, `result` raises the *retry error* if there is one: the reason why the next attempt could not
+be made, such as a timeout. Otherwise it raises the error of the last attempt. A stream raises `StreamReset` instead,
+with that same error as its cause.
 """
 
 # ruff: noqa: SLF001 - programs hold the streams, so the members that only this package uses are private
 
 from __future__ import annotations
 
-import logging
 import weakref
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self
@@ -43,6 +44,7 @@ from swimring.mux import ITEMS, is_redirection
 from .byte_stream import SentBytes
 from .call_stream import CallStream
 from .fair_queue import FairLock
+from .unread_items import UnreadItemsCheck
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -50,11 +52,6 @@ if TYPE_CHECKING:
     from .byte_stream import SessionStream
     from .call_connection import OpenCallHandle
     from .detached_tasks import DetachedTasks
-
-_log = logging.getLogger("swimring.calls")
-
-_UNREAD_PAUSES: Final = tuple(10.0 * 2**step for step in range(10))
-"""Seconds between the checks for unread items. They double, so that a simulation can skip long idle times."""
 
 
 class Movable(NamedTuple):
@@ -83,7 +80,6 @@ class MovableCall:
         """Begin with the first attempt, which has sent no bytes yet. Without ``movable`` it is the only one."""
         self._attempt = attempt
         self._phase: Movable | _Final = movable or _FINAL
-        self._has_warned = False
         # `typed_calls.py`, which knows the declaration of the handler, sets `only_yields` and `rebuild_error`.
         self.only_yields = False
         """Whether the handler is a generator, and the caller sends nothing."""
@@ -91,8 +87,9 @@ class MovableCall:
         """Returns the error of the handler as its declared type."""
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
-            kept = None if movable is None else SentBytes(self._is_answered)  # `stay` drops it
-            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak: no cycle outlives `stay`
+            # The replay buffer needs `_is_answered`, because credit that follows a refusal is not from a handler.
+            kept = None if movable is None else SentBytes(self._is_answered)
+            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak, to spare the garbage collector
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:
@@ -112,8 +109,8 @@ class MovableCall:
         """Wait for the value that the handler returns, through all attempts, or raise the error of the last."""
         while True:
             attempt = self._attempt
-            if ITEMS in self.streams and not attempt.is_answered:
-                await self._warn_of_unread_items(attempt)
+            if ITEMS in self.streams and not attempt.is_answered:  # the handler yields items
+                await self._unread_items.watch_until_answered(attempt)
             try:
                 return await attempt.result()
             except CallError as error:
@@ -125,7 +122,7 @@ class MovableCall:
             raise retry_error  # outside `except`, so that it keeps its own context
 
     async def reopen(self, refusal: CallError) -> Self | None:
-        """Make the call again after ``refusal``; return None if that is not possible."""
+        """Move the call by hand, which the public interface of open calls offers; return None if it cannot move."""
         if await self._move_from(self._attempt, refusal):
             return self
         return None
@@ -196,6 +193,10 @@ class MovableCall:
     def _retry_error(self) -> Exception | None:
         return self._phase.retry_error if isinstance(self._phase, _Final) else None
 
+    @cached_property
+    def _unread_items(self) -> UnreadItemsCheck:
+        return UnreadItemsCheck()
+
     @cached_property  # most calls never move
     def _move_lock(self) -> FairLock:
         return FairLock(self._attempt.event_loop)
@@ -237,28 +238,9 @@ class MovableCall:
     def _may_move_after(self, error: CallError) -> bool:
         """Return whether the streams allow another attempt. `Movable.make_again` then decides whether one is safe.
 
-        A call that sends may move only if its key has moved or its node is unreachable. A call that only receives has
-        no such restriction.
+        A call that only receives has nothing to replay, so it is retried like a call without streams. A call that sends
+        is replayed only if its key has moved or its node is unreachable.
         """
         belongs_elsewhere = is_redirection(error) or isinstance(error, Unreachable)
         can_replay = all(stream._can_move for stream in self.streams.values())
         return (belongs_elsewhere or self.only_yields) and can_replay
-
-    async def _warn_of_unread_items(self, attempt: OpenCallHandle) -> None:
-        """Wait for the answer, and log a warning if the call is deadlocked.
-
-        ``ITEMS`` is the stream of the values that a handler yields. If the caller waits for the result without reading
-        them, they fill the window, and the handler can never finish.
-        """
-        event_loop = attempt.event_loop
-        items = attempt.streams[ITEMS]
-        for pause in _UNREAD_PAUSES:
-            with event_loop.scope(deadline=event_loop.now() + pause):
-                await attempt.wait_answered()
-            if attempt.is_answered or self._has_warned:
-                return
-            if items._is_clogged(since=event_loop.now() - _UNREAD_PAUSES[0]):
-                self._has_warned = True
-                text = "result() of %s waits, and no task reads its items: they fill the window, so read them first"
-                _log.warning(text, attempt.handler_name, extra={"event": "items.unread"})
-                return

@@ -10,9 +10,12 @@
     `_invoke_within`    wait for a place among the ``at_once`` handlers that may run together
     `_invoke`           run the handler
 
-Each method calls the next one that the call needs. A call names its service (``ns``), its command (``cmd``) and often
-a key. The hash ring gives each key to one node, its *owner*, which keeps the state of that key. An *endpoint* is a
-handler with its declared options, and a `BoundCall` is an endpoint with the checked arguments of one call.
+Each method calls the next one that the call needs. Most calls have neither middleware nor a heavy message. They take
+the *fast path*, on which `_dispatch` checks the arguments itself and skips `_pass_middleware`.
+
+A call names its service (``ns``), its command (``cmd``) and often a key. The hash ring gives each key to one node, its
+*owner*, which keeps the state of that key. An *endpoint* is a handler with its declared options, and a `BoundCall` is
+an endpoint with the checked arguments of one call.
 
 Each stage may refuse the call, and a caller repeats a refused call elsewhere. Invariant: every refusal comes before
 `IncomingCall.begin`, and the handler after it, so a call that is repeated has not run. And a call holds nothing scarce
@@ -114,7 +117,7 @@ class RequestHandler:
         self._limits: dict[Service, ServiceLimits] = {}
         self._idempotency = PromiseCheck()
         self._thread = trio.CapacityLimiter(1)  # each further thread would compete with the event loop for the GIL
-        self._stalls = StallCheck(stalls, rings, me=self._me)
+        self._poison_check = StallCheck(stalls, rings, me=self._me)
         self.use(services)
         stalls.subscribe(self._build_pipelines)
 
@@ -161,8 +164,8 @@ class RequestHandler:
         else:
             middleware = *self._middleware, *service.functions_around
             limits = self._limits[service] if self._limits[service].has_any else None
-            stalls = self._stalls if self._stalls.reports.has_any else None
-            pipeline = _Pipeline(owned, middleware, limits, stalls)
+            poison_check = self._poison_check if self._poison_check.reports.has_any else None
+            pipeline = _Pipeline(owned, middleware, limits, poison_check)
         return _NO_STAGES if pipeline == _NO_STAGES else pipeline
 
     def __call__(self, incoming: IncomingCall, *, here: bool = False) -> Awaitable[object]:
@@ -188,15 +191,14 @@ class RequestHandler:
         if incoming.turns:
             hold_turns(incoming.turns)
         pipeline = self._pipelines.get(ns, _NO_STAGES)
-        if pipeline.stalls is not None:
-            pipeline.stalls.admit(incoming)
+        if pipeline.poison_check is not None:
+            pipeline.poison_check.admit(incoming)
         if incoming.size > _LARGE and ns not in self._load.built_in and self._needs_thread(incoming):
             return self._read_heavy(incoming, pipeline)
         return self._dispatch(incoming, pipeline)
 
     async def _read_heavy(self, incoming: IncomingCall, pipeline: _Pipeline) -> object:
-        """Decode the message in the thread, unless `_is_heavy` has had to decode it. `incoming.message` caches it."""
-        await self._read_in_thread(lambda: incoming.message)
+        await self._read_in_thread(lambda: incoming.message)  # a cached property, which decodes the bytes
         return await self._dispatch(incoming, replace(pipeline, uses_thread=True))
 
     def _dispatch(self, incoming: IncomingCall, pipeline: _Pipeline) -> Awaitable[object]:
@@ -205,7 +207,7 @@ class RequestHandler:
         if pipeline.middleware or pipeline.uses_thread:  # the general path, which can wait for either
             return self._pass_middleware(incoming, pipeline)
         # The fast path does the same without waiting. `match` finds the handler and checks the arguments.
-        # `input_note` marks those that need conversion, because the caller lacks the classes of the service.
+        # `input_note` says which of them are raw input, from a caller without the service's classes.
         bound = self.dispatcher.match(incoming.message, incoming.input_note)
         self._match_declarations(incoming, bound.endpoint)
         if pipeline is _NO_STAGES and not bound.endpoint.once:  # `_run` would only pass it on
@@ -302,7 +304,7 @@ class RequestHandler:
             turns=incoming.turns,
             idempotent=endpoint.idempotent,
             access=access,
-            confirmed=endpoint.confirmed,
+            confirmed=endpoint.confirmed,  # whether a durable read checks that this node still owns the key
             call_id=incoming.once,  # the id that all retries of a ``once`` call share
             errors=endpoint.errors,
             name=incoming.cmd,
@@ -395,7 +397,7 @@ class _Pipeline:
     """What runs around its handlers, the outermost function first."""
     limits: ServiceLimits | None
     """Its rate limits, bounds of concurrent calls and circuit breakers, if it has any."""
-    stalls: StallCheck | None
+    poison_check: StallCheck | None
     """The check for poison requests, while a member reports one."""
     uses_thread: bool = False
     """Whether the arguments are checked in the thread. Only the pipeline of a heavy message has this."""
