@@ -46,15 +46,14 @@ class Allowance(Enum):
     )
     REMINDER_DELETES_TOO_LATE = (
         "state.md",
-        "The exception is a `once=True` reminder that deletes its key after being removed or replaced: "
-        "all its changes are rolled back.",
+        "But if it has `once=True` and then deletes its key, all its changes are rolled back.",
     )
     EARLY_RECORDS = (
         "records.md",
         "can also see another handler's `put` or `delete` slightly early, "
         "before that handler's `checkpoint()` has returned.",
     )
-    NEWER_RECORDS = "records.md", "So the records may be newer than its `own.state`."
+    NEWER_RECORDS = "records.md", "Its `own.state` is an earlier copy, so the records may be newer."
     CALL_AFTER_IMPORT = (
         "repetitions.md",
         "An export includes a key's answers to `once=True` calls only if that key has {term}`receipts <receipt>`.",
