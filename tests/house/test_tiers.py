@@ -136,6 +136,7 @@ def test_a_long_step_repeats_only_the_tests_that_have_not_passed_or_have_changed
     assert "1 failed, 1 deselected" in summary()
     file.write_text("def test_good(): pass\ndef test_bad(): pass\n")
     assert "2 passed" in summary()
+    assert "1 passed, 1 deselected" in summary()
     assert re.search("FAILED .*test_bad", (tmp_path / "passed").read_text())
 
 

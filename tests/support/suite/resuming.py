@@ -23,8 +23,10 @@ def pytest_addoption(parser):
 def pytest_collection_modifyitems(config, items):
     config.option.passed.touch()
     passed = set(config.option.passed.read_text().splitlines())
-    config.hook.pytest_deselected(items=[item for item in items if _line_of(item) in passed])
-    items[:] = [item for item in items if _line_of(item) not in passed]
+    left = [item for item in items if _line_of(item) not in passed]
+    left = left or items[:1]  # a run without any test would fail
+    config.hook.pytest_deselected(items=list(set(items) - set(left)))
+    items[:] = left
 
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # the outermost wrapper sees the final outcome
