@@ -414,3 +414,17 @@ async def test_named_rows_count_once_only_if_the_job_saves_often(cluster, saves_
     await done.wait()
     total = await hits.get(cluster.owner_of("sent", service="hits").node, "sent")
     assert total == 120 if counts_once else total > 120
+
+
+async def test_rows_of_two_jobs_with_one_due_time_count_only_if_their_names_include_the_job(cluster):
+    jobs, hits = Schedule("jobs"), KeyValue("hits", int)
+
+    @jobs.run("invoices", every=60)
+    @jobs.run("receipts", every=60)
+    async def count(run: Run) -> None:
+        await hits.add(run.node.repeated_as(f"{run.due} row 1"), "without")
+        await hits.add(run.node.repeated_as(f"{run.name} {run.due} row 1"), "with")
+
+    [one] = await cluster.start(1, jobs, hits)
+    await trio.sleep(60)
+    assert await hits.get_many(one.node, ["without", "with"]) == {"without": 1, "with": 2}

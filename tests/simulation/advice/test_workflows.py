@@ -330,3 +330,25 @@ async def test_stuck_runs_charge_once_after_retry_or_resolve(cluster):
         await orders.resolve(day.node, run_id, "charge", result="paid")
     assert {await purchase.result(day.node, run_id) for run_id in stuck} == {"paid"}
     assert sorted(provider.charges.values()) == sorted(stuck)
+
+
+@pytest.mark.parametrize(("skips", "race_of_winner"), [(False, "first"), (True, "second")])
+async def test_a_later_race_has_to_skip_the_signal_of_an_earlier_loser(cluster, skips, race_of_winner):
+    shop = program_of(PAGE, FIRST, "async def race")
+
+    @shop.orders.workflow("races")
+    async def races(run: WorkflowRun) -> str:
+        for children in ["first a", "first b"], ["second a", "second b"]:
+            for child in children:
+                await shop.ask.start(run, child, run.id, 1)
+            await run.sleep(2)  # both children finish before one is cancelled
+            winner = await run.wait(shop.answered)
+            while skips and winner not in children:
+                winner = await run.wait(shop.answered)
+            for child in children:
+                await run.step(shop.withdraw, child)
+        return winner
+
+    [one] = await cluster.start(1, shop.orders)
+    await races.start(one.node, "parent")
+    assert (await races.result(one.node, "parent")).startswith(race_of_winner)
