@@ -276,3 +276,14 @@ async def test_an_outbox_passes_the_middleware_only_with_a_token(cluster):
     day = await Day.begin(cluster, shop.app, resources=[shop.accounts.opened_by(lambda _: nullcontext(Accounts()))])
     await day.run(lambda visit: day.node.call(share, f"{visit.user}/1", visit.id, token=visit.user), evening=20)
     assert {visit.id for visit in day.answered} <= set(received)
+
+
+@pytest.mark.parametrize(("second_id", "runs_left"), [("o1", []), ("o2", ["o1"])])
+async def test_an_erasure_spares_the_run_of_another_customer_only_if_their_ids_differ(cluster, second_id, runs_left):
+    shop = program_of("howto/erase-a-persons-data.md", "# shop.py")
+    [one] = await cluster.start(1, shop.shop, shop.orders)
+    for customer, order_id in ("ada", "o1"), ("bob", second_id):
+        await one.node.call(shop.order, customer, order_id, f"the house of {customer}")
+        await trio.sleep(1)
+    await one.node.call(shop.erase, "bob")
+    assert [run_id async for run_id, _ in shop.orders.runs(one.node)] == runs_left
