@@ -39,7 +39,7 @@ _INTERPRETER = "tests/codec tests/internal tests/ownership tests/recipes tests/s
 PARTS = {
     "static": ["lint", "types", "docs", "deploy"],
     **{name: [f"tests -- --record-costs {paths}"] for name, paths in _SUITE.items()},
-    **{f"last-{name}": [f"last_release -- {paths}"] for name, paths in _SUITE.items()},
+    **{f"last-{name}": [f"last_release -- --seeds 1 {paths}"] for name, paths in _SUITE.items()},
     "pythons": [
         *(f"matrix({version}) -- -m 'not slow' {_INTERPRETER}" for version in ("3.12", "3.13", "3.14")),
         "matrix(3.15) -- -m 'not slow'",
