@@ -56,7 +56,7 @@ class Allowance(Enum):
     NEWER_RECORDS = "records.md", "Its `own.state` is an earlier copy, so the records may be newer."
     CALL_AFTER_IMPORT = (
         "repetitions.md",
-        "An export includes a key's answers to `once=True` calls only if that key has {term}`receipts <receipt>`.",
+        "An export can omit the stored answers that keep `once=True` calls from running twice.",
     )
     LATE_CALL_IN_MEMORY = "repetitions.md", "**runs again**, and logs `once.uncertain`"
     LATE_AMBIGUOUS_CALL = (
