@@ -19,7 +19,7 @@ VALUES_BACK = {
     "langchain_core.messages": 117,
     "mcp.types": 475,
     "openai.types.chat": 124,
-    "openai.types.responses": 824,
+    "openai.types.responses": 822,
     "pydantic_ai.messages": 329,
 }
 """For each module, the number of drawn values that have to come back."""

@@ -55,6 +55,9 @@ class Drawing:
         if "const" in schema or "enum" in schema:
             return self._rng.choice(schema.get("enum") or [schema["const"]])
         if members := schema.get("anyOf") or schema.get("oneOf"):
+            # `typing` caches `int | str` and `str | int` as one, so their order depends on the order of imports.
+            if not any("$ref" in one for one in members):
+                members = sorted(members, key=lambda one: str(one.get("type")))
             return self.draw(self._rng.choice([one for one in members if one.get("type") != "null"] or members), depth)
         if schema.get("type") == "object":
             return self._object(schema, depth)
