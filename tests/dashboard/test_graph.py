@@ -103,6 +103,22 @@ async def test_thirty_services_are_readable_and_names_stay_text():
         assert drawn == [0, markup]
 
 
+async def test_a_box_keeps_the_focus_when_it_changes_its_place():
+    async with watching("inventory") as (_, browser):
+        orders = ["abcd", "cabd", "dbac", "bc", "abcd"]
+        drawn = await browser.run(
+            """return import("/graph.js").then(({ showGraph }) => arguments[0].map((names, round) => {
+              const arrowTo = (to, at) => ({ from: names[at], to, rate: 1, calls: 1, handlers: [] });
+              showGraph({ arrows: [...names.slice(1)].map(arrowTo) }, []);
+              if (round === 0) document.querySelector(".box[data-key=c]").focus();
+              const boxes = [...document.querySelectorAll("#graph-boxes .box")];
+              return [boxes.map((box) => box.dataset.key).join(""), document.activeElement.dataset.key];
+            }))""",
+            orders,
+        )
+        assert drawn == [[names, "c"] for names in orders]
+
+
 async def test_an_arrow_turns_red_for_a_canary_with_unreadable_results():
     async with watching("search", "unreadable", "inventory") as (_, browser):
         assert await browser.until(ARROWS, 1, 1) == {"inventory search": True}

@@ -35,7 +35,8 @@ export function keyed(parent, items, keyOf, create, update) {
       child.dataset.key = key;
     }
     update(child, item);
-    if (child === at) at = at.nextElementSibling;
+    // A child that is moved loses the focus. So that one stays, and those before it are moved or removed later.
+    if (child === at || child.contains(document.activeElement)) at = child.nextElementSibling;
     else parent.insertBefore(child, at);
   }
   for (const child of before.values()) child.remove();
