@@ -32,7 +32,10 @@ _VARIABLES: Final = {"connect_timeout": "PGCONNECT_TIMEOUT"}
 _REPLACEMENTS: Final = {
     "ssl": "write sslmode=require in its place, or sslmode=verify-full, or sslmode=disable",
     "sslmode": "write sslmode in small letters",
-    **dict.fromkeys(("schema", "currentschema", "search_path"), "write options=-csearch_path%3DNAME in its place"),
+    **dict.fromkeys(
+        ("schema", "currentschema", "search_path"),
+        "write options=-csearch_path%3DNAME in its place; behind PgBouncer, use ALTER USER ... SET search_path",
+    ),
 }
 _HOSTS: Final = ("host", "hostaddr", "port")
 _PLACE: Final = (*_HOSTS, "dbname", "service")
