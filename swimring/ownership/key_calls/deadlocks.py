@@ -55,7 +55,8 @@ T = TypeVar("T")
 
 PROBE_INTERVAL: Final = 1.0
 FIRST_PROBE: Final = 0.01
-"""Seconds until the first probe of a reminder's turn. The intervals then double up to `PROBE_INTERVAL`."""
+EARLY_INTERVAL: Final = 0.08
+"""The first and the longest interval between the probes of a reminder's turn, until `HUNG_AFTER`."""
 HUNG_AFTER: Final = 10.0
 """Seconds that a call waits before it may be refused. A shorter time limit of the program ends a cycle by itself."""
 LEAST_PATIENCE: Final = 60.0
@@ -331,13 +332,20 @@ class ReminderCycles:
             del self._by_number[turn.number]
 
     async def _probe(self, turn: _AwaitedTurn) -> None:
-        """Send the probes of a reminder's turn for as long as it keeps calls waiting."""
+        """Send the probes of a reminder's turn for as long as it keeps calls waiting.
+
+        The intervals double, but stay short at first. Among busy keys, the end of one cycle lets the next one close,
+        and each lasts until the next probe of its highest turn. If that interval grew with the age of the turn, each
+        cycle would double the wait of all callers.
+        """
         handler = f"{turn.key.owned.service} {turn.key.turn_holder}"
+        slow_from = trio.current_time() + HUNG_AFTER
         interval = FIRST_PROBE
         while self._by_key.get(turn.key) is turn:
             await trio.sleep(interval)
             self._pass_on([EarlyProbe(turn.number, next(self._rounds), handler, turn.number)])
-            interval = min(2 * interval, PROBE_INTERVAL)
+            longest = EARLY_INTERVAL if trio.current_time() < slow_from else PROBE_INTERVAL
+            interval = min(2 * interval, longest)
 
     async def probe_reminders(self, _request: Request, probes: list[EarlyProbe]) -> None:
         """Pass early probes on."""

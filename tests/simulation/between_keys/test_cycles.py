@@ -193,14 +193,14 @@ async def test_the_log_names_the_reminder_and_the_mend_once_a_minute(cluster, ca
     assert all("reminder deliver" in line and "shared=True" in line for line in logged(caplog, "turn.deadlock"))
 
 
-async def test_a_slow_reminder_probes_at_doubling_intervals(cluster, caplog, probes):
+async def test_a_slow_reminder_probes_often_only_for_ten_seconds(cluster, caplog, probes):
     chat = Chat()
     node = await start(cluster, 1, chat.app)
-    await node.call(chat.post, "a", ["c"] * 20)
+    await node.call(chat.post, "a", ["c"] * 70)
     await node.call(chat.tell, "b", ["a"])
     await trio.sleep(3)
     intervals = [round(later - earlier, 2) for (earlier, _), (later, _) in pairwise(probes)]
-    assert intervals == [0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1, 1]
+    assert intervals == [0.02, 0.04, *[0.08] * 125, 0.16, 0.32, 0.64, 1, 1]
     assert not chat.refused
     assert "shared=True" in logged(caplog, "turn.slow")[0]
 

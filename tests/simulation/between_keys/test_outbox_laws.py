@@ -14,6 +14,7 @@ import pytest
 import trio
 
 from swimring import CallError, Reminder, Request, Service
+from swimring.ownership.key_calls import deadlocks
 from swimring.ownership.key_calls.deadlocks import ReminderCycles
 from swimring.rpc import AttemptCalls
 from tests.support.state.between_keys import start
@@ -239,6 +240,25 @@ async def test_twelve_friends_make_72_posts_in_ten_seconds(cluster, seed, style,
     moments = [rng.uniform(0, 10) for _ in range(72)]
     attempts = await post_among(cluster, 12, style, moments, arrives_within=arrives_within)
     assert (attempts == 72) == (style == "shared")
+
+
+async def test_cycles_that_follow_each_other_hold_up_no_key(cluster, seed):
+    rng = random.Random(seed)
+    keys = [f"user-{number}" for number in range(16)]
+    graph = {key: rng.sample([one for one in keys if one != key], len(keys) - 1) for key in keys}
+    friends = Friends(graph, "plain", is_durable=True, work=0.01)
+    posts = [Post(after, key, f"{key}.{after}") for after in (0, 1) for key in keys]
+    node = await start(cluster, 3, friends.app)
+    async with trio.open_nursery() as nursery:
+        for post in posts:
+            nursery.start_soon(friends.make, node, post)
+    await friends.check(node, posts, answers_within=SOON["none"], arrives_within=PAUSES)
+
+
+async def test_probes_that_slow_down_early_break_a_law(cluster, monkeypatch):
+    monkeypatch.setattr(deadlocks, "EARLY_INTERVAL", deadlocks.PROBE_INTERVAL)
+    with pytest.raises(AssertionError, match=r"stood still|slow"):
+        await test_cycles_that_follow_each_other_hold_up_no_key(cluster, 0)
 
 
 @pytest.mark.parametrize(
