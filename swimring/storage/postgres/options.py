@@ -34,7 +34,7 @@ _REPLACEMENTS: Final = {
     "sslmode": "write sslmode in small letters",
     **dict.fromkeys(
         ("schema", "currentschema", "search_path"),
-        "write options=-csearch_path%3DNAME in its place; behind PgBouncer, use ALTER USER ... SET search_path",
+        "write options=-csearch_path%3DNAME in its place; behind PgBouncer, remove it and set the user's search_path",
     ),
 }
 _HOSTS: Final = ("host", "hostaddr", "port")
