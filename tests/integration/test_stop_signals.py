@@ -71,6 +71,7 @@ received = []
 
 def count(self, number, *, now):
     received.append(number)
+    print("has got a signal", flush=True)
     return is_echo(self, number, now=now)
 
 signals.SignalEchoes.is_echo = count
@@ -131,7 +132,9 @@ async def test_no_key_is_lost_when_each_process_gets_one_signal(cluster, prefix,
                     before = int(await call(via, "add_all", f"nodes={workers + 1}"))
                     for pid in pids:
                         os.kill(pid, number)
-                    await parent.wait_said(" leaves")  # the kernel would merge two signals that arrive together
+                    # The kernel would merge the two signals of a worker that has not taken its first one yet.
+                    while parent.said.count("has got a signal") < workers:
+                        await parent.wait_more()
                     parent.signal(number)
                     assert await parent.wait_ended() == 0, parent.said
                     assert parent.said.count("has got its echo") == workers
