@@ -138,8 +138,8 @@ _DETAILS: Final = {
         on.
     """,
     "uncordon": """
-        The node takes its keys in steps. The command ends when gossip has brought the change to the node that `--join`
-        names. After `--within` it stops waiting, but the operation goes on.
+        The node takes over its keys in steps. The command ends when gossip has brought the change to the node that
+        `--join` names. After `--within` it stops waiting, but the operation goes on.
     """,
     "drain": """
         The command shows its progress on standard error, and ends when the other members see that the node has left.
@@ -269,7 +269,7 @@ _REASONS_FOR_STATUS_1: Final = {
     "keys list": "a node did not answer",
     "keys remove": "a node failed to do it",
     "keys use": "a node failed to do it",
-    "lookup": "no member offers the service, or takes its keys",
+    "lookup": "no member offers the service, or owns its keys",
     "ring": "no member offers the service",
     "run": "the node had to stop, or its state cannot be used",
     "sim": "a test failed",
@@ -284,7 +284,7 @@ _REASONS_FOR_STATUS_1: Final = {
     "state restart": "the key or reminder is unknown, the owner refused, or no answer in time",
     "state show": "no member offers the service, or no answer in time, or the key has no state",
     "top": "with `--keys`: each node refuses, is too old, or is silent",
-    "trace": "no member offers the service, or takes its keys",
+    "trace": "no member offers the service, or owns its keys",
     "uncordon": "not done in time",
     "workflows cancel": "there is no such run, or it is stuck afterwards",
     "workflows delete": "the run has not ended",

@@ -47,7 +47,7 @@ class ClientKeys:
         return () if self.keyring is None else self.keyring.keys
 
     def refresh(self) -> None:
-        """Take the keys of the file, if it has changed. A file that cannot be used is logged, and changes nothing."""
+        """Load the keys of the file, if it has changed. A file that cannot be used is logged, and changes nothing."""
         if self._file is None or self.keyring is None:
             return
         before = self._content

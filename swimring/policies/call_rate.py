@@ -30,7 +30,7 @@ _ROUNDING: Final = 1e-6
 class Rate:
     """A limit of the calls a second: ``Rate(100, per="peer")``. A rate of 0 blocks.
 
-    When a key moves, its new owner counts anew, so the key may use a full ``burst`` again. A caller is a node or a
+    When a key moves, its new owner counts from 0, so the key may use a full ``burst`` again. A caller is a node or a
     client; ``connect(name="web")`` gives a client a name such as ``web-1f3a9c20``.
 
     Attributes:

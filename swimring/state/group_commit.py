@@ -293,7 +293,7 @@ class WriteLog:
     def begin_with(self, state: bytes) -> None:
         """Give a new or deleted key its first state. That needs no write: the next owner would make one as well."""
         self.committed = state
-        # Even while answers are pending. With an empty `last`, `confirm_state` would take the key for deleted.
+        # Even while answers are pending. With an empty `last`, `confirm_state` would treat the key as deleted.
         self.last = state
 
     def use_records(self, records: RecordLog) -> None:

@@ -1,6 +1,6 @@
 """Bootstrap of a new cluster: members wait for each other before any of them owns a key.
 
-A node that expects N members starts in the *gathering* state. Its metadata says so, offers no service and takes no
+A node that expects N members starts in the *gathering* state. Its metadata says so, offers no service and owns no
 keys. The cluster has formed for this node as soon as it sees N members that will own keys, itself included, or one
 member that owns keys already. Two groups that have not met cannot both form while N is more than half of all nodes.
 """

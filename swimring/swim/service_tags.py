@@ -1,6 +1,6 @@
 """Reserved tags: the services that a member cannot fully offer, and the checksum of its settings for all nodes.
 
-A service in the tag `UNWELL_TAG` that the member still offers is *unwell*: its health check fails, and the member takes
+A service in the tag `UNWELL_TAG` that the member still offers is *unwell*: its health check fails, and the member gets
 its calls. One that the member does not offer is *withdrawn*. A service in the tag `HANDOFF_TAG` was removed from the
 member, which still hands off the states of its keys.
 """

@@ -5,7 +5,7 @@
 | ``/livez`` | the event loop is stuck: the port does not respond | restart the process |
 | ``/startupz`` | the node opens its resources or is looking for its cluster | delay the liveness probe |
 | ``/readyz`` | the node is starting or leaving | send traffic to other nodes |
-| ``/readyz`` | the node takes no keys, or a part of its share | make a rollout wait before it stops the next node |
+| ``/readyz`` | the node owns no keys, or a part of its share | make a rollout wait before it stops the next node |
 | ``/readyz`` | the node has withdrawn a service, whose health check fails | send traffic to other nodes |
 
 The state of other nodes has no influence: a partition restarts no process, and the only node of a service is ready as
@@ -93,7 +93,7 @@ class Health(Instrument):
 def _reason_not_ready(serving: ServingState) -> str | None:
     """Return why a serving node should get no new traffic; None if it should."""
     if serving.phase == Phase.SERVING:
-        # A node that joins gradually takes its keys in steps. Its share counts sixteenths of them.
+        # A node that joins gradually takes over its keys in steps. Its share counts sixteenths of them.
         return None if serving.share == FULL_SHARE else f"it takes {serving.share} of {FULL_SHARE} of its keys yet"
     return "it is cordoned" if serving.phase == Phase.CORDONED else "it drains"
 

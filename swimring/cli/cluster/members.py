@@ -107,8 +107,8 @@ def member_rows(members: Sequence[Mapping[str, Any]]) -> list[tuple[str, ...]]:
 
 
 def _member_row(member: Mapping[str, Any]) -> tuple[str, ...]:
-    # `takes` says in words how many of its keys the member takes: fewer while it joins, and none if it is cordoned.
-    takes = member["takes"] if member["status"] in _ACTIVE else "-"  # one that is dead or has left takes no keys
+    # `takes` says in words how many of its keys the member owns: fewer while it joins, and none if it is cordoned.
+    takes = member["takes"] if member["status"] in _ACTIVE else "-"  # one that is dead or has left owns no keys
     version = member.get("version") or "unknown"
     services = _services(member)
     weight = str(member["weight"])

@@ -1,7 +1,7 @@
 """The commands with which an operator takes a node out of service.
 
     ``swimring cordon``     the node gives up its keys, and stays a member
-    ``swimring uncordon``   it takes keys again
+    ``swimring uncordon``   it owns keys again
     ``swimring drain``      it hands off its keys, and leaves
     ``swimring evict``      the others declare it dead, without asking it
 
@@ -56,7 +56,7 @@ def cordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_js
 
 
 def uncordon(node: MemberName, /, *, client: ClientOptions = DEFAULT_CLIENT, as_json: AsJson = False) -> None:
-    """Make a cordoned node take keys again."""
+    """Make a cordoned node own keys again."""
     _request(node, builtin_api.uncordon, f"{node} takes keys again", client, as_json=as_json)
 
 
@@ -235,7 +235,7 @@ class _Cluster:
     async def wait_spread(self, record: builtin_api.MemberRow) -> None:
         """Wait until gossip has brought the change in ``record`` to the node that this command has joined.
 
-        ``record`` is a member's answer to ``cordon`` or ``uncordon``, whose ``takes`` says whether it takes keys. The
+        ``record`` is a member's answer to ``cordon`` or ``uncordon``, whose ``takes`` says whether it owns keys. The
         member answers before it gossips. Without this wait, `swimring members` could show the member as it was before a
         command that has ended. A newer record ends the wait too, since gossip spreads only the newest one.
         """

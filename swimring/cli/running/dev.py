@@ -280,7 +280,7 @@ class _Session:
             self._output.print_event("it does not load: the nodes go on with the code they have")
             return False
         processes = self._fleet.processes
-        # Ended and paused nodes come first, so that they can take the keys of the others.
+        # Ended and paused nodes come first, so that they can take over the keys of the others.
         for label in sorted(processes, key=lambda label: processes[label].state == "serving"):
             await self._restart(label)
             if await processes[label].wait_serving() is None:

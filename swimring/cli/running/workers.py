@@ -304,7 +304,7 @@ class _Workers:
         if not await self._starts():
             self._stop("the program does not start, see the lines of 0 above")
             return
-        # Workers that are down come first: the others can leave only when those take keys again.
+        # Workers that are down come first: the others can leave only when those own keys again.
         for worker in sorted(self.supervised, key=lambda worker: worker.process.state == "serving"):
             if worker.process.state == "serving":
                 await self._wait_for_others(worker)
@@ -326,7 +326,7 @@ class _Workers:
             trial.kill()
 
     async def _wait_for_others(self, leaving: _Worker) -> None:
-        """Wait until the other workers take all their keys, so that no state is on its way when one more leaves."""
+        """Wait until the other workers own all their keys, so that no state is on its way when one more leaves."""
         for other in self.supervised:
             if other is leaving:
                 continue

@@ -70,7 +70,7 @@ def upgrade(version: int, up: Change, *, down: Change | None = None, keeps_index
         down: the inverse. While it is given, values are written in the version before, which older programs read. A
             value that ``down`` and ``up`` do not restore is refused then.
         keeps_indexes: declares that ``up`` changes no value of ``find_by``, so that searches go on during the roll.
-            Otherwise all indexes of the state are built anew. ``swimring state check`` verifies it.
+            Otherwise all indexes of the state are rebuilt. ``swimring state check`` verifies it.
 
     Raises:
         ConfigError: a version is left out, or lacks ``down`` although the one before has it; or the class is a root

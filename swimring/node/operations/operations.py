@@ -1,6 +1,6 @@
-"""Lets a node take its keys in steps, and carries out two commands of operators: ``uncordon`` and ``evict``.
+"""Lets a node take over its keys in steps, and carries out two commands of operators: ``uncordon`` and ``evict``.
 
-A node that took all its keys at once would get all their states at once, and calls would wait for them. So it raises
+A node that gained all its keys at once would get all their states at once, and calls would wait for them. So it raises
 its share of the keys step by step, which is called settling. It does so after it has joined, and after an operator has
 ended its *cordon*, a time without keys. `GradualJoin` chooses the steps. This file tells it when the states of the last
 step have arrived, by asking the members that had to send them.
@@ -60,7 +60,7 @@ class Operations:
             wait_brought=self._wait_transfers_done,
             publish=publish_ring,
         )
-        """Takes the keys of this node in steps."""
+        """Takes over the keys of this node in steps."""
 
     async def evict(self, name: str) -> None:
         """Declare a member dead. The caller has checked the access file."""
@@ -71,16 +71,16 @@ class Operations:
             raise Unreachable(f"no member named {name!r} takes part", owner=name)
 
     async def uncordon(self) -> None:
-        """Take keys again."""
+        """Own keys again."""
         if await self._serving_state.enter(Phase.SERVING, share=self.settling.first_share):
             self._uncordoned.set()
 
-    # --------------------------------------------------------------------------------------- taking keys in steps
+    # ---------------------------------------------------------------------------------- taking over keys in steps
 
     async def settle(self) -> None:
-        """Take all keys step by step, after joining and after each cordon, until cancelled.
+        """Take over all keys step by step, after joining and after each cordon, until cancelled.
 
-        If the other members have held this node's place while it restarted, it takes all keys at once.
+        If the other members have held this node's place while it restarted, it takes over all keys at once.
         """
         with suppress(NodeClosed):
             # `hold` is the setting `restart_hold`: the seconds for which the others reserve the place of this node.
@@ -103,7 +103,7 @@ class Operations:
         return False
 
     async def _wait_transfers_done(self) -> None:
-        """Wait until the members with state from which this node has taken keys have no transfers left."""
+        """Wait until the members with state from which this node has taken over keys have no transfers left."""
         me = self._gossiper.me
         mine = set(me.metadata.services)
         rings = {self._rebalancer.ring(service) for service in mine}

@@ -69,7 +69,7 @@ class ServingStateWriter:
         return True
 
     async def announce_state(self, ownership: Ownership) -> None:
-        """Wait until this node has state, and announce it: members that join take their keys in steps then."""
+        """Wait until this node has state, and announce it: members that join take over their keys in steps then."""
         await ownership.stateful.wait()
         with suppress(NodeClosed):
             await self.change(stateful=True)

@@ -259,19 +259,19 @@ def _add_operations(service: Service, facts: Node, operations: Node | None) -> N
 
     @service.on("cordon", idempotent=True)
     async def cordon(request: Request) -> builtin_api.MemberRow:
-        """Take no keys until ``uncordon``; return the changed member."""
+        """Own no keys until ``uncordon``; return the changed member."""
         await _as_invalid_request(node().cordon())
         return describe(facts.me)
 
     @service.on("uncordon", idempotent=True)
     async def uncordon(request: Request) -> builtin_api.MemberRow:
-        """Take keys again; return the changed member."""
+        """Own keys again; return the changed member."""
         await _as_invalid_request(node().uncordon())
         return describe(facts.me)
 
     @service.on("drain", idempotent=True)
     async def drain(request: Request) -> AsyncIterator[builtin_api.KeysLeft]:
-        """Take no more keys and leave; yield the number of keys that are left, until the hand-off ends."""
+        """Give up all keys and leave; yield the number of keys that are left, until the hand-off ends."""
         await node().ask_to_drain()
         async with aclosing(node().hand_off.changes()) as changes:
             async for hand_off in changes:

@@ -20,7 +20,7 @@ A key stays in its order during a call, which saves two steps for each call. If 
 order but stays open. The end of each call puts the key at the end of the idle order.
 
 An `Activation` is one open key, and ``owned`` its declaration by `own_keys`. Its ``lease`` is this node's right to it.
-After a pause of this process, another node may have taken the key. ``pauses.notice()`` detects such a pause and makes
+After a pause of this process, another node may own the key by now. ``pauses.notice()`` detects such a pause and makes
 the leases UNCONFIRMED, and those keys are not closed before `wait_all_confirmed` has returned.
 """
 

@@ -67,7 +67,7 @@ class Delivery:
             caller           paused owner                  next owner
             delivery 1  ->   waits in the socket
             delivery 2  ------------------------------->   raises "not enough money"; the caller reports the refusal
-                             goes on, takes the key back,  (a deposit has arrived meanwhile)
+                             goes on, gets the key back,   (a deposit has arrived meanwhile)
                              and withdraws the money
 
         With the error stored, delivery 1 finds it, or loses against the later owner's write.

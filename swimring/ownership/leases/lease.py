@@ -9,7 +9,7 @@ stored under it. A *copy* is one stored state with its fence. `LeaseTable` decid
 
 A *checkpoint* stores a new copy. Its *version* is its fence and its number under that fence. In the states `HOLDING`,
 open or moving to another node, the fence may be used. `FENCED` adds UNCONFIRMED: this process has paused, and has yet
-to find out whether another node has taken the key. A key has *limits* if it expires or its memory is bounded.
+to find out whether another node has taken the key over. A key has *limits* if it expires or its memory is bounded.
 
 A lease is also where the holder, the backend and the table leave notes for each other, hence its many fields.
 """

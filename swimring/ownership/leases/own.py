@@ -151,7 +151,7 @@ async def open_own(
     lease.holder = own
     try:
         with own._body:  # noqa: SLF001 - the block is its body
-            # After a pause of this process, another node may have taken the key. The block then begins cancelled.
+            # After a pause of this process, another node may own the key by now. The block then begins cancelled.
             if not await leases.wait_confirmed(lease):
                 own.ended()
             yield own

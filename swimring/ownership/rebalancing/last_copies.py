@@ -4,7 +4,7 @@ Invariant: a node that leaves in order does not end while it may have the only c
 a running node that could take that copy. Only the answer of a node on the hash ring proves that a second copy exists.
 A key that is declared with replicas may still have just one:
 
-    a and b have a key, c joins     c is ready, but takes no keys yet
+    a and b have a key, c joins     c is ready, but owns no keys yet
     a drains                        b has the only copy, as no other node is on the ring
     b drains                        the ring is empty. If b trusted its replica, the key would be lost
 
@@ -101,7 +101,7 @@ class LastCopies:
         return copy is not None and not self._store.has_ended(copy, now=self._context.boot_time())
 
     def _has_takers(self, service: str) -> bool:
-        """Return whether a member takes keys of ``service``, or soon will. A silent one counts until it is dead."""
+        """Return whether a member owns keys of ``service``, or soon will. A silent one counts until it is dead."""
         return len(self._context.rings.ring(service)) > 0 or self._has_joiner(service)
 
     def _has_joiner(self, service: str) -> bool:
@@ -184,6 +184,6 @@ class LastCopies:
 
 
 def _is_joining(member: Metadata) -> bool:
-    """Return whether a member is still joining. It takes its share of the ring in steps, up to `FULL_SHARE`."""
+    """Return whether a member is still joining. It gains its share of the ring in steps, up to `FULL_SHARE`."""
     wants_keys = member.serving_state.phase == Phase.SERVING and member.weight > 0
     return wants_keys and member.serving_state.share < FULL_SHARE

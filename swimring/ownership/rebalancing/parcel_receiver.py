@@ -130,7 +130,7 @@ class ParcelReceiver:
     def _stand_in_runs(self, copies: PackedCopies) -> list[slice]:
         """Return the slices of ``copies`` without replicas for which this node is next on the ring after the owner.
 
-        If that owner is full, this node takes them from a draining sender, but only in a transfer of single keys.
+        If that owner is full, this node accepts them from a draining sender, but only in a transfer of single keys.
         """
         if replicas_in(copies.entries[0]):
             return []

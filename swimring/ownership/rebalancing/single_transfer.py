@@ -478,7 +478,7 @@ def _is_kept(answer: object) -> bool:
 def batch_size(snapshot: RingSnapshot) -> int:
     """Return how many keys to offer together by these rings.
 
-    Their copies go to one or two of all nodes that take keys. So the batch is large enough for each node to be offered
+    Their copies go to one or two of all nodes that own keys. So the batch is large enough for each node to be offered
     about `AT_ONCE`, up to `MAX_BATCH` in all.
     """
     nodes = max((len(ring) for ring in snapshot.rings.values()), default=0)

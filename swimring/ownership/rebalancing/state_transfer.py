@@ -205,7 +205,7 @@ class StateTransfer:
             yield
 
     def count_without_keeper(self) -> int:
-        """Return the number of copies for which no node takes keys: they are lost when this node leaves."""
+        """Return the number of copies whose keys have no new owner: they are lost when this node leaves."""
         counts = self._context.store.count_copies()
         return sum(count for service, count in counts.items() if not len(self._context.rings.ring(service)))
 

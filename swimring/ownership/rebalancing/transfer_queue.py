@@ -126,7 +126,7 @@ class TransferQueue:
         return state_key not in self._unsettled
 
     def settle(self, state_key: StateKey) -> None:
-        """Record that the copy of a taken key is where it belongs, unless the key was queued again meanwhile."""
+        """Record that the copy of a dequeued key is where it belongs, unless the key was queued again meanwhile."""
         self._unsettled.pop(state_key, None)
         # A key that was queued again gets a new number, so that a wait for the earlier keys can end without it.
         if state_key in self:
@@ -210,7 +210,7 @@ class Decline(NamedTuple):
 
 
 class Declines:
-    """The copies of a draining node that their owners cannot take; at most one entry for each copy.
+    """The copies of a draining node that their owners cannot accept; at most one entry for each copy.
 
     One refusal proves little: a full owner may be closing idle keys, or sending copies to a node that has just joined.
     """
@@ -230,7 +230,7 @@ class Declines:
         return now >= self._since.get(state_key, now) + DECLINED_AFTER
 
     def get(self, state_key: StateKey) -> Decline | None:
-        """Return the final refusal of the copy of that key; None if the owner may still take it."""
+        """Return the final refusal of the copy of that key; None if the owner may still accept it."""
         return self._final.get(state_key)
 
     def clear(self) -> None:

@@ -3,7 +3,7 @@
 The new owner of a key *claims* it: it asks the nodes that may hold a copy. It finds them by its *history*, the hash
 rings of the last minute. But the history may have a `Gap`, as when this node is young or was cut off. To ask all
 members then is always right, but costs a thousand requests for one key in a cluster of a thousand. A claim that asks
-too few takes its key for new, and no error shows that.
+too few treats its key as new, and no error shows that.
 
 Two things keep the search narrow:
 
@@ -101,7 +101,7 @@ class FurtherSearch:
         If the ring has not changed since a round, only this node can have opened the key. The exception is that this
         node was cut off without noticing, but then the other owner has asked these replicas, too. The replicas might be
         cut off together with this node. So the shortcut is not used while any member is suspect: a member is suspect
-        for seconds before the others take its keys.
+        for seconds before the others take over its keys.
 
         It pays because each further node may need a new connection, which costs more than all else for a new key.
         """

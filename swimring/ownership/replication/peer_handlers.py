@@ -291,7 +291,7 @@ class PeerHandlers:
         return [_HELD, store.promised(copy.state_key).number, int(keeps and not self._leases.is_closed)]
 
     def _may_be_last(self, copy: StateCopy, sender: str) -> bool:
-        """Return whether ``sender`` is about to leave with what may be the last copy, and this node has to take it.
+        """Return whether ``sender`` is about to leave with what may be the last copy, and this node has to accept it.
 
         That is the duty of the owner, unless the state may be evicted anyway. For a key without replicas it is also the
         duty of the next node on the ring, which stands in for an owner that is full.

@@ -86,7 +86,7 @@ class _Placement:
         self.asked_at: dict[str, float] = {}
         """The nodes that have not answered, and when they were asked."""
         self.retry_at: dict[str, float] = {}
-        """The nodes that have not taken it, and when they are asked again."""
+        """The nodes that have not accepted it, and when they are asked again."""
         self.full: tuple[str, ...] = ()
         self.refused: tuple[tuple[str, CallError], ...] = ()
         """The nodes that are refused, each with the error of its request."""

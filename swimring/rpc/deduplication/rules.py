@@ -16,7 +16,7 @@ So an attempt that fails stores a `Note` about each call. The notes are *complet
 all of them: one that crashed has not, and may have made any call with any outcome. `RULES` says what the next attempt
 does with a call, by its note.
 
-An attempt is *replaced* if another node may have taken its key and begun a later attempt. The notes say nothing about
+An attempt is *replaced* if another node may own its key and have begun a later attempt. The notes say nothing about
 that one. Three rules come before the table:
 
     `age_to_send`          a replaced attempt sends even a first call with the age

@@ -69,7 +69,7 @@ class Relay:
     def drain(self) -> None:
         """Take no more tunnels, and end the open ones soon. Most diallers end theirs earlier, at this node's GOAWAY.
 
-        The node calls this only after it has handed its keys over. To take those keys, the two ends of a tunnel may
+        The node calls this only after it has handed its keys over. To receive those keys, the two ends of a tunnel may
         need to reach each other.
         """
         self._is_draining = True

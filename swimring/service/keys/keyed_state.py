@@ -466,7 +466,7 @@ class KeyState(Generic[S]):
                 message of an outbox replaces another.
             data: for the handler, of the type in its annotation ``Reminder[...]``. Ids and data count towards the
                 512 KiB of the state.
-            ends_attempt: True if the handler of this same reminder sets it anew as its last act. That saves a durable
+            ends_attempt: True if the handler of this same reminder sets it again as its last act. That saves a durable
                 key the further commit by which other nodes learn that the attempt is over.
 
         Raises:

@@ -287,7 +287,7 @@ class KeyRecords(Generic[T]):
         arrived, whatever ``after`` is. If the key was deleted meanwhile, it begins with the first record.
 
         Followers that keep up with the writes cause no query to the database. A live page whose URL has about 100 keys
-        or more does not resume: each key begins anew.
+        or more does not resume: each key starts over.
 
         If a child task reads the records, as with ``trio.as_safe_channel``, yield each record or its value unchanged,
         in order. In doubt, a break repeats records instead of skipping them: if you convert or omit one, follow twice,

@@ -83,7 +83,7 @@ class Reminder(Generic[D]):
     """The same in each attempt, and in no other reminder: pass it to other systems as an idempotency key.
 
     It is stored with the reminder, so it also stays the same after the restore of a backup that has the reminder.
-    A reminder that is set anew gets another one. So give each charge a reminder of its own, with ``data``.
+    A reminder that is set again gets another one. So give each charge a reminder of its own, with ``data``.
     """
     attempt: int = 1
     """Counts the attempts. Above 1, the handler may have run before, in full or in part."""

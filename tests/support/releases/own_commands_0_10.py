@@ -290,13 +290,13 @@ async def remove_key(request: swimring.Request, identity: str) -> list[str]:
 
 @api.on("cordon", idempotent=True)
 async def cordon(request: swimring.Request) -> MemberRow:
-    """Take no keys until ``uncordon``."""
+    """Own no keys until ``uncordon``."""
     raise NotImplementedError
 
 
 @api.on("uncordon", idempotent=True)
 async def uncordon(request: swimring.Request) -> MemberRow:
-    """Take keys again."""
+    """Own keys again."""
     raise NotImplementedError
 
 

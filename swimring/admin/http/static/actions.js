@@ -5,8 +5,8 @@ import { find, text } from "./dom.js";
 const dialog = find("order"), token = find("token"), button = find("order-do"), failure = find("order-error");
 const MEANS = {
   drain: "hands its keys to the other nodes, then leaves the cluster and ends. Calls are not lost.",
-  cordon: "takes no keys any more and stays. Undo it with uncordon.",
-  uncordon: "takes its keys again.",
+  cordon: "owns no keys any more and stays. Undo it with uncordon.",
+  uncordon: "owns its keys again.",
   evict: "is declared dead for all, although it may answer. What it has not handed over is lost. Restart it to bring it back.",
 };
 

@@ -88,14 +88,14 @@ class Freeze(_HostFault):
 
 
 class Partition(_HostFault):
-    """The host is cut off until the others have taken its keys."""
+    """The host is cut off until the others have taken over its keys."""
 
     kind = Kind.PARTITION
     family = Family.PARTITIONS
 
 
 class Pause(_HostFault):
-    """The process stands still until the others have taken its keys."""
+    """The process stands still until the others have taken over its keys."""
 
     kind = Kind.PAUSE
     family = Family.PAUSES
