@@ -10,7 +10,7 @@ class Allowance(Enum):
         "guarantees.md",
         "If `checkpoint` was cancelled or raised an error, the next owner may or may not have that state.",
     )
-    NO_CHECKPOINT = "guarantees.md", "**That unsaved changes survive a crash** of their node."
+    NO_CHECKPOINT = "guarantees.md", "**Unsaved changes.** A crash of their node loses them."
     BUDGET_EXCEEDED = "guarantees.md", "move to the next owner too, unless a handler exceeds that budget"
     FAILS_IN_A_FAULT = "guarantees.md", "A running call finishes, or fails with `maybe_executed`"
     HANDLER_RUNS_AGAIN = (
