@@ -214,7 +214,7 @@ class SingleTransfer:
                 await self._wait_ready()
                 began = trio.current_time()
                 batch = self._take_batch()
-                nursery.start_soon(self._transfer, batch)
+                nursery.start_soon(self._transfer, batch, self._context.rings.sequence)
                 self._shared.on_progress()
                 await self._wait_behind(batch, prepared_in=trio.current_time() - began)
 
@@ -268,8 +268,8 @@ class SingleTransfer:
 
     # -------------------------------------------------------------------------------------------------------- one batch
 
-    async def _transfer(self, batch: Batch) -> None:
-        """Transfer one batch; keys that a node has not confirmed are queued again."""
+    async def _transfer(self, batch: Batch, rings_sequence: int) -> None:
+        """Transfer a batch that was made by the rings of that number; queue the keys again that are not done."""
         with batch.scope:
             async with trio.open_nursery() as nursery:
                 for name in batch.parts:
@@ -284,6 +284,10 @@ class SingleTransfer:
                 self._queue.add_rejected(state_key, now=trio.current_time())
             elif self._is_in_place(state_key, now=now):
                 self._queue.settle(state_key)
+            elif self._context.rings.sequence != rings_sequence:
+                # The key was taken away while its batch waited for others. A parcel would move the copy, and leave the
+                # key unsettled for good. With the same rings, a further batch would only end as this one has.
+                self._queue.add(state_key)
         self._wakeup.set()
         self._shared.on_progress()
 
