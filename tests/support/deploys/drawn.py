@@ -11,6 +11,7 @@ from functools import partial
 import trio
 
 from swimring.client import connect
+from swimring.ownership.expiry import tombstone_collector
 from swimring.testing import Latency, open_sim_cluster, run_simulation
 from tests.support.deploys.ledger import ChangedPage, Ledger, Page, Pages, Recipes, RestingPages
 from tests.support.deploys.operations import OPERATIONS, Operator
@@ -23,6 +24,8 @@ FOLLOWED = KEYS[1]
 ERASED = KEYS[::10]
 REMINDED = KEYS[-6:]
 PADDING = 20_000
+ROUNDS = 6
+"""Rounds of the collector after which no tombstone may be left. A slow transfer takes up the first ones."""
 SQUEEZE = 1.15
 """One copy of all states always fits into so many times the ``state_memory`` of the serving nodes. With so few keys,
 the fullest owner has up to a third more than that."""
@@ -91,7 +94,7 @@ class _Deploy:
         others = [] if self._recipes is None else self._recipes.services
         if self._resting is not None:
             others = [*others, self._resting.service]
-        async with open_sim_cluster(rules=(), latency=latency) as cluster, trio.open_nursery() as followers:
+        async with open_sim_cluster(rules=(), latency=latency) as cluster:
             operator = self._make_operator(cluster)
             operator.services = [self._old, *others]
             await operator.start(self._plan.nodes + (self._resting is not None))
@@ -99,13 +102,16 @@ class _Deploy:
             await self._fill(operator.serving[0].node)
             if self._resting is not None:
                 self._first_to_leave = await self._resting.fill([one.node for one in operator.serving])
-            if "follower" in self._plan.extras:
-                followers.start_soon(self._follow)
-            await trio.sleep(self._rng.choice([1, 1, 8, 35]))
-            operator.services = [self._new, *others]
-            await self._operate(operator)
-            faults = await self._audit(operator, cluster)
-            followers.cancel_scope.cancel()
+            async with trio.open_nursery() as followers:
+                if "follower" in self._plan.extras:
+                    followers.start_soon(self._follow)
+                await trio.sleep(self._rng.choice([1, 1, 8, 35]))
+                operator.services = [self._new, *others]
+                await self._operate(operator)
+                faults = await self._audit(operator, cluster)
+                followers.cancel_scope.cancel()
+            if left := await self._count_lasting_tombstones(cluster):
+                faults.add(f"{left} tombstones are never forgotten")
         return sorted(faults)
 
     def _make_operator(self, cluster):
@@ -175,3 +181,13 @@ class _Deploy:
         if operator.unsaved:
             faults.add(f"nodes have reported {operator.unsaved} lost states")
         return faults | self._ledger.faults
+
+    async def _count_lasting_tombstones(self, cluster):
+        """Return how many are left when the audited keys have closed, and the collector has had its rounds."""
+        await trio.sleep(self._plan.idle)
+        for _ in range(ROUNDS):
+            await trio.sleep(tombstone_collector.INTERVAL)
+            left = sum(one.node.ownership_statistics().deleted for one in cluster.running)
+            if not left:
+                break
+        return left
