@@ -7,13 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring import ConfigError, Request, Service, asgi
-from swimring.asgi import contract_routes, problems
-from swimring.codec import TypeSource
-from swimring.codec.classes import web_answers
-from swimring.codec.schemas import contract_marks
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
-from tests.support.suite.planted_source import plant
 from tests.support.values.written_contracts import contract_of, program, routes_on
 
 HEADS = {
@@ -247,49 +242,3 @@ def test_the_route_of_a_contract_sends_no_field_that_the_route_of_the_service_hi
         assert "HandlerFailed" not in of_service + of_contract
         assert "ADDED" not in of_contract
         assert set(re.findall(r"VALUE\d+", of_contract)) == set(re.findall(r"VALUE\d+", of_service))
-
-
-@pytest.mark.parametrize(
-    ("function", "right", "wrong", "test", "kind"),
-    [
-        (
-            TypeSource._annotated,
-            "is_excluded(annotation)",
-            "False",
-            test_an_excluded_field_reaches_programs_but_no_browser,
-            "model",
-        ),
-        (
-            web_answers.without_withheld,
-            "form.is_web_answer",
-            "False",
-            test_an_error_shows_no_excluded_private_or_secret_field,
-            "fields",
-        ),
-        (
-            problems.show_error,
-            "_may_list(error, failed, withheld)",
-            "False",
-            test_an_error_shows_no_excluded_private_or_secret_field,
-            "fields",
-        ),
-        (
-            contract_routes.without_extra_fields,
-            "in CONTRACTS",
-            "in ()",
-            test_an_answer_lacks_the_fields_that_a_newer_service_has_added,
-            "open model",
-        ),
-        (
-            contract_marks.marked_fields,
-            ', "*"',
-            ",",
-            test_an_output_whose_serializer_the_contract_lacks_gets_no_route,
-            "whole",
-        ),
-    ],
-)
-def test_a_planted_bug_is_found(monkeypatch, function, right, wrong, test, kind):
-    plant(monkeypatch, function, right, wrong)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        test(kind)

@@ -15,11 +15,7 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Field, field_validator,
 
 from swimring import HandlerFailed, InvalidResult, LocalProtocolError, Request, Serializer, Service
 from swimring.codec import RESULT, WEB_INPUT, compile_validator, decode, encode
-from swimring.codec.classes.objects import ObjectValidator
-from swimring.codec.classes.struct_types import Field as Declared
-from swimring.codec.classes.structs import _object
 from tests.support.suite.hypothesis_profiles import examples
-from tests.support.suite.planted_source import plant
 from tests.support.values.changing_classes import converting, draw_value, fields_of, has_descriptor
 
 
@@ -47,21 +43,9 @@ def test_a_built_value_is_refused_or_comes_back_with_its_fields_types_and_bytes(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("function", "right", "wrong"),
-    [
-        (Declared.is_same_as_default, "value is self.default or", "True or"),
-        (Declared.is_same_as_default, "repr(dump(value)) == repr(dump(self.default))", "True"),
-        (ObjectValidator._set_back, "if found.crossed and", "if False and"),
-        (ObjectValidator._rebuild, "if takes_note and self._form.trusted", "if False"),
-        (_object, "found.has_checks = True", "pass"),
-        (_object, "if found.descriptors and", "if False and"),
-    ],
-)
-def test_the_drawn_values_find_a_planted_bug(monkeypatch, function, right, wrong):
-    plant(monkeypatch, function, right, wrong)
-    with pytest.raises(AssertionError):
-        [check_round_trip(draw_value(random.Random(seed))) for seed in range(1000)]
+def test_a_thousand_seeded_values_are_refused_or_come_back():
+    for seed in range(1000):
+        check_round_trip(draw_value(random.Random(seed)))
 
 
 def reloaded(value):

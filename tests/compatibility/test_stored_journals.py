@@ -11,12 +11,10 @@ import trio
 from swimring.cli.data.state import _Import, read_export
 from swimring.client import connect
 from swimring.recipes.workflows.execution.execution import Execution
-from swimring.recipes.workflows.replay.invocation import Invocation
-from swimring.recipes.workflows.replay.task_order import FIXED_ORDERS, Rounds, TaskOrder
+from swimring.recipes.workflows.replay.task_order import FIXED_ORDERS, TaskOrder
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.releases import stored_pools
 from tests.support.releases.stored_pools import flows, go, sent
-from tests.support.suite.planted_source import plant
 from tests.support.system.command_runner import run
 
 __all__ = ["run"]
@@ -70,7 +68,12 @@ def test_runs_of_0_9_fit_the_first_order(monkeypatch):
 
 
 def test_each_retry_tries_a_fresh_order(monkeypatch):
-    plant(monkeypatch, Execution._invocations_to_try, "range(1, FIXED_ORDERS)", "()")
+    def first_and_last(execution):
+        first, *_fixed, last = all_orders(execution)
+        return [first, last]
+
+    all_orders = Execution._invocations_to_try
+    monkeypatch.setattr(Execution, "_invocations_to_try", first_and_last)
     assert continue_runs("0.8", retries=100) == set()
 
 
@@ -96,22 +99,3 @@ def test_state_check_finds_the_order_of_each_journal(run, monkeypatch):
 def test_a_planted_single_order_strands_runs_of_0_8(monkeypatch):
     try_only_the_first_order(monkeypatch)
     assert continue_runs("0.8") == {"pool", "pools", "woken"}
-
-
-def test_planted_counts_of_sleeps_and_draws_in_the_order_of_running_strand_runs_of_0_8(monkeypatch):
-    plant(monkeypatch, Invocation.settle, "if len(new) > 1", "if False")
-    assert "nested" in continue_runs("0.8")
-
-
-def test_a_planted_round_without_sorting_does_not_fit_the_journals_of_0_9(monkeypatch):
-    try_only_the_first_order(monkeypatch)
-    monkeypatch.setattr(
-        "swimring.recipes.workflows.execution.runner.check_runtime", trio.lowlevel.checkpoint
-    )  # it would notice
-    plant(monkeypatch, Rounds._begin_round_if_due, "if len(tasks) > 1", "if False")
-    assert continue_runs("0.9") == {"woken"}
-
-
-def test_a_planted_second_invocation_in_another_order_than_the_first_strands_runs_of_0_8(monkeypatch):
-    plant(monkeypatch, Execution._check_repeats, "self._invocation.order.number", "0")
-    assert "pool" in continue_runs("0.8")

@@ -7,7 +7,6 @@ import pytest
 
 from swimring.placement import RingHistory, RingSnapshot, ring_history
 from swimring.ring import HashRing, ring_seed
-from tests.support.claims.planted import BUGS
 from tests.support.state.ownership_nodes import member
 
 EMPTY = HashRing.build({}, seed=ring_seed("test"), points=4)
@@ -53,13 +52,6 @@ def check_walks(seed):
 
 def test_the_walk_has_the_keepers_of_every_ring_and_of_each_mix_of_them(seed):
     check_walks(seed)
-
-
-@pytest.mark.parametrize("bug", ["zones ignored", "no walk"])
-def test_a_walk_that_ends_early_is_found(monkeypatch, bug):
-    BUGS[bug](monkeypatch)
-    with pytest.raises(AssertionError):
-        check_walks(1)
 
 
 def test_a_member_that_has_restarted_is_not_steady_for_a_minute(history):

@@ -6,8 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from swimring.policies import NodeChoice, node_choice
-from tests.support.suite.planted_source import plant
+from swimring.policies import NodeChoice
 
 pytestmark = pytest.mark.slow
 
@@ -114,31 +113,3 @@ def test_a_third_of_the_weight_always_stays_in_use():
                 cost.begin()
         used = {choice.order("s", nodes, rotation=at, zone="", now=0, weights=weights)[0][0] for at in range(40)}
         assert 3 * sum(weights[node] for node in used) >= sum(weights)
-
-
-BUGS = {
-    "the minimum for each quantile": (
-        (node_choice._Quantiles.at, "* part", "* 0"),
-        lambda: check_share("wrong and fast", [99, 1]),
-    ),
-    "quantiles by count": (
-        (node_choice._Quantiles.__init__, "weights or ", ""),
-        lambda: check_share("wrong and fast beside lognormal", [99, 1]),
-    ),
-    "ejected nodes keep their cost": (
-        (NodeChoice.order, "_ranking_last(outliers, costs)", "costs"),
-        test_a_third_of_the_weight_always_stays_in_use,
-    ),
-    "a canary stands for its zone": (
-        (node_choice._is_preferred, "weights is not None", "False"),
-        lambda: check_share("wrong and alone in the zone", [99, 1]),
-    ),
-}
-
-
-@pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_found(bug, monkeypatch):
-    change, test = BUGS[bug]
-    plant(monkeypatch, *change)
-    with pytest.raises(AssertionError):
-        test()

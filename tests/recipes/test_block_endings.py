@@ -10,10 +10,8 @@ import trio
 from swimring import CallError, Request, Service, SwimringError, open_node
 from swimring.calls.task_beside import run_beside
 from swimring.client import connect
-from swimring.recipes import KeyValue, LockLost, Locks, Presence, Registry
-from swimring.recipes._shared.tasks_beside import beside, prefer_cancellation
+from swimring.recipes import KeyValue, Locks, Presence, Registry
 from swimring.testing import open_sim_cluster, run_simulation
-from tests.support.suite.planted_source import plant
 
 locks = Locks("locks")
 room = Presence("room", int)
@@ -149,12 +147,6 @@ def test_a_stop_during_work_in_a_thread_is_no_crash(block, kind, seed):
     run_simulation(stop_during_thread, block, kind, seed=seed)
 
 
-def test_a_planted_lock_lost_that_goes_before_the_cancellation_is_caught(monkeypatch):
-    plant(monkeypatch, prefer_cancellation, "await caller.event_loop.checkpoint_if_cancelled()", "pass")
-    with pytest.RaisesGroup(LockLost, flatten_subgroups=True):
-        run_simulation(stop_during_thread, "hold", "node", seed=0)
-
-
 async def read_under_shield(node):
     async with store.watch_prefix(node, "settings/") as changes:
         with trio.move_on_after(30, shield=True), suppress(SwimringError):
@@ -188,12 +180,6 @@ async def seconds_to_stop(program):
 @pytest.mark.parametrize("program", [read_under_shield, clean_up_behind_check])
 def test_a_stop_ends_prefix_watches_and_health_checks(program, seed):
     assert run_simulation(seconds_to_stop, program, seed=seed) < 3
-
-
-@pytest.mark.parametrize("program", [read_under_shield, clean_up_behind_check])
-def test_a_planted_shield_around_every_task_is_caught(program, monkeypatch):
-    plant(monkeypatch, beside, "shield=shield", "shield=True")
-    assert run_simulation(seconds_to_stop, program, seed=0) > 3
 
 
 @pytest.fixture

@@ -10,7 +10,6 @@ import pytest
 from swimring.identity import Fence
 from swimring.state import CopyFlag, KeyLimits, ReplicaStore, RestNote, StateCopy, StoredReminder, copy_table
 from swimring.state.copy_table import CopyTable
-from tests.support.suite.planted_source import plant
 
 
 def position_of(state_key):
@@ -81,24 +80,6 @@ def test_a_smaller_store_holds_fewer_copies_as_objects(monkeypatch):
     for number in range(400):
         store.put(StateCopy(state_key=("a", b"%d" % number), fence=Fence(1, "x"), sequence=1, replicas=0, state=b"s"))
     assert 128 < len(store._objects) <= 256 < len(store)
-
-
-BUGS = {
-    "a scan misses a copy that is unpacked meanwhile": (
-        CopyTable._walk,
-        "entry is not None",
-        "entry and entry[KIND_AT] == earlier_entry[KIND_AT]",
-    ),
-    "a copy is both packed and an object": (CopyTable.pack, "self.objects.pop(copy.state_key, None)", "pass"),
-    "a replaced copy stays in the cache": (CopyTable._forget_packed, "self._reads.pop(state_key, None)", "pass"),
-}
-
-
-@pytest.mark.parametrize("bug", BUGS)
-def test_a_planted_bug_is_caught(monkeypatch, bug):
-    plant(monkeypatch, *BUGS[bug])
-    with pytest.raises(AssertionError):
-        compare_with_a_dictionary(seed=1)
 
 
 @pytest.mark.slow

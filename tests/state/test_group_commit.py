@@ -9,12 +9,10 @@ The model imitates the driver and the admission of calls. Only the simulations c
 
 from __future__ import annotations
 
-import inspect
 import pickle  # noqa: TID251 - only to tell whether two models are the same; nothing is unpickled
-import sys
 from collections import Counter
 from hashlib import blake2b
-from types import ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
@@ -29,7 +27,6 @@ from swimring.state import (
     RecordLog,
     StateCopy,
     WriteLog,
-    group_commit,
     read_place,
 )
 
@@ -95,10 +92,10 @@ def is_start(name: str) -> bool:
 class Key:
     """Drives a log as `KeptState` and its callers do. Each public method but `events` and `check_end` is an event."""
 
-    def __init__(self, setting: Setting, make_log=WriteLog) -> None:
+    def __init__(self, setting: Setting) -> None:
         self.setting, self.counter = setting, SimpleNamespace(sequence=0)
         found = self._copy(setting.found, (REMINDER,) if b"R" in setting.found else ()) if setting.found else None
-        self.log, self.working = make_log(self.counter, found, setting.found, is_start), setting.found
+        self.log, self.working = WriteLog(self.counter, found, setting.found, is_start), setting.found
         self.records = RecordLog(Point(b"", {}, 0), new_life=self._new_life)
         self.origin = self.records.last
         if setting.has_records:
@@ -433,14 +430,14 @@ class Key:
                 require(set(self.working[1:]) <= set(left), "the closing of the key loses a change")
 
 
-def run(setting: Setting, order: Sequence[str], make_log=WriteLog) -> Key:
-    key = Key(setting, make_log)
+def run(setting: Setting, order: Sequence[str]) -> Key:
+    key = Key(setting)
     for event in order:
         getattr(key, event)()
     return key
 
 
-def explore(setting: Setting, depth: int, make_log=WriteLog) -> Counter[str]:
+def explore(setting: Setting, depth: int) -> Counter[str]:
     """Check every order of up to ``depth`` events, the short ones first; count the events that have ended an order.
 
     Orders that leave exactly the same objects have the same future, so only the first of them is continued.
@@ -450,7 +447,7 @@ def explore(setting: Setting, depth: int, make_log=WriteLog) -> Counter[str]:
         shorter, orders = orders, []
         for order in shorter:
             try:
-                key = run(setting, order, make_log)
+                key = run(setting, order)
                 if len(order) < depth and (objects := blake2b(pickle.dumps(key)).digest()) not in seen:
                     seen.add(objects)
                     orders += ((*order, event) for event in key.events())
@@ -472,103 +469,3 @@ def test_the_invariants_hold_for_every_order_of_four_events() -> None:
 @pytest.mark.parametrize("number", range(len(SETTINGS)))
 def test_the_invariants_hold_for_every_longer_order(number: int) -> None:
     assert explore(SETTINGS[number], DEPTHS[number]).total() > 3 ** DEPTHS[number]
-
-
-# ------------------------------------------------------------------------------------------------------- planted bugs
-
-
-class Bug(NamedTuple):
-    right: str
-    wrong: str
-    """The text of `group_commit.py`, and what stands in its place."""
-    setting: int
-    order: str
-    """One of the orders with which `explore` finds it."""
-
-
-BUGS = {
-    "acknowledge releases writes that were not taken": Bug(
-        "        return self.last_sent\n", "        return self.begun\n", 0, "deposit take deposit acknowledge"
-    ),
-    "acknowledge clears later writes": Bug(
-        "if self.last_sent == self.begun:", "if True:", 0, "deposit take deposit acknowledge"
-    ),
-    "an undo keeps the answers": Bug("calls=tuple(chain.calls.values())", "calls=()", 0, "deposit take refuse"),
-    "an undo lets later calls go on waiting": Bug(
-        "through=self.begun", "through=self.last_sent", 0, "deposit take deposit refuse"
-    ),
-    "an undo ignores a change without a write": Bug(
-        "state != working()", "False", 1, "deposit change_only take refuse"
-    ),
-    "an undo ignores written records": Bug(
-        "self._records.last is self._records.kept", "True", 3, "deposit take refuse"
-    ),
-    "an undo goes back past a commit": Bug(
-        "if self.first_write <= through:", "if False:", 0, "deposit take deposit acknowledge take refuse"
-    ),
-    "a stored error hides a pending change": Bug("if earlier is NOTHING:", "if True:", 0, "deposit fail_late take"),
-    "an error leaves without its state": Bug(
-        "if not is_deleted and (seen != self.last or self._has_edits):", "if False:", 0, "change_only fail"
-    ),
-    "the hand-off ignores a pending deletion": Bug("if self.is_usable:", "if self.has_state:", 1, "close take cancel"),
-    "a deletion keeps the reminders": Bug(
-        "self.reminders = self.only_starts(self.reminders)", "pass", 2, "delete take"
-    ),
-    "an undo ignores another handler's write of the same state": Bug(
-        "if chain.last_write != self.begun:", "if False:", 0, "deposit fail_late take refuse"
-    ),
-    "undoable writes span another handler's change": Bug(
-        " or chain.after != base", "", 1, "deposit change_only deposit take refuse"
-    ),
-    "a repetition writes nothing": Bug("self.copy is self._found", "False", 4, "repeat"),
-    "a state is usable during its deletion": Bug(
-        "return self.pending is not DELETION and bool(", "return bool(", 1, "close take cancel"
-    ),
-    "a state is usable after its deletion": Bug(
-        "DELETION and bool(self.committed or self.last)",
-        "DELETION",
-        1,
-        "begin_waiting close take acknowledge resume take",
-    ),
-    "a deletion drops the starts": Bug(
-        "self.reminders = self.only_starts(self.reminders)", "self.reminders = ()", 0, "start delete"
-    ),
-    "the hand-off drops the starts": Bug(
-        "        self._join_edits(state)\n        return state", "        return state", 0, "start"
-    ),
-    "a start is stored with an earlier state": Bug(
-        "self.starts) and is_working:", "self.starts):", 4, "start repeat take"
-    ),
-    "a start brings its key back": Bug(
-        "if self._is_tombstone:\n            self.write_answers()",
-        "if self._is_tombstone:\n            self.write(self.last)",
-        0,
-        "start delete take acknowledge end_start",
-    ),
-    "the move of a start brings its key back": Bug(
-        "if self._is_tombstone:  #", "if False:  #", 0, "start delete take acknowledge fail"
-    ),
-    "a key is kept during a deletion behind its first write": Bug(
-        "self.is_settled and not self.exists", "not self.exists", 3, "deposit take delete"
-    ),
-}
-
-
-def planted(bug: Bug, monkeypatch) -> type[WriteLog]:
-    """Return the class of a log that has ``bug``."""
-    source, module = inspect.getsource(group_commit), ModuleType("swimring.state.planted_log")
-    assert source.count(bug.right) == 1
-    module.__package__ = "swimring.state"
-    monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(source.replace(bug.right, bug.wrong), vars(module))
-    return module.WriteLog
-
-
-@pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_breaks_one_of_these_orders(name: str, monkeypatch) -> None:
-    bug = BUGS[name]
-    setting, order, make_log = SETTINGS[bug.setting], bug.order.split(), planted(bug, monkeypatch)
-    assert len(order) <= DEPTHS[bug.setting]
-    assert all(event in run(setting, order[:done], make_log).events() for done, event in enumerate(order))
-    with pytest.raises(Broken):
-        run(setting, order, make_log).check_end()

@@ -1,6 +1,6 @@
 """What MongoDB needs besides the contracts, on a replica set of one: intents, snapshots, the clock, and guards.
 
-Each rule is a scenario. It has to pass as it is, and to fail with each bug that is planted for it.
+Each rule is a scenario. It has to pass as it is, and to fail with each bug that tests/planted has for it.
 """
 
 import itertools
@@ -27,13 +27,11 @@ from swimring.state import HEAD, end_of
 from swimring.storage import PAGE_BYTES, Existing, RecordEdit, Save, Span, Take, open_storage
 from swimring.storage.mongodb import connection, database, documents, health, intents, scans, schema
 from swimring.storage.mongodb.database import Database
-from swimring.storage.mongodb.storage import MongoStorage
 from swimring.storage.mongodb.tables import MongoTables
 from swimring.testing.clusters.own_schema import own_database
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, refusal_of, run_mongodb
 from tests.support.suite.hanging import HANGS
-from tests.support.suite.planted_source import plant
 
 pytestmark = ON_MONGODB
 
@@ -273,38 +271,29 @@ async def no_key_opens_as_new_in_a_dropped_database(lab):
     assert lab.states.database.list_collection_names() == []
 
 
-PLANTED = [
-    (a_take_applies_the_intent, MongoStorage.take, "apply_intents(database, rows)", "pass"),
-    (a_scan_applies_the_intent, scans.Scans._walk, "apply_intents(database, rows)", "pass"),
-    (a_copy_applies_the_intent, MongoTables.read, "apply_intents(self._database, batch)", "pass"),
-    (a_long_intent_advances_with_each_take, intents._note_progress, ": applied}", ": 0}"),
-    (a_late_note_spares_a_later_intent, intents._note_progress, ', "intent.id": intent["id"]', ""),
-    (a_deleted_record_leaves_neither_its_place_nor_its_value, intents._note_progress, "applied <", "applied <="),
-    (late_edits_undo_nothing, intents._to_operation, "version is not None", "False"),
-    (late_edits_undo_nothing, intents._to_operation, "now + TOMBSTONE_LASTS", "0.0"),
-    (a_late_step_of_an_import_undoes_nothing, MongoStorage.stage_records, "now), 0)", "now), None)"),
-    (the_later_edit_wins_a_race_to_insert, intents.apply_edits, "if not is_written", "if False"),
-    (a_first_save_is_not_refused_by_its_own_earlier_attempt, MongoStorage.save, "save.may_insert", "False"),
-    (a_sweep_spares_an_import_that_a_row_has_adopted, intents._sweep_lives, "apply_intents(", "("),
-    (a_late_record_of_a_deleted_key_is_swept_a_day_later, intents._sweep_lives, '"value" in head', "False"),
-    (a_search_is_one_moment, Database.find_in_snapshot, '"snapshot"', '"majority"'),
-    (a_batch_without_a_majority_fails_although_it_also_has_a_duplicate_key, database._read_results, "writeConcern", ""),
-    (an_error_beside_a_duplicate_key_fails_the_batch, database._read_results, "next(failures, None)", "None"),
-    (no_key_opens_as_new_in_a_dropped_database, Database.write, ', "collectionUUID": self._uuid', ""),
+RULES = [
+    a_take_applies_the_intent,
+    a_scan_applies_the_intent,
+    a_copy_applies_the_intent,
+    a_long_intent_advances_with_each_take,
+    a_late_note_spares_a_later_intent,
+    a_deleted_record_leaves_neither_its_place_nor_its_value,
+    late_edits_undo_nothing,
+    a_late_step_of_an_import_undoes_nothing,
+    the_later_edit_wins_a_race_to_insert,
+    a_first_save_is_not_refused_by_its_own_earlier_attempt,
+    a_sweep_spares_an_import_that_a_row_has_adopted,
+    a_late_record_of_a_deleted_key_is_swept_a_day_later,
+    a_search_is_one_moment,
+    a_batch_without_a_majority_fails_although_it_also_has_a_duplicate_key,
+    an_error_beside_a_duplicate_key_fails_the_batch,
+    no_key_opens_as_new_in_a_dropped_database,
 ]
 
 
-@pytest.mark.parametrize("scenario", dict.fromkeys(scenario for scenario, *_ in PLANTED))
+@pytest.mark.parametrize("scenario", RULES)
 async def test_rule(lab, scenario):
     await scenario(lab)
-
-
-@pytest.mark.parametrize("planted", PLANTED, ids=lambda planted: planted[0].__name__)
-async def test_a_planted_bug_breaks_the_rule(lab, planted, monkeypatch):
-    scenario, *change = planted
-    plant(monkeypatch, *change)
-    with pytest.raises((AssertionError, pytest.fail.Exception)):
-        await scenario(lab)
 
 
 # ------------------------------------------------------------------------------------------------------------- bounds

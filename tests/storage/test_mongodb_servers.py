@@ -13,10 +13,7 @@ import trustme
 
 from swimring.identity import Fence
 from swimring.storage import Existing, RecordEdit, Save, Span, Take, open_storage
-from swimring.storage.mongodb.database import Database
-from swimring.storage.mongodb.scans import Scans
 from tests.support.databases.mongo_servers import ON_MONGODB, refusal_of, run_mongodb, wait_for
-from tests.support.suite.planted_source import plant
 from tests.support.system.free_ports import free_port
 
 pytestmark = ON_MONGODB
@@ -84,7 +81,7 @@ async def answered(statements):
     return names
 
 
-async def test_an_old_primary_that_is_cut_off_answers_nothing_that_a_node_acts_on(servers, monkeypatch):
+async def test_an_old_primary_that_is_cut_off_answers_nothing_that_a_node_acts_on(servers):
     def connect(member):
         careless = "w=1&journal=false&readConcernLevel=local&readPreference=nearest"
         return open_storage(f"{servers.url(at=member)}?directConnection=true&{careless}", cluster="c")
@@ -113,15 +110,8 @@ async def test_an_old_primary_that_is_cut_off_answers_nothing_that_a_node_acts_o
             }
             assert await answered(statements) == []
 
-            # With each planted bug it does answer, so it has been a primary with stale rows all the time.
-            plant(monkeypatch, Database.read, "self.current", "self.recent")
-            assert await statements["check"]() == [OLD, OLD]
-            plant(monkeypatch, Scans.records, ".current.", ".recent.")
-            assert (await statements["records"]()).items
-            plant(monkeypatch, Database.find_in_snapshot, "self.current.find_one", "self.recent.find_one")
-            assert (await statements["search"]()).items
-            plant(monkeypatch, Database.write, "if may_be_lost", "if True")
-            assert await statements["save"]() == [True, True]
+            hello = await trio.to_thread.run_sync(servers.command, "a0", "hello")
+            assert hello["isWritablePrimary"]  # so its stale rows were within reach
         nursery.cancel_scope.cancel()
 
 

@@ -16,13 +16,11 @@ from swimring.errors import StorageError
 from swimring.identity import Fence
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.storage import Due, Save, database_copy, open_storage
-from swimring.storage.mongodb.scans import Scans
 from swimring.storage.mongodb.tables import MongoTables
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, PASSWORD, refusal_of, run_mongodb, wait_for
 from tests.support.state.durable_chats import Chats
 from tests.support.suite.hanging import HANGS
-from tests.support.suite.planted_source import plant
 from tests.support.system.command_runner import run
 
 __all__ = ["run"]
@@ -282,7 +280,7 @@ async def test_no_call_fails_while_the_other_shard_is_stopped_for_20_seconds(ser
 
 
 @pytest.mark.parametrize("fault", ["paused", "killed"])
-async def test_a_scan_for_due_rows_goes_on_without_a_shard_and_names_it(servers, url, caplog, monkeypatch, fault):
+async def test_a_scan_for_due_rows_goes_on_without_a_shard_and_names_it(servers, url, caplog, fault):
     async def due_keys():
         return {row.key for row in (await storage.scan("chats", Due(within=0, in_any_order=True))).rows}
 
@@ -296,7 +294,4 @@ async def test_a_scan_for_due_rows_goes_on_without_a_shard_and_names_it(servers,
             assert found == {save.key for save in batch if storage.shard_of(save.key) == "a"}
             await trio.to_thread.run_sync(wait_for, lambda: logged(caplog, "storage.shard_missing"))
             assert "the shard b" in storage.partial_failure()
-            plant(monkeypatch, Scans.due_rows, '"allowPartialResults": True', '"allowPartialResults": False')
-            with pytest.raises(StorageError):
-                await due_keys()
         await trio.to_thread.run_sync(wait_for, lambda: storage.partial_failure() is None)

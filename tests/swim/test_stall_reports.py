@@ -6,7 +6,6 @@ import pytest
 
 from swimring.identity import NodeId
 from swimring.swim import Stalled, StallReports, Status, checksum_of_key, stall_reports
-from tests.support.suite.planted_source import plant
 
 
 def reports_of(keys, *, command="pay", status=Status.DEAD):
@@ -70,15 +69,7 @@ def test_the_report_of_a_stranger_is_not_stored():
     assert not reports.has_any
 
 
-def test_planted_bugs_are_caught(monkeypatch):
+def test_a_planted_minimum_of_one_report_is_caught(monkeypatch):
     monkeypatch.setattr(stall_reports, "MIN_REPORTS", 1)
     with pytest.raises(AssertionError):
         test_one_report_refuses_nothing()
-    for test, *bug in [
-        (test_only_the_report_of_a_dead_process_counts, StallReports._is_dead, "member.status is Status.DEAD", "True"),
-        (test_a_report_ends_unless_it_is_repeated, StallReports.blocked_by, "self._expire(now)", ""),
-    ]:
-        monkeypatch.undo()
-        plant(monkeypatch, *bug)
-        with pytest.raises(AssertionError):
-            test()

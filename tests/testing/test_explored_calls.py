@@ -1,6 +1,6 @@
 """Failed calls, overlaps, stalls and restarts in an exploration.
 
-Each kind of fault has a test that needs it, and so has each clause of a verdict. `PLANTED` takes them out in turn.
+Each kind of fault has a test that needs it, and so has each clause of a verdict. tests/planted takes them out in turn.
 """
 
 # ruff: noqa: ASYNC110, TID251 - these are programs as users write them
@@ -19,21 +19,14 @@ import trio
 from swimring import CallError, Reminder, Request, Service
 from swimring.errors import ConfigError, StreamLost
 from swimring.recipes import Cache, Locks, WorkflowRun, Workflows
-from swimring.testing.exploration.call_faults import WatchedCall
 from swimring.testing.exploration.injector import Injector
-from swimring.testing.exploration.scripted_calls import ScriptedCalls
-from swimring.testing.exploration.search import reports, symptoms, verdicts
+from swimring.testing.exploration.search import reports
 from swimring.testing.exploration.search.faults import Kind, PointFault
 from swimring.testing.exploration.search.kinds import agenda_for
-from swimring.testing.exploration.search.ordinary_trials import OrdinaryTrials
-from swimring.testing.exploration.search.overlap_judge import OverlapJudge
 from swimring.testing.exploration.search.runs import Trial
 from swimring.testing.exploration.search.script import LoggedCall, Script
-from swimring.testing.exploration.search.serial_orders import SerialOrders
-from swimring.testing.exploration.timetable import Timetable
 from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, replay, script_of, start, summary_of, verdict_of
-from tests.support.suite.planted_source import plant
 
 CALL = "at the call of shop store from save+1 #1"
 REPLY = "at the reply of shop store from save+1 #1"
@@ -785,78 +778,3 @@ def test_families_share_the_first_trials_by_weight_and_repetitions_come_later():
 def test_a_kind_that_does_not_fit_its_point_or_its_suffix_is_refused(text):
     with pytest.raises(ConfigError, match="a fault from a report"):
         PointFault.read(text)
-
-
-# -------------------------------------------------------------------------------------------------------- planted bugs
-
-reaches = test_the_fault_of_a_call_reaches_its_caller_and_the_test_waits_for_repairs
-polls = test_a_test_that_polls_within_a_time_limit_gives_a_reminder_45_seconds
-PLANTED = {
-    "no swapped order": (
-        SerialOrders.__init__, "_ORDERS)", "_ORDERS[1:])",
-        test_an_overlap_survives_if_the_other_order_gives_its_answers_apart_from_ids_and_times,
-    ),
-    "random ids are compared": (
-        SerialOrders._differences, "leaf in stable", "shifted.update(usual) or True",
-        test_an_overlap_survives_if_the_other_order_gives_its_answers_apart_from_ids_and_times,
-    ),
-    "no run without the refused call": (
-        SerialOrders.match_all_but_busy, "if left_out <= busy", "if False",
-        partial(test_an_answer_that_no_order_gives_is_undecided_if_the_rest_is_as_without_that_call, "busy", "refused"),
-    ),
-    "no gap between the two calls": (
-        SerialOrders.__init__, "(_GAPS,", "(_GAPS[:1],",
-        test_an_overlap_survives_if_its_calls_give_its_answers_with_a_second_between_them,
-    ),
-    "a deadlock counts as a refusal": (
-        OverlapJudge._judge_once, "is_deadlock(answer.error)", "False", test_keys_that_wait_for_each_other_fail,
-    ),
-    "no hold while the partner polls": (
-        Injector._overlap, "is Place.SLEEP", "is None", test_a_call_is_held_while_its_partner_polls_for_a_lease,
-    ),
-    "no wait after an error": (
-        Injector.wait_for_recovery, "sleep_until(self.recovered_at)", "sleep(0)",
-        partial(reaches, f"refuse {CALL}", ("Unreachable", [], 4)),
-    ),
-    "the wait counts against the test's time limit": (
-        Timetable.__init__, "= extends_limits", "= False", partial(polls, 30, "survived"),
-    ),
-    "the test's time limit is always excused": (
-        symptoms.suggests_bug, "_has_waited_in_vain(run)", "False", partial(polls, 60, "fails"),
-    ),
-    "a plain call is repeated": (
-        ScriptedCalls._is_worth_repeating, "and is_safe", "",
-        test_a_plain_call_of_the_test_is_not_repeated_and_its_error_does_not_count_against_a_pass,
-    ),
-    "a late request never arrives": (
-        WatchedCall._send_late, "await send(call)", "pass",
-        partial(reaches, f"delay {CALL}", ("TooSlowError", ["a"], 7)),
-    ),
-    "a sleep is held in the run queue": (
-        Injector.begin_at_await, "sleep_of(task)", "None", test_a_delayed_sleep_meets_its_time_limit,
-    ),
-    "overtaking across any sleep": (
-        Script.overtaker, "not has_waited", "True",
-        test_only_a_call_of_the_same_handler_and_key_overtakes_across_a_sleep,
-    ),
-    "a read sees that work is held back": (
-        ScriptedCalls.make, "or self._injector.outlasts(step.number)", "",
-        test_a_later_call_overtakes_held_work_and_a_read_in_between_gets_its_usual_answer,
-    ),
-    "the order of items counts": (
-        verdicts._has_tolerated_order, "return ", "return False and ",
-        test_a_comparison_that_fails_only_by_order_is_undecided,
-    ),
-    "the mark hides a crash": (
-        OrdinaryTrials._drop_failed_calls, "fault.kind in FAILED_OR_LATE and", "",
-        partial(test_an_accepted_name_leaves_out_failed_and_late_calls_but_no_crash, "names_its_error"),
-    ),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_fails_its_test(bug, monkeypatch):
-    *change, test = PLANTED[bug]
-    plant(monkeypatch, *change)
-    with pytest.raises(AssertionError):
-        test()

@@ -14,14 +14,12 @@ import trio
 
 from swimring import Channel, Request, Service
 from swimring.testing.exploration import explorer
-from swimring.testing.exploration.scripted_calls import ScriptedCalls
 from swimring.testing.exploration.search import runs
 from swimring.testing.exploration.search.agenda import Agenda
 from swimring.testing.exploration.search.judge import Judge
 from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, start, summary_of
-from tests.support.suite.planted_source import plant
 
 pytest_plugins = ["pytester"]
 
@@ -450,24 +448,3 @@ def test_an_extra_trial_that_exceeds_the_limit_of_pytest_timeout_only_warns(run,
     monkeypatch.setattr(explorer, "SystemHost", lambda: SimpleNamespace(boot_time=lambda: sum(durations)))
     status, output = run("--swimring-explore", "-ppytest_timeout", "--timeout=1000")
     assert (status, "warns with a timeout" in output) == (0, True), output
-
-
-# -------------------------------------------------------------------------------------------------------- planted bugs
-
-PLANTED = {
-    "a control run copies the endless wait": (
-        runs.Trial.control, "not failed.hang", "True",
-        test_a_hang_warns_once_and_shows_where_the_test_and_the_service_wait,
-    ),
-    "a new id after a cancellation": (
-        ScriptedCalls._send_again, "sent.once", "None", test_a_cancelled_call_with_once_is_repeated_under_its_id,
-    ),
-}  # fmt: skip
-
-
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_fails_its_test(bug, monkeypatch):
-    *change, test = PLANTED[bug]
-    plant(monkeypatch, *change)
-    with pytest.raises(AssertionError):
-        test()

@@ -10,7 +10,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring import CallError, Serializer
-from swimring.cli.data import state_file
 from swimring.cli.data.export_gaps import is_in_progress, to_first_version
 from swimring.cli.data.state_file import DamagedLine, End, Entry, Header, RecordsLine, read_line, to_document
 from swimring.codec import decode, encode
@@ -18,7 +17,6 @@ from swimring.recipes._shared.topic_log import MAX_ROWS, TopicLog
 from swimring.recipes.sets import SetRecord
 from swimring.recipes.workflows.run_state import RunState
 from swimring.state import StoredReminder
-from tests.support.suite.planted_source import plant
 
 SAMPLE = Path(__file__).parents[2] / "storage/samples/export-1.jsonl"
 NAMES = st.text(max_size=4) | st.binary(max_size=4) | st.sampled_from(["$bytes", "$map", "$other"])
@@ -67,12 +65,6 @@ def test_a_deleted_key_has_a_line_for_its_starts_which_version_1_leaves_out():
     entry = replace(entry_with(due=5, id="7"), state=b"")
     assert (through_json(entry), to_document(entry).keys()) == (entry, {"key", "starts"})
     assert (is_in_progress(entry, now=0), to_first_version(entry)) == (True, None)
-
-
-def test_planted_bug_an_export_without_began(monkeypatch):
-    plant(monkeypatch, state_file._reminder_to_json, "if reminder.began is None", "if True")
-    with pytest.raises(AssertionError):
-        test_a_reminder_comes_back_with_all_its_fields(1e9)
 
 
 def entry_with(state=0, **reminder):

@@ -1,7 +1,6 @@
-"""Each case of a copy in a due range, as the folder `rebalancing` names them, and a planted bug for each rule."""
+"""Each case of a copy in a due range, as the folder `rebalancing` names them."""
 
 from dataclasses import replace
-from functools import partial
 
 import pytest
 import trio
@@ -13,18 +12,17 @@ from swimring.ownership import Progress, StateCopy
 from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.rebalancing import parcel_sender
 from swimring.ownership.rebalancing.lanes import LANE_WIDTH
-from swimring.ownership.rebalancing.parcel_receiver import Answer, ParcelReceiver
-from swimring.ownership.rebalancing.parcel_sender import FEWEST, PATIENCE, STALLED_AFTER, ParcelSender
-from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER, StateTransfer
+from swimring.ownership.rebalancing.parcel_receiver import Answer
+from swimring.ownership.rebalancing.parcel_sender import FEWEST, PATIENCE, STALLED_AFTER
+from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER
 from swimring.ownership.rebalancing.transfer_queue import LATER
 from swimring.service import Service, StateForm, StateOptions
-from swimring.state import MAX_FENCE, CopyFlag, ReplicaStore, StoredReminder, copy_table
+from swimring.state import MAX_FENCE, CopyFlag, StoredReminder, copy_table
 from swimring.state.packed_copies import LARGE
 from swimring.swim import PARCEL_LEVEL, STATE_LEVEL, Phase
 from tests.support.state import ownership_nodes
 from tests.support.state.ownership_nodes import JOURNEY, PausingHost, member, open_nodes
 from tests.support.state.slow_transfers import shrink_parcels
-from tests.support.suite.planted_source import plant
 
 STATE_KEY = "kv", b"k"
 COPY = StateCopy(state_key=STATE_KEY, fence=Fence(7, "a"), sequence=1, replicas=0, state=b"\x01", base=0)
@@ -622,134 +620,3 @@ async def test_a_malformed_answer_confirms_nothing(autojump_clock, answer):
         unseat(a, b)
         await trio.sleep(1)
         assert (held(a), held(b), b.asked["offer"]) == (None, COPY, 1)
-
-
-# --------------------------------------------------------------------------------------------------------- planted bugs
-
-UNSETTLED = test_copies_in_a_parcel_are_unsettled_and_become_overdue
-TRAVELS = test_the_last_use_of_a_key_travels_between_clocks
-BUGS = {
-    "a replica need not confirm": (
-        partial(test_a_copy_stays_until_each_replica_has_confirmed_it, drains=False),
-        (ParcelSender._visit_in_order, "route.targets:", "route.targets[:1]:"),
-    ),
-    "a drain drops what a replica has refused": (
-        partial(test_a_copy_stays_until_each_replica_has_confirmed_it, drains=True),
-        (ParcelSender._visit_at_once, "len(confirmed_there) < len(parcel.copies)", "False"),
-    ),
-    "a drain waits for a silent owner": (
-        test_a_drain_brings_a_copy_to_the_replica_while_the_owner_is_silent,
-        (ParcelSender._carry, " and not self._shared.targets.is_draining", ""),
-    ),
-    "an owner waits for a silent replica": (
-        test_an_owner_brings_a_copy_to_one_replica_while_the_other_is_silent,
-        (ParcelSender._carry, "parcel.route.ends_with_drop and not", "not"),
-    ),
-    "a replica gets what the owner has not confirmed": (
-        test_a_replica_gets_no_version_that_the_owner_has_not_confirmed,
-        (ParcelSender._visit_in_order, "in parcel.route.targets:", "in parcel.route.targets[::-1]:"),
-    ),
-    "an equal ring will do": (test_changed_ring, (ParcelSender._carry, "is parcel.ring", "== parcel.ring")),
-    "an interrupted parcel is forgotten": (
-        test_a_late_drain_does_not_wait_for_a_silent_replica,
-        (ParcelSender._carry, "self._add_again(parcel.copies)", "pass"),
-    ),
-    "a parcel outlasts its ring": (
-        test_changed_ring_of_a_parcel_whose_own_keepers_stay,
-        (StateTransfer.on_ring_change, "self._parcels.reroute(service)", "pass"),
-    ),
-    "a changed copy is dropped": (test_changed_copy, (ParcelSender._drop, "self._still_held(confirmed)", "confirmed")),
-    "an open key is dropped": (
-        test_open_key_where_it_would_be_dropped,
-        (ParcelSender._drop, "copies.unless(are_open)", "copies"),
-    ),
-    "any node confirms": (test_other_ring, (ParcelReceiver._foreign_runs, "if self._context.me not in", "if not")),
-    "any node confirms to a drain": (
-        partial(test_leaving_sender, case="small"),
-        (ParcelReceiver.parcel, "Answer.KEPT, Answer.BROUGHT,", "Answer.KEPT,"),
-    ),
-    "a drain waits until the rings agree": (
-        partial(test_leaving_sender, case="small"),
-        (ParcelReceiver.parcel, "self._stays(request.peer)", "True"),
-    ),
-    "any node stores for any sender": (
-        test_other_ring_stores_nothing_for_a_sender_that_stays,
-        (ParcelReceiver.parcel, "self._stays(request.peer)", "False"),
-    ),
-    "a copy stays where a drain has left it": (
-        partial(test_leaving_sender, case="small"),
-        (ParcelReceiver._pass_on_stored, "self._foreign_runs(stored)", "()"),
-    ),
-    "no stand-in ends a drain": (test_stand_in, (ParcelReceiver.parcel, "self._stand_in_runs(copies)", "()")),
-    "a closed node confirms": (
-        test_other_ring_of_a_node_that_leaves,
-        (ParcelReceiver.parcel, "self._leases.is_closed", "False"),
-    ),
-    "positions are trusted": (
-        partial(test_a_malformed_parcel_is_refused_as_a_whole, change={"keys": [b"0", b"other"]}),
-        (ParcelReceiver._store_unknown, "check_wholes(", "("),
-    ),
-    "promises are ignored": (test_later_promise, (ReplicaStore.are_fenced, "if self._promises else", "if 0 else")),
-    "each promise is a hard case": (
-        test_a_promise_of_the_copy_s_own_fence_is_no_hard_case,
-        (ReplicaStore.are_fenced, "fence < promised", "fence <= promised"),
-    ),
-    "a drop leaves no fence": (
-        test_later_promise_of_a_copy_that_was_dropped_in_a_parcel,
-        (ReplicaStore.drop_many, "self._dropped.add(copies)", "pass"),
-    ),
-    "a copy is stored under a lease": (
-        test_open_key_where_it_would_be_stored,
-        (ParcelReceiver._store_unknown, "have_leases(self._context, new)", "()"),
-    ),
-    "an owner keeps copies to itself": (
-        test_an_owner_brings_a_copy_from_a_replica_to_the_other_replicas,
-        (ParcelReceiver._store_unknown, "self._pass_on_stored(new)", "pass"),
-    ),
-    "silence is not repeated": (test_silence, (ParcelSender._repeat, "self._add_again(copies, within=pause)", "pass")),
-    "patience never ends": (test_other_ring, (ParcelSender._repeat, "failing_for < PATIENCE", "True")),
-    "an earlier release gets parcels": (test_earlier_release, (ParcelSender._takes_parcels, ">= PARCEL_LEVEL", "> 0")),
-    "a hard case is forgotten": (
-        partial(test_other_version, sequence=2),
-        (ParcelSender._ask, "self._singles.add_many(copies.unless(are_simple))", "pass"),
-    ),
-    "ranges count as settled": (UNSETTLED, (StateTransfer.is_settled, "not self._has_unsettled_ranges and ", "")),
-    "a round does not wait": (UNSETTLED, (StateTransfer.wait_settled, " or self._has_unsettled_ranges", "")),
-    "a joiner does not wait": (UNSETTLED, (StateTransfer.wait_offered, " or self._parcels.is_working", "")),
-    "a drain does not wait": (UNSETTLED, (StateTransfer.wait_done, "self.keys_left", "self._singles.keys_left")),
-    "parcels are never overdue": (UNSETTLED, (StateTransfer._note_progress, " or self._parcels.is_sending", "")),
-    "keys that are put off are forgotten": (
-        test_a_late_drain_puts_off_keys_that_stay_unsettled_and_move_afterwards,
-        (ParcelSender._gather, "self._add_again(copies.where(are_put_off), within=LATER)", "pass"),
-    ),
-    "a move is a use": (
-        partial(TRAVELS, known=None, expected=100),
-        (ParcelReceiver._store_unknown, "now - age_of[key]", "now"),
-    ),
-    "a later use is lost": (
-        partial(TRAVELS, known=500, expected=100),
-        (ParcelReceiver.parcel, "if ages:", "if False:"),
-    ),
-    "ended keys move": (
-        test_a_key_that_has_ended_does_not_move,
-        (ReplicaStore.without_ended, "limits.ignore_after", "limits.drop_after"),
-    ),
-    "a silent peer stalls all parcels": (
-        test_a_silent_peer_does_not_keep_the_places_of_all_parcels,
-        (parcel_sender._InFlight.wait_capacity, "self._moving.clear()", "pass"),
-    ),
-    "parcels use no bandwidth": (
-        test_parcels_fit_into_a_message_and_respect_the_bandwidth,
-        (ParcelSender._ask, "self._shared.bandwidth.wait_capacity()", "trio.sleep(0)"),
-    ),
-}
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", BUGS)
-async def test_a_planted_bug_is_found(autojump_clock, name, monkeypatch):
-    test, bug = BUGS[name]
-    plant(monkeypatch, *bug)
-    with pytest.raises(ExceptionGroup) as raised:
-        await test(autojump_clock)
-    assert raised.group_contains(AssertionError)

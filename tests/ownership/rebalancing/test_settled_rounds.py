@@ -14,7 +14,6 @@ from swimring.ownership.replication import peer_handlers
 from swimring.service import StateOptions
 from swimring.state import CLOSE, StateCopy
 from swimring.swim import STATE_LEVEL
-from tests.support.claims.planted import BUGS
 from tests.support.state.ownership_nodes import open_nodes
 
 
@@ -55,18 +54,6 @@ async def open_group(size=10, *, level=STATE_LEVEL):
         yield Group(nodes, level)
 
 
-def with_bug(name):
-    """Run a test as it is, and again with a bug that has to turn its verdict."""
-    return pytest.mark.parametrize("is_sound", [None, name], indirect=True)
-
-
-@pytest.fixture
-def is_sound(request, monkeypatch):
-    if request.param:
-        BUGS[request.param](monkeypatch)
-    return not request.param
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize(("size", "level", "requests"), [(9, 3, 8), (8, 3, 8 * 7), (9, 2, 9 * 8)])
 async def test_more_than_eight_members_of_this_release_share_a_round(size, level, requests, autojump_clock):
@@ -80,21 +67,19 @@ async def test_more_than_eight_members_of_this_release_share_a_round(size, level
 
 
 @pytest.mark.slow
-@with_bug("settled at once")
-async def test_a_round_fails_while_a_copy_is_astray(is_sound, autojump_clock):
+async def test_a_round_fails_while_a_copy_is_astray(autojump_clock):
     async with open_group() as group:
         key = group.new_key(group.asker)
         group.asker.fails |= {"offer", "parcel"}
         copy = StateCopy(state_key=key, fence=Fence(1, "a"), sequence=1, replicas=0, state=b"\x01")
         await group.other.answer("replicate", copies=[copy.to_wire()])
-        assert await group.round() is not is_sound
+        assert not await group.round()
         group.asker.fails.clear()
         assert await group.round()
 
 
 @pytest.mark.slow
-@with_bug("leases ignored")
-async def test_a_round_waits_for_a_lease_and_for_the_copy_that_it_leaves(is_sound, autojump_clock):
+async def test_a_round_waits_for_a_lease_and_for_the_copy_that_it_leaves(autojump_clock):
     class Busy:
         def end_soon(self):
             return False
@@ -110,19 +95,19 @@ async def test_a_round_waits_for_a_lease_and_for_the_copy_that_it_leaves(is_soun
         lease.holder = Busy()
         group.believe(**{group.other.name: 0})
         assert await group.round()
-        assert (not lease.is_held and ownership.store.get(key) is None) is is_sound
+        assert not lease.is_held
+        assert ownership.store.get(key) is None
 
 
 @pytest.mark.slow
-@with_bug("round began earlier")
-async def test_a_request_is_not_answered_by_a_round_that_began_before_it(is_sound, autojump_clock):
+async def test_a_request_is_not_answered_by_a_round_that_began_before_it(autojump_clock):
     async with open_group() as group, trio.open_nursery() as nursery:
         group.asker.fails.add("settled")  # it is asked again, while the others have answered
         nursery.start_soon(group.round, group.other)
         await trio.sleep(0.5)
         group.believe(group.other, a=2)
         group.asker.fails.clear()
-        assert await group.round() is not is_sound
+        assert not await group.round()
 
 
 @pytest.mark.slow

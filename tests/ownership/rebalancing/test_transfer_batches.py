@@ -1,7 +1,6 @@
 """Several batches are in flight, without more requests for the same work, and without a key that is forgotten."""
 
 import sys
-from functools import partial
 
 import pytest
 import trio
@@ -10,13 +9,11 @@ from swimring.identity import Fence
 from swimring.ownership import Progress, StateCopy
 from swimring.ownership.rebalancing import lanes, single_transfer
 from swimring.ownership.rebalancing.single_transfer import AT_ONCE, LINGER
-from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER, StateTransfer
-from swimring.ownership.rebalancing.transfer_batches import BatchesInFlight
-from swimring.ownership.rebalancing.transfer_queue import MAX_PAUSE, TransferQueue
+from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER
+from swimring.ownership.rebalancing.transfer_queue import MAX_PAUSE
 from swimring.state import CopyFlag
 from tests.support.state import ownership_nodes
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
-from tests.support.suite.planted_source import plant
 
 pytestmark = pytest.mark.usefixtures("takes_parcels")
 
@@ -134,30 +131,8 @@ async def test_a_distant_node_that_fails_is_asked_with_growing_pauses(autojump_c
         assert 10 < b.asked["offer"] < 20
 
 
-BUGS = {
-    "a key that becomes due in flight is forgotten": (
-        test_a_key_that_becomes_due_in_flight_is_sent_afterwards,
-        partial(plant, function=BatchesInFlight.end, right="return due_again", wrong="return []"),
-    ),
-    "keys in flight are not due": (
-        test_keys_in_flight_become_overdue,
-        partial(plant, function=StateTransfer._note_progress, right="self._singles.is_sending or ", wrong=""),
-    ),
-    "no batch lingers": (
-        test_the_writes_of_a_round_trip_share_a_batch,
-        lambda monkeypatch: monkeypatch.setattr(single_transfer, "LINGER", 0),
-    ),
-    "the back-off ends in flight": (
-        test_a_distant_node_that_fails_is_asked_with_growing_pauses,
-        partial(plant, function=TransferQueue.update, right=" and not is_busy", wrong=""),
-    ),
-}
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("name", BUGS)
-async def test_a_planted_bug_is_found(name, autojump_clock, monkeypatch):
-    test, plant_bug = BUGS[name]
-    plant_bug(monkeypatch)
+async def test_writes_share_no_batch_if_none_lingers(autojump_clock, monkeypatch):
+    monkeypatch.setattr(single_transfer, "LINGER", 0)
     with pytest.RaisesGroup(AssertionError):
-        await test(autojump_clock, monkeypatch)
+        await test_the_writes_of_a_round_trip_share_a_batch(autojump_clock, monkeypatch)

@@ -7,11 +7,8 @@ import trio
 
 from swimring.identity import Fence
 from swimring.ownership import StateCopy
-from swimring.ownership.replication.acquisition import LeaseAcquirer, _Claim
-from swimring.ownership.replication.further_search import FurtherSearch
 from swimring.swim import Status
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
-from tests.support.suite.planted_source import plant
 
 STATE_KEY = "kv", b"k"
 COPY = StateCopy(state_key=STATE_KEY, fence=Fence(7, "elsewhere"), sequence=1, replicas=1, state=b"\x01")
@@ -105,24 +102,3 @@ async def test_a_sign_of_another_owner_leads_to_the_copy_behind_the_replica(auto
             sign(owner, replica)
         claimed = await claim(owner)
         assert claimed.last_write == COPY.last_write
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("sign", "is_meanwhile", "bug"),
-    [
-        (the_replica_knows_the_key, False, (_Claim.ask_whether_new, " and not self.greatest_fence", "")),
-        (the_replica_has_no_states, False, (_Claim.ask_whether_new, "len(replies) == len(names) and ", "")),
-        (the_owner_knows_the_key, False, (FurtherSearch.for_new_key, "context.store.promised(state_key).number", "0")),
-        (the_round_is_void, False, (FurtherSearch.for_new_key, "context.history.is_as_confirmed(service)", "True")),
-        (a_member_is_overdue, False, (FurtherSearch.for_new_key, "context.peers.overdue(service) or ", "")),
-        (a_member_is_suspect, False, (FurtherSearch.for_new_key, " or context.peers.has_suspects", "")),
-        (a_member_is_suspect, True, (LeaseAcquirer._claim_as_new, "replicas) != names", "replicas) is None")),
-        (a_later_round_has_replaced_a_void_one, True, (LeaseAcquirer._claim_as_new, " or has_doubted", "")),
-    ],
-)
-async def test_a_planted_bug_is_found(autojump_clock, monkeypatch, sign, is_meanwhile, bug):
-    plant(monkeypatch, *bug)
-    with pytest.raises(ExceptionGroup) as raised:
-        await test_a_sign_of_another_owner_leads_to_the_copy_behind_the_replica(autojump_clock, sign, is_meanwhile)
-    assert raised.group_contains(AssertionError)

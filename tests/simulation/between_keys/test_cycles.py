@@ -11,14 +11,10 @@ from trio_util import AsyncValue, wait_any
 
 from swimring import InvalidRequest, Reminder, Request, Service
 from swimring.node import settings
-from swimring.ownership.activation.key_turns import TurnTable
 from swimring.ownership.peers.client import PeerClient
-from swimring.ownership.reminders.attempt import Attempt
-from swimring.ownership.turns.deadlocks import ReminderCycles, _AwaitedTurn, _Wait
 from swimring.swim import SHARED_WORK_LEVEL
 from swimring.swim.serving_state import EARLY_PROBES_LEVEL, PROBE_GRACE_LEVEL
 from tests.support.state.between_keys import logged, start
-from tests.support.suite.planted_source import plant
 
 
 class Chat:
@@ -328,47 +324,3 @@ async def test_malformed_early_probes_are_refused(cluster, sent):
     node = await start(cluster, 1, Chat().app)
     with pytest.raises(InvalidRequest):
         await node.peer(node.name).request({"ns": "swimring", "cmd": "probe_reminders", "probes": sent})
-
-
-BUGS = {
-    "early probes are dropped": (
-        (ReminderCycles.probe_reminders, "self._pass_on(probes)", "pass"),
-        test_each_cycle_of_reminders_has_one_victim_at_once,
-    ),
-    "handlers get no grace": (
-        (_AwaitedTurn.accept, "self._awaited_since + grace", "0"),
-        test_a_reminder_completes_beside_a_key_whose_handlers_end_each_cycle_themselves,
-    ),
-    "every reminder loses": (
-        (_AwaitedTurn.accept, " or loses_itself", ""),
-        test_each_cycle_of_reminders_has_one_victim_at_once,
-    ),
-    "short deadlines are ignored": (
-        (_Wait.__init__, "deadline <= ", "float('inf') <= "),
-        lambda cluster, seed: test_a_short_time_limit_ends_a_cycle_of_reminders_itself(cluster, seed, 2),
-    ),
-    "handlers probe early": (
-        (ReminderCycles.follow, "if key.reminder_has_turn", "if True"),
-        test_a_race_ends_a_cycle_of_handlers,
-    ),
-    "a later turn is missed": (
-        (TurnTable.take, "self.deadlocks.reminder_cycles.follow(key)", "pass"),
-        test_a_turn_that_inherits_its_waiting_calls_probes_too,
-    ),
-    "the victim does not pause": (
-        (Attempt._record_failure, "stretch=stretch", "stretch=0"),
-        test_a_victim_does_not_use_up_its_attempts_against_a_long_reminder,
-    ),
-    "all victims pause alike": (
-        (Attempt._record_failure, "stretch=stretch", "stretch=1"),
-        test_victims_pause_for_different_times,
-    ),
-}
-
-
-@pytest.mark.parametrize("bug", BUGS)
-async def test_a_planted_bug_is_caught(cluster, monkeypatch, bug):
-    change, test = BUGS[bug]
-    plant(monkeypatch, *change)
-    with pytest.raises(AssertionError):
-        await test(cluster, 0)

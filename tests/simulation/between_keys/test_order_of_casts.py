@@ -4,9 +4,7 @@ import pytest
 import trio
 
 from swimring import Request, Service
-from swimring.ownership.activation import admission
 from tests.support.state.between_keys import start
-from tests.support.suite.planted_source import plant
 
 
 async def load_slowly(key) -> list[int]:
@@ -63,15 +61,3 @@ async def test_a_cast_waits_neither_for_an_expired_one_nor_for_an_earlier_handle
         await node.within(limit).cast({"ns": "doors", "cmd": "do", "key": "front", "what": what})
     await trio.sleep(5)
     assert ended == ["open", "enter"]
-
-
-async def test_a_planted_expired_cast_that_stays_in_the_line_is_caught(cluster, monkeypatch):
-    plant(monkeypatch, admission._wait_opened, "if is_cast:", "if is_cast and activation.opening is None:")
-    with pytest.raises(AssertionError):
-        await test_a_cast_waits_neither_for_an_expired_one_nor_for_an_earlier_handler(cluster, "expire enter open")
-
-
-async def test_a_planted_line_for_casts_alone_is_caught(cluster, monkeypatch):
-    plant(monkeypatch, admission._wait_opened, "if line is not None:", "if is_cast:")
-    with pytest.raises(AssertionError):
-        await test_a_sender_finds_its_casts_in_their_order(cluster, 0, "durable")

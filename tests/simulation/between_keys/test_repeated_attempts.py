@@ -7,10 +7,8 @@ import trio
 
 from swimring import Reminder, Request, Service
 from swimring.recipes import KeyValue, Locks, Run, Schedule, Step, WorkflowRun, Workflows
-from swimring.rpc import AttemptCalls
 from swimring.rpc.deduplication.derived_ids import DerivedIds
 from tests.support.state.between_keys import logged, start
-from tests.support.suite.planted_source import plant
 
 # ------------------------------------------------------------------------------------------------------- jobs that move
 
@@ -205,21 +203,9 @@ async def test_a_new_id_after_a_failed_attempt_is_logged(cluster, caplog, option
 # --------------------------------------------------------------------------------------------------------- planted bugs
 
 
-async def test_planted_fresh_ids_in_jobs_are_caught(cluster, caplog, monkeypatch):
-    plant(monkeypatch, AttemptCalls.request, "self._reminder.is_long_job()", "self._reminder.had_changed")
-    with pytest.raises(AssertionError, match="200"):
-        await test_a_moved_job_that_begins_anew_pays_once_and_is_named_in_the_log(cluster, caplog)
-
-
 async def test_planted_fresh_ids_in_all_attempts_are_caught(cluster, caplog, monkeypatch):
     monkeypatch.setattr(DerivedIds, "fits", lambda *_: False)
     with pytest.raises(AssertionError, match="-199"):
         await test_a_second_change_in_a_failed_attempt_is_logged_and_nothing_counts_twice(
             cluster, caplog, "except", "step"
         )
-
-
-async def test_planted_ids_without_arguments_are_caught(cluster, monkeypatch):
-    plant(monkeypatch, DerivedIds.bytes_hash, " + call.encoded()", "")
-    with pytest.raises(AssertionError, match="210"):
-        await test_a_moved_job_that_goes_on_counts_each_row_by_its_argument_or_name(cluster)

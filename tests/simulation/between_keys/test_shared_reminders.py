@@ -6,11 +6,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, LocalProtocolError, Reminder, Request, Service
-from swimring.node.requests.request_handler import RequestHandler
-from swimring.ownership.activation.leased_key import LeasedKey
-from swimring.ownership.reminders.attempt import Attempt
 from tests.support.state.between_keys import logged, start
-from tests.support.suite.planted_source import plant
 
 KINDS = {
     "durable": {"durable": True},
@@ -283,28 +279,3 @@ async def test_a_reminder_has_its_turn_before_it_reads_its_state(cluster):
     await node.call(hold, "ada")
     await trio.sleep(0.5)
     assert await node.call(pay, "ada") == "expired"
-
-
-# --------------------------------------------------------------------------------------------------------- planted bugs
-
-
-async def test_a_planted_turn_of_a_shared_reminder_is_caught(cluster, monkeypatch):
-    plant(monkeypatch, RequestHandler._run, " or incoming.cmd in declaration._shared_commands", "")
-    with pytest.raises(AssertionError):
-        await test_no_call_waits_for_a_shared_reminder(cluster, "durable")
-
-
-async def test_a_planted_write_of_the_working_state_is_caught(cluster, monkeypatch):
-    plant(monkeypatch, Attempt._write_end, "is_removed_here and log.write_reminders()", "self._kept.write() or True")
-    with pytest.raises(AssertionError):
-        await test_its_end_stores_no_half_of_another_change(cluster, "durable", fails=False)
-
-
-@pytest.mark.parametrize(
-    "test",
-    [test_a_sale_waits_while_a_reminder_empties_the_till, test_a_reminder_has_its_turn_before_it_reads_its_state],
-)
-async def test_a_planted_reminder_without_its_turn_is_caught(cluster, monkeypatch, test):
-    plant(monkeypatch, LeasedKey.run_reminder, "await ", "self.table.turns.end(self, self.current_turn); await ")
-    with pytest.raises(AssertionError):
-        await test(cluster)

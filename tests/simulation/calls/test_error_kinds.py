@@ -22,9 +22,7 @@ from swimring import (
 )
 from swimring.client import connect
 from swimring.mux import error_kinds
-from swimring.node.requests import service_limits
 from tests.support.monitoring.span_recorder import collecting
-from tests.support.suite.planted_source import plant
 
 
 class SoldOut(Exception):
@@ -185,12 +183,6 @@ async def test_clients_and_forwarding_nodes_eject_a_node_whose_cost_is_usual(clu
             with suppress(Exception):
                 await mesh.within(1).call(work)
     assert begun["n2"] >= 9 if trouble == "declared" else begun["n2"] == 3
-
-
-async def test_unclear_errors_that_open_a_breaker_are_found(cluster, monkeypatch):
-    plant(monkeypatch, service_limits._run_behind, '== "fault"', '!= "declared"')
-    with pytest.raises(AssertionError):
-        await test_only_faults_open_a_breaker(cluster, "built in")
 
 
 async def test_a_group_that_is_always_a_fault_is_found(cluster, monkeypatch):

@@ -1,6 +1,7 @@
 """A handler follows the deadline of its caller's scopes when the program puts it off."""
 
 import math
+import sys
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, suppress
 
@@ -11,7 +12,6 @@ from swimring import DeadlineExceeded, Request, Service
 from swimring.calls.call_scopes import scopes_around
 from swimring.instrument import Instrument
 from tests.support.calls.caller_and_servers import with_a_caller
-from tests.support.suite.planted_source import plant
 
 app = Service("clock")
 TEN = list(range(10))
@@ -72,7 +72,9 @@ def test_a_follow_that_opens_again_sends_the_deadline_of_that_moment():
 
 
 def test_without_the_private_names_of_trio_the_first_deadline_holds(monkeypatch):
-    plant(monkeypatch, scopes_around, "_cancel_status", "_renamed")
+    for name, module in list(sys.modules.items()):
+        if name.startswith("swimring.") and vars(module).get("scopes_around") is scopes_around:
+            monkeypatch.setattr(module, "scopes_around", lambda _task: scopes_around(object()))
 
     @with_a_caller(app)
     async def _(caller, cluster):

@@ -5,11 +5,10 @@ import trio
 
 from swimring.ownership.reminders import due_pages, due_scan
 from swimring.ownership.reminders.due_pages import ASK_WITHIN, DuePages
-from swimring.ownership.reminders.due_scan import DueScan, ScanReasons
+from swimring.ownership.reminders.due_scan import ScanReasons
 from swimring.placement import Rebalancer
 from tests.support.membership.member_table import Table, member
 from tests.support.releases.punctual_alarms import make_alarms
-from tests.support.suite.planted_source import plant
 
 A, B, C = member("a"), member("b"), member("c")
 CORDONED = member("c", weight=0)
@@ -90,23 +89,13 @@ async def an_owner_crashes_during_a_scan(alarms, monkeypatch):
     await alarms.plan_and_crash()
 
 
-BUGS = {
-    an_owner_crashes: (DuePages._shared_page, " and page.began_at >= since", ""),
-    a_donor_saves_late_and_crashes: (ScanReasons.follow, "changed(self._previous_owners,", "changed((),"),
-    an_owner_crashes_during_a_scan: (DueScan._scan, "if reasons.has_reason:", "if False:"),
-}
-
-
-@pytest.mark.parametrize("is_planted", [False, True])
-@pytest.mark.parametrize("event", BUGS)
-async def test_a_reminder_is_punctual_without_the_regular_scans(cluster, monkeypatch, event, is_planted):
+@pytest.mark.parametrize("event", [an_owner_crashes, a_donor_saves_late_and_crashes, an_owner_crashes_during_a_scan])
+async def test_a_reminder_is_punctual_without_the_regular_scans(cluster, monkeypatch, event):
     monkeypatch.setattr(due_scan, "SCAN_INTERVAL", 100)
-    if is_planted:
-        plant(monkeypatch, *BUGS[event])
     alarms = await Alarms().start(cluster)
     await event(alarms, monkeypatch)
     await trio.sleep(2)
-    assert (alarms.key in alarms.delays) != is_planted
+    assert alarms.key in alarms.delays
 
 
 async def test_a_paused_reader_delays_the_reminder_of_a_moved_key_by_two_seconds(cluster):

@@ -6,8 +6,6 @@ import pytest
 import trio
 
 from swimring import CallError, StateUnavailable
-from swimring.ownership.durable.backend import RowRecords
-from swimring.ownership.durable.storage_client import StorageClient
 from swimring.ownership.reminders.due_pages import ASK_WITHIN
 from swimring.storage import Due
 from swimring.testing import current_seed, dice
@@ -15,8 +13,6 @@ from swimring.testing.storage import database
 from swimring.testing.storage.shards import Shards
 from tests.support.state.durable_chats import Chats
 from tests.support.state.durable_counters import DurableCounters
-from tests.support.suite.planted_bugs import is_found
-from tests.support.suite.planted_source import plant
 
 
 async def start(cluster, service, nodes):
@@ -140,22 +136,6 @@ async def test_the_saves_of_a_key_that_moves_do_not_cross(cluster, seed):
 
 async def test_a_shared_handler_sees_whole_checkpoints_without_snapshots(cluster, seed):
     await read_while_records_are_replaced(cluster)
-
-
-PLANTED = {
-    "one queue for all shards": (stop_one_shard, StorageClient._shard_of, "self._name_shard is None", "True"),
-    "two readers for all shards": (stop_one_shard, StorageClient.read, "of is None", "True"),
-    "a read asks all shards": (stop_one_shard, RowRecords.fetch, "client.has_shards", "False"),
-    "a key changes queues in flight": (move_a_busy_key, StorageClient._shard_of, "shard.has_item(state_key)", "False"),
-    "a read waits for no save": (read_while_records_are_replaced, RowRecords._complete_saves, "row.unsaved", "-1"),
-}
-
-
-@pytest.mark.parametrize("bug", PLANTED)
-def test_a_planted_bug_is_found(bug, monkeypatch):
-    scenario, *change = PLANTED[bug]
-    plant(monkeypatch, *change)
-    assert is_found(scenario, by=AssertionError)
 
 
 @pytest.mark.parametrize(("wait", "readers"), [(database.DUE_WITHIN, 1), (ASK_WITHIN + 0.5, 4)])

@@ -15,7 +15,6 @@ from swimring.recipes.workflows.pending import Pending
 from swimring.service import builtin_api
 from swimring.testing import sometimes
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
-from tests.support.suite.planted_source import plant
 
 # ruff: noqa: F811 - the fixture
 
@@ -410,8 +409,3 @@ async def count_repeated_reminders(cluster, turns):
 )
 async def test_a_turn_is_hung_after_twice_the_longest_one_within_bounds(cluster, turns, is_hung):
     assert bool(await count_repeated_reminders(cluster, turns)) == is_hung
-
-
-async def test_reminders_run_again_if_the_longest_turn_is_forgotten(cluster, monkeypatch):
-    plant(monkeypatch, deadlocks.DeadlockDetector._run, "self._longest.get(key, 0.0)", "0.0")
-    assert await count_repeated_reminders(cluster, [50, 5, 95])

@@ -1,18 +1,16 @@
 """No key opens without the newest copy, or beside another lease. `nox -s claims` runs the long sweep.
 
-tests/support/claims has the oracle, the scenarios and the planted bugs.
+tests/support/claims has the oracle and the scenarios.
 """
 
 import pytest
 
 from swimring.ownership.replication import further_search
-from swimring.ownership.replication.acquisition import LeaseAcquirer
+from swimring.ownership.replication.further_search import FurtherSearch, Gap
 from swimring.testing import InvariantBroken
 from tests.support.claims.drawn import draw, drawn, drawn_with_resting_keys
-from tests.support.claims.planted import BUGS
 from tests.support.claims.scenarios import SCENARIOS
 from tests.support.claims.stage import play
-from tests.support.suite.planted_source import plant
 
 pytestmark = pytest.mark.slow
 
@@ -28,7 +26,7 @@ def play_and_compare(scenario, seed):
         return play(scenario, seed)
     except (InvariantBroken, ExceptionGroup) as miss:
         with pytest.MonkeyPatch.context() as patch:
-            plant(patch, function=LeaseAcquirer._search_further, right="max(gap,", wrong="max(Gap.OTHER_SIDE,")
+            patch.setattr(FurtherSearch, "gap", lambda _search, _service: Gap.OTHER_SIDE)
             try:
                 play(scenario, seed)
             except (InvariantBroken, ExceptionGroup) as other:
@@ -80,32 +78,3 @@ def test_no_claim_misses_anything_after_the_early_rounds_of_a_large_service(monk
     monkeypatch.setattr(further_search, "MANY_MEMBERS", 8)
     monkeypatch.setattr(further_search, "RESTED_AFTER", 1.0)
     assert play_and_compare(drawn, seed)["claimed"] >= 10
-
-
-@pytest.mark.parametrize(
-    ("bug", "name", "seed"),
-    [
-        ("held copies unannounced", "hold", 0),
-        ("partition ignored", "merge", 0),
-        ("table outlasts pause", "blind", 0),
-        ("round outlasts pause", "dozed", 0),
-        ("new zone ignored", "rezone", 0),
-        ("return ignored", "stages", 0),
-        ("zones ignored", "zoned", 0),
-        ("answers forget", "deaf", 0),
-        ("fence ignored", "deaf_young", 0),
-        ("rest never ends", "rested", 2),
-        ("settled at once", "cold", 0),
-        ("held copies unannounced", "drawn", 476),
-        ("table outlasts pause", "drawn", 144),
-        ("round outlasts pause", "drawn", 836),
-        ("new zone ignored", "drawn", 101),
-    ],
-)
-def test_the_oracle_finds_a_planted_bug(monkeypatch, bug, name, seed, in_a_sweep):
-    if name not in {"hold", "merge"} and not in_a_sweep:
-        pytest.skip("runs with --seeds 3 or more")
-    BUGS[bug](monkeypatch)
-    with pytest.raises((InvariantBroken, ExceptionGroup)) as raised:
-        play(SCENARIOS[name], seed)
-    assert raised.type is InvariantBroken or raised.group_contains(InvariantBroken)

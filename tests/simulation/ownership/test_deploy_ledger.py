@@ -8,11 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from swimring.node.operations.drain import Drainer
-from swimring.ownership.rebalancing.parcel_receiver import ParcelReceiver
 from tests.support.deploys.drawn import Plan, draw, play
 from tests.support.state.slow_transfers import count_parcels
-from tests.support.suite.planted_source import plant
 
 EVERYTHING = Plan(
     nodes=2,
@@ -44,22 +41,6 @@ def test_a_drawn_deploy_with_thousands_of_resting_keys_breaks_no_promise(monkeyp
     assert counts["full parcels"] > 0, plan
 
 
-@pytest.mark.slow
-def test_the_ledger_finds_full_parcels_that_are_confirmed_but_not_stored(monkeypatch):
-    counts = Counter()
-    count_parcels(monkeypatch, counts)
-    plant(monkeypatch, ParcelReceiver._store_unknown, "not new or not self._store.put_many(", "not new or not (")
-    assert "resting keys are lost" in "\n".join(play(replace(EVERYTHING, extras=(), resting=1_000), 1))
-    assert counts["full parcels"] > 0
-
-
 @pytest.mark.parametrize("durable", ["none", "new"])
 def test_a_roll_with_all_features_breaks_no_promise(durable):
     assert play(replace(EVERYTHING, durable=durable), 1) == []
-
-
-def test_the_ledger_finds_each_kind_of_loss_if_nodes_leave_without_a_drain(monkeypatch):
-    plant(monkeypatch, Drainer.close, "await self.drain()", "pass")
-    faults = "\n".join(play(EVERYTHING, 1))
-    for kind in "has lost a write", "a recipe has lost", "the reminder of", "the follower of":
-        assert kind in faults

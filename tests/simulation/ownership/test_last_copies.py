@@ -2,27 +2,19 @@
 
 import math
 import re
-from functools import partial
 
 import pytest
 import trio
 
 from swimring import Fence, Overloaded, Request, Service
-from swimring.node.operations.drain import LATE_AFTER, Drainer
+from swimring.node.operations.drain import LATE_AFTER
 from swimring.ownership.activation import open_memory
 from swimring.ownership.activation.activations import WARM
-from swimring.ownership.rebalancing import last_copies
-from swimring.ownership.rebalancing.last_copies import LastCopies
-from swimring.ownership.rebalancing.single_transfer import SingleTransfer
-from swimring.ownership.rebalancing.state_transfer import StateTransfer
 from swimring.ownership.replication import peer_handlers
-from swimring.ownership.replication.peer_handlers import PeerHandlers
-from swimring.placement import gradual_join
 from swimring.service import builtin_api
 from swimring.state import CopyFlag, ReplicaStore, StateCopy
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.slow_transfers import count_memory, send_one_by_one
-from tests.support.suite.planted_source import plant
 
 app = Service("app")
 counters = app.own_keys(int, keys=re.compile("^idle"))
@@ -427,59 +419,13 @@ async def test_a_hand_off_that_is_cut_short_is_logged(stage):
 # ------------------------------------------------------------------------------------------------------ planted bugs
 
 
-def bug(function, right, wrong):
-    return partial(plant, function=function, right=right, wrong=wrong)
-
-
 def set_share(share, monkeypatch):
     for module in open_memory, peer_handlers:
         monkeypatch.setattr(module, "RESCUE_SHARE", share)
 
 
-overfills = test_an_owner_exceeds_its_bound_by_half_and_then_the_loss_is_reported
-beside_cordoned = test_beside_cordoned_nodes_it_ends_at_once_and_the_command_gets_the_loss
-waits_for_joiner = test_the_last_node_on_a_ring_waits_for_a_node_that_joins
-_LATE_TOMBSTONE = "(copy.is_deleted and self._shared.targets.is_late)"
-BUGS = {
-    "declared replicas are trusted": (
-        test_declared_replicas_prove_no_second_copy,
-        bug(LastCopies._stays_for, "copy is not None", "copy is not None and not copy.replicas"),
-    ),
-    "a joiner is no taker": (waits_for_joiner, bug(LastCopies._has_takers, " or self._has_joiner(service)", "")),
-    "a cordoned node is a taker": (
-        beside_cordoned,
-        bug(last_copies._is_joining, "== Phase.SERVING", "!= Phase.DRAINING"),
-    ),
-    "a refusal outlasts its ring": (
-        test_a_declined_copy_is_offered_to_its_next_owner,
-        bug(StateTransfer.on_ring_change, "self.declines.clear()", "pass"),
-    ),
-    "no state is rescued": (overfills, partial(set_share, 1)),
-    "each state is rescued": (overfills, partial(set_share, math.inf)),
-    "a cordon overfills": (
-        test_no_bound_is_exceeded_for_a_cordon,
-        bug(PeerHandlers._may_be_last, "!= Phase.DRAINING", "== Phase.SERVING"),
-    ),
-    "a late drain skips tombstones": (
-        test_a_late_drain_moves_tombstones,
-        bug(
-            SingleTransfer._targets,
-            "if self._shared",
-            f"if {_LATE_TOMBSTONE} or self._shared",
-        ),
-    ),
-    "a joiner waits for any drain": (waits_for_joiner, bug(gradual_join._waits_for_drain, "False", "bool(draining)")),
-    "a joiner takes steps beside full nodes": (
-        test_a_hasty_roll_of_nearly_full_nodes_leaves_a_part_of_the_reserve_unused,
-        bug(gradual_join._is_needed_at_once, "return any(", "return False and any("),
-    ),
-    "the command gets no loss": (beside_cordoned, bug(Drainer._report, ", unsaved=unsaved", "")),
-}
-
-
-@pytest.mark.parametrize("name", BUGS)
-def test_a_planted_bug_is_found(name, caplog, monkeypatch):
-    test, plant_bug = BUGS[name]
-    plant_bug(monkeypatch)
+@pytest.mark.parametrize("share", [1, math.inf], ids=["no state is rescued", "each state is rescued"])
+def test_a_planted_bug_is_found(share, caplog, monkeypatch):
+    set_share(share, monkeypatch)
     with pytest.RaisesGroup(AssertionError, allow_unwrapped=True, flatten_subgroups=True):
-        test(caplog, monkeypatch)
+        test_an_owner_exceeds_its_bound_by_half_and_then_the_loss_is_reported(caplog, monkeypatch)

@@ -1,13 +1,10 @@
 """In a partition one side changes keys, and the other only reads them. The changes survive, whatever the fences."""
 
-import pytest
 import trio
 
 from swimring import Request, Service
-from swimring.ownership.recovery.member_answers import MemberAnswers
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.simulation.quick_profile import QUICK
-from tests.support.suite.planted_source import plant
 
 KEYS = [f"k{number}" for number in range(12)]
 app = Service("app")
@@ -53,21 +50,3 @@ def test_an_owner_that_has_only_read_gives_way_to_the_writes_of_the_other_side()
 
 def test_changes_without_a_checkpoint_do_not_give_way_to_a_side_that_has_only_read():
     assert run_simulation(count_after_partition, read, change, seed=1) == {3}
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "right", "wrong"),
-    [
-        (write, read, "question.last_write is None", "True"),
-        (
-            read,
-            change,
-            "copy = store.get(question.state_key)",
-            "copy = store.get(question.state_key); copy = copy and copy.as_written()",
-        ),
-    ],
-    ids=["last writes are ignored", "a fence counts as a write"],
-)
-def test_a_planted_bug_loses_changes(monkeypatch, first, second, right, wrong):
-    plant(monkeypatch, MemberAnswers._find_missed_write, right, wrong)
-    assert 2 in run_simulation(count_after_partition, first, second, seed=1)

@@ -4,9 +4,7 @@ import pytest
 import trio
 
 from swimring import LocalProtocolError
-from swimring.recipes import Subscription, Topics
-from tests.support.suite.planted_bugs import is_found
-from tests.support.suite.planted_source import plant
+from swimring.recipes import Topics
 
 RETAINED = 50
 news = Topics("news", int, keep=RETAINED, durable=True)
@@ -35,11 +33,6 @@ async def test_a_backlog_takes_no_iteration_of_the_event_loop_for_each_message(c
             assert (await anext(messages)).payload == number
         nursery.cancel_scope.cancel()
     assert len(iterations) < 5
-
-
-def test_a_planted_checkpoint_for_each_message_is_caught(monkeypatch):
-    plant(monkeypatch, Subscription.__anext__, "checkpoint_if_cancelled()", "checkpoint()")
-    assert is_found(test_a_backlog_takes_no_iteration_of_the_event_loop_for_each_message, by=AssertionError)
 
 
 async def test_the_read_of_a_backlog_outlives_a_wait_but_not_its_block(cluster):

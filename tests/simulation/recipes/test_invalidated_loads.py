@@ -4,9 +4,7 @@ import pytest
 import trio
 
 from swimring.recipes import Cache
-from swimring.recipes.cache.shared_loads import RESTARTS, SharedLoads
-from tests.support.suite.planted_bugs import is_found
-from tests.support.suite.planted_source import plant
+from swimring.recipes.cache.shared_loads import RESTARTS
 
 
 class Row:
@@ -52,8 +50,3 @@ async def test_a_key_that_is_invalidated_all_the_time_is_served_within_four_load
             await trio.sleep(0.05)
             if tick % 74 in {17, 35, 53, 54}:
                 await row.update(one.node)
-
-
-def test_a_planted_restart_of_the_second_load_is_caught(monkeypatch):
-    plant(monkeypatch, SharedLoads.wait, "min(found.restarts, begun_restarts)", "found.restarts")
-    assert is_found(test_a_key_that_is_invalidated_all_the_time_is_served_within_four_loads, by=trio.TooSlowError)

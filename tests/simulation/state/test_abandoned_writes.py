@@ -10,10 +10,8 @@ import trio
 from swimring import Request, Service
 from swimring.ownership.activation.running_calls import RunningCalls
 from swimring.recipes import KeyValue
-from swimring.state import WriteLog
 from tests.support.state.impatient_callers import check_impatient_callers
 from tests.support.suite.planted_bugs import is_found
-from tests.support.suite.planted_source import plant
 
 in_both_backends = pytest.mark.parametrize("durable", [False, True], ids=["memory", "durable"])
 
@@ -234,13 +232,6 @@ async def test_a_history_in_which_callers_give_up_is_linearizable(cluster, seed,
         async with trio.open_nursery() as nursery:
             nursery.start_soon(disturb)
             await check_impatient_callers(store, [one.node for one in callers], seed=seed, keys=10)
-
-
-@pytest.mark.parametrize("change", ["state", "record"])
-def test_a_planted_commit_of_every_abandoned_write_is_caught(monkeypatch, change):
-    plant(monkeypatch, WriteLog.is_current, "not self._has_edits and working() == self.last", "True")
-    test = partial(test_a_write_that_its_handler_takes_back_stays_away, one_at_a_time=True, change=change)
-    assert is_found(test, by=AssertionError)
 
 
 def test_a_planted_commit_of_no_abandoned_write_is_caught(monkeypatch):

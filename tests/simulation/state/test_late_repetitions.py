@@ -15,9 +15,8 @@ from swimring.rpc.deduplication import rules
 from swimring.state import RECEIPTS_LAST, CallAnswers
 from swimring.state.deduplication import table
 from swimring.testing import dice, open_sim_cluster, run_simulation
-from tests.support.releases.late_orders import Poor, Shop, outcomes, poll, resume_from_own_state
+from tests.support.releases.late_orders import Poor, Shop, outcomes
 from tests.support.state.durable_chats import PlainStorage, stored_records
-from tests.support.suite.planted_source import plant
 
 
 def events(caplog, name):
@@ -236,13 +235,6 @@ async def test_a_reminder_that_was_cut_off_once_polls_for_longer_than_receipts_l
     await one.node.call(shop.debit, "ada", 1)
     await trio.sleep(100)
     assert shop.finished["o1"] == 1
-
-
-def test_without_these_exceptions_both_kinds_would_go_wrong(monkeypatch):
-    plant(monkeypatch, rules.plan_call, "match work:", "match Work.STEP:")
-    assert run_simulation(lambda: resume_from_own_state(saves=True), seed=0) == 5
-    plant(monkeypatch, rules.note_after_reply, "may_poll = work is not Work.STEP", "may_poll = False")
-    assert run_simulation(lambda: poll(durable=True), seed=0) == 0
 
 
 async def test_a_job_that_saves_its_progress_loses_no_call_when_its_node_crashes(cluster, seed):

@@ -9,17 +9,12 @@ import trio
 from swimring import CallError, DeadlineExceeded, InvalidRequest, Reminder, Request, Service
 from swimring.codec import encode
 from swimring.observe.metrics import Metrics
-from swimring.ownership.activation.lease_errors import cut_off
-from swimring.ownership.activation.leased_key import LeasedKey
-from swimring.ownership.leases.table import LeaseTable
-from swimring.ownership.reminders.attempt import Attempt
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.service import builtin_api
 from swimring.state import StoredReminder, read_reminders
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.access.access_teams import logged
 from tests.support.state.rolls import restart_with
-from tests.support.suite.planted_source import plant
 
 both = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "durable"])
 
@@ -172,23 +167,6 @@ async def spares_calls_that_arrive_meanwhile(shop):
 @pytest.mark.parametrize("scenario", [frees_a_key, pauses_a_reminder, spares_calls_that_arrive_meanwhile])
 def test_a_restart(scenario, durable, seed):
     Shop(durable=durable).simulate(scenario, seed)
-
-
-@pytest.mark.parametrize(
-    ("scenario", "function", "right", "wrong"),
-    [
-        (frees_a_key, cut_off, "not lease.is_restarted", "True"),
-        (pauses_a_reminder, LeasedKey._release_reminder, "self._reminders.fail_for_restart", "None"),
-        (pauses_a_reminder, Attempt._record_failure, "notes=notes", "notes=b''"),
-        (spares_calls_that_arrive_meanwhile, LeaseTable.wait_open_while_owner, "self._reserved.get(state_key)", "None"),
-    ],
-    ids=["a restarted call is repeated", "a reminder does not pause", "its answers are lost", "calls take the key"],
-)
-def test_a_planted_bug_is_caught(monkeypatch, scenario, function, right, wrong):
-    plant(monkeypatch, function, right, wrong)
-    with pytest.RaisesGroup(AssertionError, flatten_subgroups=True, allow_unwrapped=True):
-        for seed in range(12):
-            Shop(durable=True).simulate(scenario, seed)
 
 
 @both

@@ -10,10 +10,9 @@ import trio
 from swimring.recipes import NoSuchRun, Step, WorkflowRun, Workflows
 from swimring.recipes.workflows.replay import invocation
 from swimring.recipes.workflows.replay.task_order import FIXED_ORDERS, Rounds
-from swimring.testing import SimulatedHost, open_sim_cluster, run_simulation
+from swimring.testing import SimulatedHost
 from tests.support.recipes.drawn_workflows import DrawnWorkflow
 from tests.support.recipes.workflow_shop import wait_stuck
-from tests.support.suite.planted_source import plant
 
 
 async def test_each_replay_of_a_drawn_workflow_repeats_the_first_execution(cluster, seed):
@@ -42,22 +41,6 @@ async def test_each_replay_of_a_drawn_workflow_repeats_the_first_execution(clust
     assert program.early_sleeps == []
     assert set(program.tries.values()) <= {1}
     assert program.unwound == len(program.diaries) > 1
-
-
-@pytest.mark.slow
-def test_drawn_workflows_catch_a_planted_round_in_the_order_of_trio(monkeypatch):
-    async def main(seed):
-        async with open_sim_cluster() as cluster:
-            try:
-                await test_each_replay_of_a_drawn_workflow_repeats_the_first_execution(cluster, seed)
-            except AssertionError:
-                return True
-        return False
-
-    monkeypatch.setattr("swimring.recipes.workflows.execution.runner.check_runtime", trio.lowlevel.checkpoint)
-    plant(monkeypatch, Rounds.step, "if task is not self._round[0]", "if False")
-    small = (seed for seed in range(200) if not any(part.parts for part in DrawnWorkflow(seed).tree.parts))
-    assert any(run_simulation(main, seed, seed=seed) for seed in small)
 
 
 @pytest.mark.quick
@@ -103,11 +86,8 @@ async def test_no_other_task_of_the_node_meets_the_instrument_of_a_workflow(clus
     assert met == {"_OrderedCoroutine"}
 
 
-@pytest.mark.parametrize("is_planted", [False, True], ids=["rounds count", "planted: steps count"])
-async def test_a_wide_workflow_that_yields_often_does_not_poll(cluster, monkeypatch, is_planted):
+async def test_a_wide_workflow_that_yields_often_does_not_poll(cluster, monkeypatch):
     monkeypatch.setattr(invocation, "_MOST_ITERATIONS", 100)
-    if is_planted:
-        plant(monkeypatch, Rounds._begin_round_if_due, "-= 1", "-= len(tasks)")
     flows = Workflows("flows")
 
     async def compute():
@@ -123,7 +103,7 @@ async def test_a_wide_workflow_that_yields_often_does_not_poll(cluster, monkeypa
     [one] = await cluster.start(1, flows)
     await wide.start(one.node, "a")
     await trio.sleep(1)
-    assert (await flows.status(one.node, "a")).status == ("stuck" if is_planted else "done")
+    assert (await flows.status(one.node, "a")).status == "done"
 
 
 @pytest.mark.parametrize(("tasks", "replays"), [(1, 1), (2, FIXED_ORDERS + 1)])
