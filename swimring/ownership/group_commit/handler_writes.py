@@ -17,9 +17,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from swimring._internal.call_timing import current_timing
 from swimring.ownership.isolation.operations import wait_writable, write_checkpoint, write_deletion, write_reminders
 
 if TYPE_CHECKING:
+    from collections.abc import Awaitable
+
     from swimring.state import Reminders
 
     from .kept_state import KeptState
@@ -35,20 +38,20 @@ async def checkpoint(kept: KeptState) -> None:
             await commit_with(kept, kept.log.reminders)
             return
         write_checkpoint(kept)
-    await kept.wait_committed()
+    await (_timed_commit(kept) if current_timing.get() else kept.wait_committed())  # the test only saves a call
 
 
 async def delete(kept: KeptState) -> None:
     """Delete the state, for ``own.delete()``."""
     await write_deletion(kept)
-    await kept.wait_committed()
+    await _timed_commit(kept)
 
 
 async def commit_with(kept: KeptState, reminders: Reminders) -> None:
     """Commit the working state with other ``reminders``. Call `wait_writable` first, and compute them after that."""
     has_written = write_reminders(kept, reminders)
     if has_written:
-        await kept.wait_committed()
+        await _timed_commit(kept)
     else:  # the key is missing, and only starts can be left to store
         await commit_starts(kept)
         await trio.lowlevel.checkpoint()  # Trio's kind of checkpoint: let other tasks run
@@ -64,3 +67,11 @@ async def commit_starts(kept: KeptState) -> None:
             kept.log.delete()
     if kept.log.is_pending:
         await kept.wait_committed()
+
+
+def _timed_commit(kept: KeptState) -> Awaitable[None]:
+    """Wait for the commit. Observers get that time as such, or a slow database would look like a slow handler."""
+    timing = current_timing.get()
+    if timing is None:
+        return kept.wait_committed()
+    return timing.count_as_commit(kept.wait_committed())
