@@ -1,7 +1,7 @@
 """Simulate a thousand members in one process that join, die, split and heal, and measure what it costs.
 
 Run it from the root of the repository: ``python -m benchmarks.bad_day --nodes 1000 --seed 1``, or by
-``nox -s scale -- --nodes 1000``. Virtual times and counts follow from the seed; the other figures depend on the
+``nox -s bench -- bad_day --nodes 1000``. Virtual times and counts follow from the seed; the other figures depend on the
 machine.
 """
 

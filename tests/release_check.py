@@ -1,8 +1,8 @@
 """Run every check of the project: `nox -s release_check`, or some parts, as in `nox -s release_check -- simulations`.
 
-Each part takes less than 30 minutes on two cores. A step that has passed is not repeated until the package changes, nor
+Each part takes less than an hour on two cores. A step that has passed is not repeated until the package changes, nor
 is a test that has passed in a long step. So a second run goes on where the first has failed or was interrupted. When
-all have passed, the version is written into the record of costs, where CI looks for it. So set the version first.
+all have passed, the version is written into `checked_release.txt`, where CI looks for it. So set the version first.
 `. .ci/install release` installs the servers and the Pythons.
 """
 
@@ -21,12 +21,13 @@ from typing import TYPE_CHECKING
 
 from swimring import __version__
 from tests.support.databases.postgres_server import find_pooler, find_programs
-from tests.support.suite.cost_record import ROOT, Record
+from tests.support.suite.tiers import ROOT
 
 if TYPE_CHECKING:
     from collections.abc import Callable
     from pathlib import Path
 
+CHECKED = ROOT / "tests" / "checked_release.txt"
 _FOLDERS = {
     "simulations": "tests/simulation",
     "processes": "tests/integration tests/house",
@@ -38,28 +39,27 @@ _INTERPRETER = "tests/codec tests/internal tests/ownership tests/recipes tests/s
 
 PARTS = {
     "static": ["lint", "types", "docs", "deploy"],
-    **{name: [f"tests -- --record-costs {paths}"] for name, paths in _SUITE.items()},
+    **{name: [f"tests -- {paths}"] for name, paths in _SUITE.items()},
     **{f"last-{name}": [f"last_release -- --seeds 1 {paths}"] for name, paths in _SUITE.items()},
     "pythons": [
         *(f"matrix({version}) -- -m 'not slow' {_INTERPRETER}" for version in ("3.12", "3.13", "3.14")),
         "matrix(3.15) -- -m 'not slow'",
     ],
     "dependencies": ["lowest", "newest", "libraries", "dashboard"],
+    "planted": ["planted"],
+    "coverage": ["coverage"],
     "laptops": ["laptops"],
     "sweeps": [
-        *(f"simulate -- {name} --seeds 1" for name in ("sweep", "claims", "ledger", "twins")),
+        *(f"simulate -- {name} --seeds 1" for name in ("sweep", "claims", "ledger", "twins", "leavers")),
         "chaos -- --swimring-seeds 2",
         "chaos -- sweep --seeds 1",
         "chaos -- rolling --quick",
         "fuzz -- --examples 20",
         "sanitize -- --minutes 1",
-        "mongodb -- --seeds 1",
-        "leavers -- --seeds 1",
-        "million -- --keys 40000 --called 1000",
-        "scale -- --nodes 50 --seed 1",
-        "smoke",
+        "mongodb -- --seeds 3",
+        "bench -- state.million_keys --keys 40000 --called 1000",
+        "bench -- bad_day --nodes 50 --seed 1",
         "mutants -- recovery",
-        "coverage -- tests/ring",
     ],
     "package": ["release", "bench -- start_costs"],
 }
@@ -107,10 +107,21 @@ def run_parts(names: list[str], progress: Path, run: Callable[[str], bool]) -> l
     return [name for name, steps in PARTS.items() if not passed.issuperset(steps)]
 
 
+def is_unchecked_release(version: str, checked: str) -> bool:
+    """Return whether ``version`` is a release other than the one that was checked. 0.9.0.dev0 is no release."""
+    return ".dev" not in version and version != checked
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(PARTS), help=", ".join(PARTS))
-    names = parser.parse_args().parts
+    parser.add_argument("--has-passed", action="store_true", help="only fail if this release has not passed the check")
+    options = parser.parse_args()
+    if options.has_passed:
+        if is_unchecked_release(__version__, CHECKED.read_text().strip()):
+            sys.exit(f"The release check has not passed for {__version__}: run nox -s release_check")
+        return
+    names = options.parts
     if unknown := set(names) - PARTS.keys():
         parser.error(f"there is no part {min(unknown)}. The parts are: {', '.join(PARTS)}")
     if missing := missing_programs():
@@ -128,8 +139,8 @@ def main() -> None:
         if file.stem != "last_release":  # it expects some failures, and explains them itself
             for test in sorted(set(re.findall("(?m)^FAILED (.*)", file.read_text()))):
                 print(f"In `{file.stem}`, {test} has failed before it passed. Find out why, unless you have mended it.")
-    Record(__version__, Record.read().costs).write()
-    print(f"The release check has passed for {__version__}. Commit tests/costs.txt.")
+    CHECKED.write_text(f"{__version__}\n")
+    print(f"The release check has passed for {__version__}. Commit tests/{CHECKED.name}.")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,3 @@
-# The quick checks. .ci/run adds slow tests, with the servers that they need.
 name: checks
 
 on:
@@ -12,21 +11,33 @@ permissions:
   contents: read
 
 jobs:
-  nox:
+  ci:
+    if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
-    timeout-minutes: 30
+    timeout-minutes: 90
+    container:
+      image: buildpack-deps:bookworm # .ci/install names Debian's packages
+      options: --privileged --init # tests make network namespaces, and look for orphans
     steps:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # tests/compatibility takes earlier releases from the history, and skips without it
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2 # for MongoDB and the newest Python
+      - run: git config --system --add safe.directory '*'
+      - run: bash .ci/run
+
+  newest-packages:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
       - run: pip install nox
-      - name: Quick tests, linters and type checkers
-        if: github.event_name != 'schedule'
-        run: nox
-      - name: Quick tests with the newest Trio and other packages
-        if: github.event_name == 'schedule'
-        run: nox -s newest
+      - run: nox -s newest

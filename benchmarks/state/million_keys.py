@@ -1,4 +1,4 @@
-"""Roll four nodes with the default settings and a million keys without replicas, under calls: ``nox -s million``.
+"""Roll four nodes with the default settings and a million keys without replicas, under calls.
 
 Calls make the keys. At the end, the state of each is looked up at its owner, and calls read a sample. The run fails if
 a key is lost, a call fails, a node is declared dead or needs more than 25 s to leave, or a process grows by more than

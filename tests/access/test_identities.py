@@ -69,6 +69,7 @@ def openssl(tmp_path):
     return issue
 
 
+@pytest.mark.slow
 async def test_certificates_of_openssl_have_their_identities(openssl):
     async with alone(openssl("inventory", f"subjectAltName=URI:{INVENTORY}"), inventory, secret=SECRET) as node:
         async with connect(node.me.address, tls=openssl("orders", f"subjectAltName=DNS:a.test,URI:{ORDERS}")) as mesh:
@@ -86,6 +87,7 @@ WITHOUT_IDENTITY = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cause", WITHOUT_IDENTITY)
 async def test_a_certificate_without_an_identity_gives_the_cause_at_both_ends(openssl, cause):
     wrong = openssl("wrong", *WITHOUT_IDENTITY[cause])
@@ -98,6 +100,7 @@ async def test_a_certificate_without_an_identity_gives_the_cause_at_both_ends(op
                     pass
 
 
+@pytest.mark.slow
 async def test_the_planted_bug_of_accepting_two_uris_is_caught(openssl, monkeypatch):
     urls = x509.SubjectAlternativeName.get_values_for_type
     monkeypatch.setattr(x509.SubjectAlternativeName, "get_values_for_type", lambda *found: urls(*found)[:1])
@@ -108,6 +111,7 @@ async def test_the_planted_bug_of_accepting_two_uris_is_caught(openssl, monkeypa
 EXPIRED = {"validity": "-startdate 20200101000000Z -enddate 20200102000000Z"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("options", "cause"), [(EXPIRED, "has expired"), ({"ca": "other"}, "local issuer")])
 async def test_an_expired_certificate_and_one_of_another_authority_give_the_cause(openssl, caplog, options, cause):
     right = openssl("inventory", f"subjectAltName=URI:{INVENTORY}")
@@ -128,29 +132,34 @@ async def test_an_expired_certificate_and_one_of_another_authority_give_the_caus
 # ---------------------------------------------------------------------------------------------------------- the start
 
 
+@pytest.mark.slow
 async def test_a_node_does_not_start_with_a_service_of_another_identity(teams):
     with pytest.raises(ConfigError, match=r'run_by = "orders" under \[services.inventory\]'):
         async with alone(teams["orders"], orders, inventory):
             pass
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["accept", "prefer"])
 def test_the_file_needs_the_mode_require(teams, mode):
     with pytest.raises(ConfigError, match=f"tls-mode: found '{mode}'; require"):
         Certificates(replace(teams["orders"], mode=mode))
 
 
+@pytest.mark.slow
 def test_the_file_needs_certificates(run, teams):
     status, _, err = run("members", "--tls-access", str(teams.file))
     assert (status, "TLS takes --tls-cert" in err) == (2, True)
 
 
+@pytest.mark.slow
 def test_the_file_needs_the_extra_seal(teams, monkeypatch):
     monkeypatch.setitem(sys.modules, "cryptography", None)
     with pytest.raises(MissingExtra, match=r"swimring\[seal\]"):
         Certificates(teams["orders"])
 
 
+@pytest.mark.slow
 def test_a_process_logs_a_bounded_number_of_reasons(teams, caplog):
     access = Certificates(teams["orders"]).access
     assert all(access.refuse(f"reason {number // 2}") for number in range(1000))
@@ -165,6 +174,7 @@ def serial_of(certificates):
     return x509.load_der_x509_certificate(certificates._contexts.certificate).serial_number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", [None, "", ACCESS + "[", ACCESS.replace(ORDERS, ORDERS + "2")])
 def test_a_file_that_fails_to_reload_leaves_the_old_rules_and_blocks_no_renewal(teams, caplog, text):
     certificates = Certificates(teams["orders"])
@@ -181,7 +191,6 @@ def test_a_file_that_fails_to_reload_leaves_the_old_rules_and_blocks_no_renewal(
     assert not certificates.access.is_unusable
 
 
-@pytest.mark.quick
 def test_an_open_connection_loses_its_rights_and_its_identity_with_a_new_file(teams):
     certificates = Certificates(teams["inventory"])
     peer = rights.PeerRights(certificates.access, Certificates(teams["orders"])._contexts.certificate)
@@ -196,6 +205,7 @@ def test_an_open_connection_loses_its_rights_and_its_identity_with_a_new_file(te
     assert "without an identity" in peer.reason_to_close()
 
 
+@pytest.mark.slow
 async def test_a_wrong_secret_file_and_a_wrong_certificate_block_no_new_rules(teams):
     (secret := teams.folder / "ring.secret").touch(mode=0o600)
     secret.write_text(SECRET)
@@ -208,6 +218,7 @@ async def test_a_wrong_secret_file_and_a_wrong_certificate_block_no_new_rules(te
         assert (await node.request({"ns": "swimring", "cmd": "statistics"}))["access"]["enforced"] is False
 
 
+@pytest.mark.slow
 async def test_a_renewal_may_replace_the_id_but_not_the_identity(teams):
     async with alone(teams["inventory"], inventory) as node:
         teams.write(ACCESS.replace(INVENTORY, INVENTORY + "2"))
@@ -220,6 +231,7 @@ async def test_a_renewal_may_replace_the_id_but_not_the_identity(teams):
             await node.reload()
 
 
+@pytest.mark.slow
 async def test_a_node_warns_daily_in_the_last_fifth_of_the_life_of_its_certificate(teams, caplog, autojump_clock):
     certificates = Certificates(teams["orders"])
     issued = certificates._chain()[0].ends - 90 * DAY
@@ -245,12 +257,14 @@ def read(path):
     return left.days, {type(one.value): one for one in certificate.extensions}
 
 
+@pytest.mark.slow
 def test_the_command_prints_its_files_as_json(run, folder):
     files = json.loads(run("certificate", "orders", "--json")[1])
     assert files.keys() == {"tls-cert", "tls-key", "tls-ca", "tls-access"}
     assert files["tls-key"] == "certificates/orders.key"
 
 
+@pytest.mark.slow
 def test_the_first_use_creates_the_authority_and_the_next_renews_with_a_new_key(run, folder):
     status, out, err = run("certificate", "orders")
     files = "--tls-cert certificates/orders.pem --tls-key certificates/orders.key --tls-ca certificates/ca.pem"
@@ -266,6 +280,7 @@ def test_the_first_use_creates_the_authority_and_the_next_renews_with_a_new_key(
     assert {stat.S_IMODE(path.stat().st_mode) for path in folder.glob("*.key")} == {0o600}
 
 
+@pytest.mark.slow
 def test_certificates_have_the_extensions_that_spiffe_demands(run, folder):
     run("certificate", "orders")
     days, extensions = read(folder / "orders.pem")
@@ -280,12 +295,14 @@ def test_certificates_have_the_extensions_that_spiffe_demands(run, folder):
         subprocess.run(["openssl", "verify", "-x509_strict", "-CAfile", "ca.pem", "orders.pem"], cwd=folder, check=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("days", "valid"), [("1", 1), ("99999999999", 3653)])
 def test_a_certificate_never_outlives_its_authority(run, folder, days, valid):
     assert run("certificate", "orders", "--days", days)[0] == 0
     assert read(folder / "orders.pem")[0] == valid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "error"),
     [
@@ -300,6 +317,7 @@ def test_wrong_arguments_write_nothing(run, folder, arguments, error):
     assert (status, error in err, folder.exists()) == (2, True, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lost", ["ca.pem", "ca.key"])
 def test_half_an_authority_is_not_replaced(run, folder, lost):
     run("certificate", "orders")
@@ -310,12 +328,14 @@ def test_half_an_authority_is_not_replaced(run, folder, lost):
     assert {path: path.read_bytes() for path in folder.iterdir()} == before
 
 
+@pytest.mark.slow
 def test_the_key_of_another_authority_signs_nothing(run, folder):
     run("certificate", "orders")
     shutil.copy(folder / "orders.key", folder / "ca.key")
     assert "belongs to ca.pem" in run("certificate", "ops")[2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("key_id", [bytes(range(20)), None], ids=["another key id than SHA-1", "no key id"])
 def test_an_authority_of_another_tool_issues_certificates_that_peers_accept(folder, key_id):
     key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
@@ -331,6 +351,7 @@ def test_an_authority_of_another_tool_issues_certificates_that_peers_accept(fold
     Certificates(issue_certificate("orders", access="access.toml", folder=folder))  # it shakes hands with itself
 
 
+@pytest.mark.slow
 def test_long_names_with_the_same_beginning_get_different_subjects(tmp_path):
     names, file = ["n" * 64, "n" * 65, "n" * 128], tmp_path / "access.toml"
     file.write_text("".join(f'identities.{name} = "spiffe://shop.test/{len(name)}"\n' for name in names))
@@ -339,6 +360,7 @@ def test_long_names_with_the_same_beginning_get_different_subjects(tmp_path):
     assert Certificates(issued[-1]).access.me == names[-1]
 
 
+@pytest.mark.slow
 def test_first_uses_at_the_same_time_share_one_authority(folder):
     names = ["orders", "inventory", "batch", "ops"] * 2
     with ThreadPoolExecutor(len(names)) as threads:

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
     from swimring.admin.http import HttpResponse
     from swimring.testing import SimulatedNetwork
 
-pytestmark = pytest.mark.quick
 
 TOKEN = "a-token-that-nobody-guesses"
 GOOD = {

@@ -11,8 +11,6 @@ import swimring.admin.http
 from swimring.admin.http import AdminRoutes, HttpRequest
 from swimring.observe import Entry
 
-pytestmark = pytest.mark.quick
-
 FOLDER = Path(swimring.admin.http.__file__).parent / "static"
 FILES = sorted(file.name for file in FOLDER.iterdir())
 

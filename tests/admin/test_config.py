@@ -19,7 +19,6 @@ from tests.support.system.command_runner import Run, run
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.quick
 
 __all__ = ["run"]
 

@@ -19,6 +19,8 @@ from swimring.recipes import Registry
 from swimring.testing import allow
 from tests.support.simulation.simulated_nodes import node_at, simulated
 
+pytestmark = pytest.mark.slow
+
 clock = time.process_time  # taken before a simulation replaces it
 SHOP, OTHER, REGISTRY = Service("Shop"), Service("eu.billing"), Registry("registry")
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def shown(

@@ -324,6 +324,7 @@ async def test_a_connection_beyond_the_bound_replaces_the_oldest_idle_one() -> N
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_refused_clients_and_those_that_do_not_read_free_space(autojump_clock: trio.testing.MockClock) -> None:
     server = HttpServer(answer)
     async with trio.open_nursery() as nursery:
@@ -344,6 +345,7 @@ async def test_refused_clients_and_those_that_do_not_read_free_space(autojump_cl
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_connection_is_refused_if_all_others_are_in_use() -> None:
     server = HttpServer(answer)
     async with trio.open_nursery() as nursery:

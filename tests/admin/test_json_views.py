@@ -30,6 +30,7 @@ def test_the_arcs_for_drawing_have_the_owner_of_every_key() -> None:
         assert owner_drawn(data, ring.position(f"k{number}") / CIRCLE) == ring.lookup(f"k{number}")
 
 
+@pytest.mark.slow
 def test_a_ring_with_many_ranges_is_sampled() -> None:
     ring, data = ring_of(60), ring_arcs(ring_of(60))
     assert len(list(ring.ranges())) > SHOWN_ARCS >= len(data["arcs"])

@@ -23,6 +23,7 @@ def limits_of(max_streams):
     return NodeOptions(max_streams=max_streams).settings()["limits"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("places", "followers"), [(100, 30), (200, 60)])
 async def test_the_owner_takes_three_followers_for_ten_places(cluster, places, followers):
     await cluster.start(1, app, limits=limits_of(places))

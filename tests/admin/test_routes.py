@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring.admin.http import HttpResponse
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 PROBES = ["/livez", "/startupz", "/readyz"]
 
 

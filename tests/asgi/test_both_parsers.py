@@ -17,6 +17,8 @@ from swimring.asgi import http_connection, request_head
 from swimring.asgi.request_head import read_head
 from tests.support.web.http_server import open_server
 
+pytestmark = pytest.mark.slow
+
 METHODS = [b"GET", b"POST", b"POST", b"PUT", b"DELETE", b"HEAD", b"OPTIONS", b"PATCH"]
 ODD_METHODS = [b"get", b"CONNECT", b"PRI", b"QUERY", b"M-SEARCH", b"BREW", b"SOURCE", b"DESCRIBE", b"\r\nGET", b"GET "]
 TARGETS = [b"/", b"/a/b?key=k", b"/caf%C3%A9?x=%20&y", b"/a%2Fb", b"//a", b"/?", b"/a?b?c", b"/%ff%", b"/{a}|[b]"]

@@ -11,6 +11,8 @@ from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.values.written_contracts import contract_of, program, routes_on
 
+pytestmark = pytest.mark.slow
+
 HEADS = {
     "dataclass": "@dataclass\nclass {}:",
     "checked": "@dataclass\nclass {}:\n def __post_init__(self): ...",

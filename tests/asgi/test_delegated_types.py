@@ -37,6 +37,7 @@ def echo_of(hint, classes=""):
     return program(f"from {LIBRARY.__name__} import *\napp = Service('s')", classes, handler)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("hint", "sent", "written"),
     [

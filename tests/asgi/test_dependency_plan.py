@@ -19,7 +19,7 @@ from swimring.asgi import call_route, dependency_plan, handler_fields, program_s
 from swimring.testing import open_simulated_network
 from tests.support.simulation.simulated_nodes import node_at
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 app = swimring.Service("shop")
 ran = []
 

@@ -28,6 +28,8 @@ from swimring.rpc import inbound_calls
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Point:

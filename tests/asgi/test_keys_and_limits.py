@@ -17,6 +17,8 @@ from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
 from tests.support.web.web_shop import offered, program_of, shop, signed_in
 
+pytestmark = pytest.mark.slow
+
 notes = Service("notes")
 pages = notes.own_keys(list[str])
 

@@ -13,8 +13,6 @@ from swimring.asgi.web_server import LINGER, LONGEST_LINGER, ServerConfig, WebOp
 from swimring.rpc.event_loop import TRIO
 from tests.support.web.http_server import read_all
 
-pytestmark = pytest.mark.quick
-
 NODE = SimpleNamespace(event_loop=TRIO)
 """All that a program without routes needs of its node."""
 

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
-pytestmark = pytest.mark.quick
 
 SHOP = Shop()
 

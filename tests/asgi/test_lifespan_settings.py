@@ -11,6 +11,8 @@ from swimring.builtin import NAMESPACE
 from tests.support.simulation.simulated_nodes import Shop, node_at, simulated
 from tests.support.web.asgi_program import ProgramFailed, running_program
 
+pytestmark = pytest.mark.slow
+
 SHOP = Shop()
 SECRET = "ab" * 32
 

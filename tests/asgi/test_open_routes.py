@@ -8,6 +8,8 @@ from swimring import Channel, Service, asgi
 from swimring.recipes import Presence
 from tests.support.web.asgi_program import running_program
 
+pytestmark = pytest.mark.slow
+
 room = Presence("room", str)
 app = Service("app")
 

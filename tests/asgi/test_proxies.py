@@ -6,8 +6,6 @@ import pytest
 
 from swimring.asgi.web_server import WebOptions, guarded
 
-pytestmark = pytest.mark.quick
-
 
 async def seen(peer, *headers, kind="http", target=b"/"):
     """Return the scheme and the client that a program gets."""

@@ -16,6 +16,8 @@ from tests.asgi.test_http_connection import both_ways, statuses
 from tests.support.simulation.simulated_nodes import node_at
 from tests.support.web.http_server import open_server, read_all
 
+pytestmark = pytest.mark.slow
+
 app, cancelled = Service("notes"), []
 
 

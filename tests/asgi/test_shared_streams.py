@@ -15,6 +15,8 @@ from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import Event, running_program
 from tests.support.web.web_shop import program_of, signed_in
 
+pytestmark = pytest.mark.slow
+
 
 class Board:
     """A service that counts the running calls of its handlers."""

@@ -30,6 +30,8 @@ from tests.support.values.drawn_types import ZONES, Drawn, draw_type
 from tests.support.values.stored_values import Hashed, digest
 from tests.support.web.asgi_program import running_program
 
+pytestmark = pytest.mark.slow
+
 
 class Echo:
     """A service with three handlers for each type, which note their value and send it back."""

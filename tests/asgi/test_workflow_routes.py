@@ -13,6 +13,8 @@ from swimring.asgi.program_state import publish
 from swimring.recipes import WorkflowRun, Workflows
 from tests.support.web.asgi_program import RunningProgram
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class User:

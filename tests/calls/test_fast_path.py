@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from swimring.service import Request
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 USUAL, LARGE = 10, 500_000
 """Bytes of a message that is sent in one frame, and of one that is not."""
 

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from swimring.service import Request
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @simulated
 async def test_a_request_ends_when_its_time_is_over_and_so_does_its_handler(network: SimulatedNetwork) -> None:

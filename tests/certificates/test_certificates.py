@@ -39,6 +39,7 @@ def serial(certificates: Certificates) -> int:
     return x509.load_der_x509_certificate(shown).serial_number
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "dials", "required"), [("accept", 0, 0), ("prefer", 1, 0), ("require", 1, 1)])
 def test_the_mode_says_how_to_dial_and_what_is_refused(tmp_path: Path, mode: str, dials: bool, required: bool) -> None:
     certificates = Certificates(Authority(tmp_path).issue(mode=mode))
@@ -47,11 +48,13 @@ def test_the_mode_says_how_to_dial_and_what_is_refused(tmp_path: Path, mode: str
     assert Certificates(Authority(tmp_path).issue(mode=mode.title())).mode is TlsMode(mode)
 
 
+@pytest.mark.slow
 def test_an_unknown_mode_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="use accept, prefer, require"):
         Certificates(Authority(tmp_path).issue(mode="sometimes"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["cert", "key", "ca"])
 def test_a_file_that_is_missing_or_no_pem_is_named(tmp_path: Path, which: str) -> None:
     settings = Authority(tmp_path).issue()
@@ -65,6 +68,7 @@ def test_a_file_that_is_missing_or_no_pem_is_named(tmp_path: Path, which: str) -
         Certificates(dataclasses.replace(settings, **files))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("mode", "warns"), [(0o400, False), (0o440, False), (0o640, False), (0o444, True)])
 def test_a_mounted_key_is_used_and_a_warning_says_if_all_users_can_read_it(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, mode: int, warns: bool
@@ -75,6 +79,7 @@ def test_a_mounted_key_is_used_and_a_warning_says_if_all_users_can_read_it(
     assert ("chmod o-r" in caplog.text) == warns
 
 
+@pytest.mark.slow
 def test_a_key_that_all_users_may_change_is_refused_and_the_remedy_named(tmp_path: Path) -> None:
     settings = Authority(tmp_path).issue()
     (tmp_path / "node.key.pem").chmod(0o646)
@@ -82,6 +87,7 @@ def test_a_key_that_all_users_may_change_is_refused_and_the_remedy_named(tmp_pat
         Certificates(settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["cert", "key", "ca"])
 def test_a_pem_file_with_a_byte_order_mark_is_named(tmp_path: Path, which: str) -> None:
     settings = Authority(tmp_path).issue()
@@ -91,6 +97,7 @@ def test_a_pem_file_with_a_byte_order_mark_is_named(tmp_path: Path, which: str) 
         Certificates(settings)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("which", ["cert", "key", "ca"])
 def test_pem_text_in_the_place_of_its_path_is_not_quoted(tmp_path: Path, which: str) -> None:
     settings = Authority(tmp_path).issue()
@@ -102,7 +109,6 @@ def test_pem_text_in_the_place_of_its_path_is_not_quoted(tmp_path: Path, which: 
     assert not any(line in shown for line in text.splitlines())
 
 
-@pytest.mark.quick
 def test_a_key_of_another_certificate_is_refused(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     one, other = authority.issue("one"), authority.issue("other")
@@ -110,6 +116,7 @@ def test_a_key_of_another_certificate_is_refused(tmp_path: Path) -> None:
         Certificates(dataclasses.replace(one, key=other.key))
 
 
+@pytest.mark.slow
 def test_a_key_with_a_passphrase_is_refused_instead_of_asking_for_it(tmp_path: Path) -> None:
     settings = Authority(tmp_path).issue()
     path = tmp_path / "node.key.pem"
@@ -122,6 +129,7 @@ def test_a_key_with_a_passphrase_is_refused_instead_of_asking_for_it(tmp_path: P
         Certificates(settings)
 
 
+@pytest.mark.slow
 def test_a_certificate_that_peers_would_refuse_is_a_config_error(tmp_path: Path) -> None:
     authority, foreign = Authority(tmp_path), Authority(tmp_path, "foreign")
     with pytest.raises(ConfigError, match="has expired"):
@@ -130,6 +138,7 @@ def test_a_certificate_that_peers_would_refuse_is_a_config_error(tmp_path: Path)
         Certificates(authority.issue(ca=foreign.file))
 
 
+@pytest.mark.slow
 def test_a_renewed_certificate_is_used_by_the_next_handshake(tmp_path: Path) -> None:
     authority = Authority(tmp_path)
     certificates = Certificates(authority.issue())
@@ -143,6 +152,7 @@ def test_a_renewed_certificate_is_used_by_the_next_handshake(tmp_path: Path) -> 
     assert serial(certificates) not in {first, second}
 
 
+@pytest.mark.slow
 def test_unusable_files_change_nothing_and_cause_one_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     authority = Authority(tmp_path)
     certificates = Certificates(authority.issue())
@@ -180,6 +190,7 @@ def shake_hands(accepting, dialling):
             side.do_handshake()
 
 
+@pytest.mark.slow
 def test_an_intermediate_authority_is_trusted_alone_and_admits_no_sister(tmp_path):
     production, staging = make_chain(tmp_path)
     shake_hands(production, production)
@@ -190,6 +201,7 @@ def test_an_intermediate_authority_is_trusted_alone_and_admits_no_sister(tmp_pat
     shake_hands(*make_chain(tmp_path, trusts="root"))  # which is why the manual says to leave the root out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chain", "expiring"),
     [
@@ -208,6 +220,7 @@ async def test_a_node_warns_of_the_earliest_end_in_its_chain(tmp_path, caplog, a
     assert caplog.messages == [text.format(name) for name in expiring]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1])
 @pytest.mark.parametrize("has_intermediate", [False, True])
 @pytest.mark.parametrize(("signer", "keeps_key", "days"), [(0, False, 10), (1, False, 900), (0, True, 900)])
@@ -220,6 +233,7 @@ def test_of_two_authorities_of_one_name_the_signer_counts(tmp_path, order, has_i
     assert [(one.ends - one.begins) / 86_400 for one in chain] == [100, *[500] * has_intermediate, days]
 
 
+@pytest.mark.slow
 def test_files_that_could_not_be_used_are_tried_again_without_a_change_or_a_further_warning(tmp_path, caplog):
     authority = Authority(tmp_path)
     certificates = Certificates(authority.issue())
@@ -232,6 +246,7 @@ def test_files_that_could_not_be_used_are_tried_again_without_a_change_or_a_furt
     assert [one.event for one in caplog.records if one.levelno > logging.INFO] == ["certificates.refused"]
 
 
+@pytest.mark.slow
 def test_only_the_removal_of_an_authority_outdates_earlier_handshakes(tmp_path):
     authority = Authority(tmp_path)
     certificates = Certificates(authority.issue())

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 __all__ = ["run"]
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(1e-6, 100.0), min_size=1, max_size=200), st.floats(0.01, 1.0))
 def test_a_percentile_is_off_by_one_in_a_hundred_at_most(seconds: list[float], share: float) -> None:
     stats = CallStats()
@@ -105,6 +106,7 @@ async def measure(cluster: Cluster, **told: Any) -> LoadResult:
     return await Load(plan, cluster, rng=random.Random(1)).run()
 
 
+@pytest.mark.slow
 async def test_at_a_fixed_rate_a_stall_delays_all_calls_that_are_due(autojump_clock: MockClock) -> None:
     found = await measure(Cluster(), rate=100.0, concurrency=4)
     assert found.stats.calls == 500

@@ -29,6 +29,8 @@ from swimring.errors import (
 )
 from tests.support.system.command_runner import Run, run
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["run"]
 
 

@@ -8,6 +8,8 @@ from swimring import ConfigError, InvalidRequest, LocalProtocolError, Request, S
 from swimring.codec import compiler
 from tests.support.system.command_runner import run
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["run"]
 
 

@@ -11,6 +11,8 @@ from swimring.client import connect
 from swimring.recipes import LockLost, Locks
 from tests.support.calls.client_lab import has_deadline, locks, registry, room, size, store, ticks
 
+pytestmark = pytest.mark.slow
+
 BLOCKS = {
     "open": lambda mesh: mesh.within(600).open(ticks, "k"),
     "follow": lambda mesh: mesh.within(600).follow(ticks, "k"),

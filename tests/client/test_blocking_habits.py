@@ -26,6 +26,8 @@ from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def mesh(lab):

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from swimring.client.connection import Connection
     from swimring.swim import Member
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 
 def ask() -> OutgoingCall:

@@ -18,6 +18,8 @@ from swimring.mux import TLS_MARK
 from swimring.net import SocketNetwork
 from tests.support.system.relay import CALLS, TLS, open_relay
 
+pytestmark = pytest.mark.slow
+
 KEY, OTHER = bytes(range(32)), bytes([3]) * 32
 vault = Service("vault")
 

@@ -13,6 +13,8 @@ from anyio.abc import SocketAttribute
 from swimring.client.dial import open_stream
 from swimring.identity import Address
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop", "trio"])
 def test_a_forked_child_does_not_keep_the_connection_of_a_client(loop: str) -> None:

@@ -18,6 +18,8 @@ from swimring.mux import Limits
 from tests.support.calls.client_lab import app, cancel_other_tasks, locks, note, noted, open_lab, other_tasks, ticks
 from tests.support.system.free_ports import free_port
 
+pytestmark = pytest.mark.slow
+
 NOWHERE = "127.0.0.1:1"
 each_backend = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 

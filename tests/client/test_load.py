@@ -14,7 +14,7 @@ from swimring.client import connect
 from tests.support.calls.minimal_nodes import ASK, tiny_cluster
 from tests.support.suite.hanging import HANGS
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 
 class Events(Instrument):

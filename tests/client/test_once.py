@@ -15,7 +15,7 @@ from tests.support.calls.minimal_nodes import ASK, key_of, never, tiny_cluster
 if TYPE_CHECKING:
     from tests.support.calls.minimal_nodes import Heard, TinyCluster, TinyNode
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 
 def die_after(node: TinyNode, cluster: TinyCluster, ids: list[CallId | None]) -> None:

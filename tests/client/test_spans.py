@@ -21,7 +21,7 @@ from swimring.tracing import Trace, current_trace
 from tests.support.calls.minimal_nodes import ASK, Heard, greet, key_of, tiny_cluster, who
 from tests.support.suite.hanging import HANGS
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 
 class Collector:

@@ -15,7 +15,7 @@ from tests.support.calls import checked_streams
 from tests.support.calls.stream_pairs import expect, logged
 from tests.support.suite.hanging import HANGS
 
-pytestmark = pytest.mark.parametrize("backend", ["asyncio", "trio"])
+pytestmark = [pytest.mark.slow, pytest.mark.parametrize("backend", ["asyncio", "trio"])]
 
 
 async def run_client(program, backend):

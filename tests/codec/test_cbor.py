@@ -316,6 +316,7 @@ for major in (0x40, 0x60, 0x80, 0xA0):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="address space is limited and measured the Linux way")
 def test_hostile_lengths_fit_into_64_mebibytes_of_address_space() -> None:
     run = subprocess.run([sys.executable, "-c", HOSTILE_LENGTHS], capture_output=True, text=True, check=True)

@@ -475,6 +475,7 @@ def test_a_deep_value_with_tags_is_read_and_written():
     assert made.dump(made.load(wire)) == wire
 
 
+@pytest.mark.slow
 def test_the_writes_of_a_state_have_a_wider_bound_than_arguments():
     holder = make_dataclass("Holder", [("of", Sum), ("old_name", InitVar[str], "")])
     made = compile_validator(holder, form=STORED)

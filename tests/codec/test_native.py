@@ -27,6 +27,7 @@ def in_python(monkeypatch):
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 3000, 500))
 def test_both_codecs_agree_on_values_and_on_damaged_bytes(first):
     for seed in range(first, first + 500):

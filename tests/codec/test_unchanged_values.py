@@ -164,6 +164,7 @@ def parsing():
     return Price("5")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("make", [lambda: in_cents()(5), parsing], ids=["descriptor", "setattr"])
 async def test_a_state_that_cannot_come_back_is_refused_if_durable_and_else_logged_once(cluster, caplog, make, durable):
@@ -186,6 +187,7 @@ async def test_a_state_that_cannot_come_back_is_refused_if_durable_and_else_logg
         assert logged == ["ERROR"]
 
 
+@pytest.mark.slow
 async def test_a_result_that_drifts_is_refused_only_by_a_caller_that_has_the_descriptor(cluster):
     kind = in_cents()
     app = Service("s")

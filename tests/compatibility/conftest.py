@@ -7,8 +7,21 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.suite.tiers import all_but_last
+
 ROOT = Path(__file__).parents[2]
-RELEASES = ("760f94a", "4d231db5", "9f41d487", "90218719", "8dc49e9e", "51d47908", "d8daa3a5", "3b4de153", "0297ecff")
+RELEASES = (
+    "760f94a",
+    "4d231db5",
+    "9f41d487",
+    "90218719",
+    "8dc49e9e",
+    "51d47908",
+    "d8daa3a5",
+    "3b4de153",
+    "0297ecff",
+    "41cf08f3",
+)
 """The commits of those releases, the oldest first."""
 
 
@@ -42,7 +55,7 @@ def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return extract(RELEASES[0], tmp_path_factory.mktemp("release"), "swimring", "examples", "docs", "README.md")
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=all_but_last(pytest.mark.release, RELEASES))
 def each_release(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The source of one release after the other."""
     return extract(request.param, tmp_path, "swimring")

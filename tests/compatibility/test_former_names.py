@@ -41,6 +41,7 @@ def test_the_client_names_its_extra_in_the_error_that_programs_catch():
     assert re.match(r"ModuleNotFoundError: .*swimring\[client\]", last.splitlines()[-1])
 
 
+@pytest.mark.quick
 def test_former_arguments_are_taken_and_not_shown():
     assert (
         ServingState(bringing=True) == dataclasses.replace(ServingState(), bringing=True) == ServingState(overdue=True)
@@ -51,6 +52,7 @@ def test_former_arguments_are_taken_and_not_shown():
     assert "standing" not in inspect.signature(ServiceHealth).parameters
 
 
+@pytest.mark.quick
 def test_former_members_of_the_session_are_the_present_ones():
     call = UsualCall()
     call.usual = True
@@ -58,10 +60,12 @@ def test_former_members_of_the_session_are_the_present_ones():
     assert (Session.has_room, Session.find_standstill) == (Session.has_capacity, Session.stall_detector)
 
 
+@pytest.mark.quick
 def test_a_method_takes_a_former_argument():
     assert BroadcastQueue().share(room=100) == BroadcastQueue().share(100) == 0
 
 
+@pytest.mark.quick
 def test_read_open_reads_a_call_of_any_endpoint():
     from swimring.service import read_open
 
@@ -75,6 +79,7 @@ def test_read_open_reads_a_call_of_any_endpoint():
         read_open("set", "ada", (), {})
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("base", [object, StateKeeper])
 async def test_a_keeper_with_the_former_methods_gets_the_reminders(base):
     calls = []

@@ -2,7 +2,11 @@
 
 import tomllib
 
+import pytest
+
 from tests.compatibility.last_release import REASONS, sort_by_reason
+
+pytestmark = pytest.mark.quick
 
 
 def test_the_changes_have_each_quotation_and_each_endless_test_has_a_reason():

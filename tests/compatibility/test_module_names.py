@@ -11,7 +11,8 @@ import pytest
 from swimring.codec import ShapeError
 from swimring.mux import decode_failure, encode_failure
 from swimring.storage.postgres.primary import LockTimeout
-from tests.compatibility.conftest import ROOT
+from tests.compatibility.conftest import RELEASES, ROOT
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.processes import environment
 
 PROGRAM = """
@@ -32,7 +33,7 @@ async def order(request: Request, order: Annotated[Order, KeepUnknown]) -> Reply
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_release", ["8dc49e9e", "51d47908", "d8daa3a5", "3b4de153", "0297ecff"], indirect=True)
+@pytest.mark.parametrize("each_release", all_but_last(pytest.mark.release, RELEASES[4:]), indirect=True)
 def test_a_contract_of_a_release_that_names_classes_of_swimring_imports(each_release, tmp_path_factory):
     folder = tmp_path_factory.mktemp("program")
     (folder / "shop.py").write_text(PROGRAM)

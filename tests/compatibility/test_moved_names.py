@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.releases.moved_names import Moves, Package
 
+pytestmark = pytest.mark.quick
+
 BEFORE = {
     "__init__": "from .split import Public\n__all__ = ['Public']",
     "split": "LIMIT = 1\nOLD = 3\nclass Public:\n def _gone(self): ...\ndef stays(): ...\ndef gone(): ...",

@@ -19,6 +19,7 @@ from swimring.service import builtin_api
 from tests.compatibility.conftest import RELEASES
 from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.processes import environment
 
@@ -28,7 +29,7 @@ TODAY = "swimring.service.builtin_api:api"
 CONTRACTS = sorted(path.stem for path in ROOT.glob("tests/support/releases/own_commands_*.py"))
 by_release = pytest.mark.parametrize(
     ("each_release", "number"),
-    [(commit, f"0.{minor}") for minor, commit in enumerate(RELEASES, 1)],
+    all_but_last(pytest.mark.release, [(commit, f"0.{minor}") for minor, commit in enumerate(RELEASES, 1)]),
     indirect=["each_release"],
 )
 

@@ -11,6 +11,8 @@ import pytest
 from swimring.recipes import Cache, KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics
 from swimring.recipes.key_value import Slot
 
+pytestmark = pytest.mark.quick
+
 RECORDED = json.loads(Path(__file__).with_name("recipe_messages.json").read_text())
 """The JSON Schema documents of recipes, as nodes that run know them. Commands and optional fields may be added."""
 

@@ -94,6 +94,7 @@ def test_each_released_command_takes_the_options_it_took() -> None:
     assert {entry: gone for entry, options in released.items() if (gone := options - set(commands[entry]))} == {}
 
 
+@pytest.mark.quick
 def test_open_node_takes_the_settings_it_took() -> None:
     assert {name for one in RELEASED["open_node"] for name in one} - set(describe_settings()) == set()
 
@@ -120,6 +121,7 @@ def test_each_new_public_name_and_member_appears_in_a_page_of_the_manual() -> No
     assert unexplained(entries, "".join(page.read_text() for page in pages)) == []
 
 
+@pytest.mark.quick
 def test_a_name_or_member_that_the_manual_lacks_is_found() -> None:
     entries = {
         "swimring:New": {"class": {"shown": None, "kept": None}},
@@ -128,6 +130,7 @@ def test_a_name_or_member_that_the_manual_lacks_is_found() -> None:
     assert unexplained(entries, "`shown`") == ["swimring:New", "swimring:New.kept", "swimring:Node.odd"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("old", "new", "broken"),
     [
@@ -168,6 +171,7 @@ def test_the_public_api_has_all_that_a_release_had(each_release: Path) -> None:
     assert not broken, "keep the old name as an alias, and the old argument and default:\n" + "\n".join(broken)
 
 
+@pytest.mark.quick
 def test_what_the_reference_calls_public_exists() -> None:
     public = public_names()
     assert {"swimring", "swimring.client", "swimring.recipes"} <= public.keys()
@@ -199,12 +203,14 @@ def test_a_break_is_found_and_an_alias_is_none(old: str, new: str, broken: str |
     assert f"swimring.{broken}" in found if broken else found == []
 
 
+@pytest.mark.quick
 async def test_static_seeds_with_a_network_resolve_names_and_leave_out_their_own_address() -> None:
     one, own = Address("127.0.0.1", 1), Address("127.0.0.1", 2)
     seeds = StaticSeeds([Address("localhost", 1), one, own], network=SocketNetwork(), own=[own])
     assert [address for address in await seeds.addresses() if address.host != "::1"] == [one]
 
 
+@pytest.mark.quick
 def test_tell_reaches_the_observers() -> None:
     closed = []
 
@@ -216,6 +222,7 @@ def test_tell_reaches_the_observers() -> None:
     assert closed == ["n1"]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("module", "names"),
     [

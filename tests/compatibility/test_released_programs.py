@@ -14,6 +14,7 @@ import pytest
 from tests.compatibility.conftest import RELEASES, extract
 from tests.house.test_recipe_pages import PRINTED, run_first_program
 from tests.support.suite.page_files import blocks_of, edit, way_in
+from tests.support.suite.tiers import all_but_last
 
 ROOT = Path(__file__).parents[2]
 
@@ -55,7 +56,7 @@ def test_the_programs_on_a_page_of_the_release_pass_their_tests(release: Path, p
     run_tests(tmp_path)
 
 
-@pytest.fixture(scope="module", params=RELEASES[2:])
+@pytest.fixture(scope="module", params=all_but_last(pytest.mark.release, RELEASES[2:]))
 def published(request, tmp_path_factory):
     """The examples and pages of 0.3 and of each later release, without their source."""
     return extract(request.param, tmp_path_factory.mktemp("published"), "examples", "docs", "README.md")
@@ -104,7 +105,7 @@ def way_of(published: Path) -> list[Path]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", RELEASES[6:])
+@pytest.mark.parametrize("commit", all_but_last(pytest.mark.release, RELEASES[6:]))
 def test_the_project_of_a_released_tutorial_and_guide_passes_its_tests(commit: str, tmp_path: Path) -> None:
     published = extract(commit, tmp_path / commit, "docs", "swimring")
     project = tmp_path / "poll"
@@ -139,7 +140,9 @@ def projects_in(published: Path) -> dict[str, tuple[dict[str, str], list[tuple[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("commit", "successor"), list(zip_longest(RELEASES[2:], RELEASES[3:])))
+@pytest.mark.parametrize(
+    ("commit", "successor"), all_but_last(pytest.mark.release, zip_longest(RELEASES[2:], RELEASES[3:]))
+)
 def test_the_programs_in_the_manual_of_a_later_release_run(commit: str, successor: str | None, tmp_path: Path) -> None:
     """A project that is the same in several releases runs once, with the last of them."""
     projects = projects_in(extract(commit, tmp_path / commit, "docs"))

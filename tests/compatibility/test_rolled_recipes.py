@@ -15,6 +15,7 @@ import trio
 from swimring import open_node
 from tests.compatibility import recipe_load
 from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.processes import Running, environment
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ async def loaded_node(version: Path, name: str, seed: str) -> AsyncIterator[Runn
             node.process.kill()
 
 
-@pytest.mark.parametrize("commit", RELEASES[1:])
+@pytest.mark.parametrize("commit", all_but_last(pytest.mark.release, RELEASES[1:]))
 async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(
     commit: str, tmp_path: Path
 ) -> None:

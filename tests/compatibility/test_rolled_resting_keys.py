@@ -6,12 +6,14 @@ import pytest
 import trio
 
 from swimring.client import connect
+from tests.compatibility.conftest import RELEASES
 from tests.compatibility.test_rolling_upgrade import ROOT, Load, roll, start
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_last
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.parametrize("each_release", ["51d47908", "d8daa3a5", "3b4de153", "0297ecff"], indirect=True),
+    pytest.mark.parametrize("each_release", all_but_last(pytest.mark.release, RELEASES[5:]), indirect=True),
 ]
 
 PROGRAM = """

@@ -11,6 +11,7 @@ import trio
 from tests.compatibility.conftest import RELEASES, ROOT
 from tests.compatibility.test_rolling_upgrade import roll, start
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.processes import environment
 
 PROGRAM = ROOT / "tests/support/releases/followed_counters.py"
@@ -22,7 +23,7 @@ async def wait_for_progress(callers):
         assert await caller.stdout.receive_some() == b"!"
 
 
-@pytest.mark.parametrize("each_release", RELEASES[6:], indirect=True)
+@pytest.mark.parametrize("each_release", all_but_last(pytest.mark.release, RELEASES[6:]), indirect=True)
 async def test_each_follower_gets_each_state_unchanged_in_a_roll_and_back(each_release):
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(4 * HANGS))

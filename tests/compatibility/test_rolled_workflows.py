@@ -14,6 +14,7 @@ from tests.compatibility.conftest import extract
 from tests.support.releases import rolled_runs, stored_pools
 from tests.support.releases.rolled_runs import ROUNDS, Meeting, child, flows, go, meter, parent
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.processes import environment, started
 
 PROGRAM = Path(rolled_runs.__file__).read_text()
@@ -33,8 +34,17 @@ async def wait_pending(mesh, run_id, *pending):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("commit", "of_child"),
-    [("90218719", "+0200"), ("d8daa3a5", "+0100"), ("3b4de153", "+0100"), ("0297ecff", "+0100")],
-    ids=["0.4", "0.7", "0.8", "0.9"],
+    all_but_last(
+        pytest.mark.release,
+        [
+            ("90218719", "+0200"),
+            ("d8daa3a5", "+0100"),
+            ("3b4de153", "+0100"),
+            ("0297ecff", "+0100"),
+            ("41cf08f3", "+0100"),
+        ],
+    ),
+    ids=["0.4", "0.7", "0.8", "0.9", "0.10"],
 )
 async def test_journals_replay_and_no_step_is_repeated_in_a_roll_and_back(postgres, tmp_path, commit, of_child):
     release, where = extract(commit, tmp_path / "release", "swimring"), postgres.url(postgres.new_database())

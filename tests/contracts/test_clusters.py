@@ -18,6 +18,8 @@ from tests.support.suite.hanging import HANGS
 if TYPE_CHECKING:
     from swimring.service import NodeView
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 _began: WeakKeyDictionary[NodeView, int] = WeakKeyDictionary()
 

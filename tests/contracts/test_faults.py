@@ -40,6 +40,8 @@ from tests.support.databases.tcp_postgres import tcp_postgres
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ROOT
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["tcp_postgres"]
 SEED = 3
 A_WHILE = 0.25

@@ -13,7 +13,7 @@ from .test_calling import anyio_backend, cluster, entered, side
 
 __all__ = ["anyio_backend", "cluster", "side"]
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 
 @pytest.fixture

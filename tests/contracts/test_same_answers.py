@@ -18,6 +18,8 @@ from swimring.testing import SimulatedDatabase
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb
 
+pytestmark = pytest.mark.slow
+
 STAGES, STEPS = 4, 50
 KINDS = [*["write", "edit"] * 2, "delete", "future", "past", "page", "get_many", "list", "count", "find", "read"]
 FIRST_DAY, LAST_DAY = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)

@@ -26,7 +26,6 @@ if TYPE_CHECKING:
     from contextlib import AbstractAsyncContextManager
     from pathlib import Path
 
-pytestmark = pytest.mark.quick
 
 Ends: TypeAlias = tuple[trio.abc.Stream, trio.abc.Stream]
 BLOB = bytes(range(256)) * 4096  # 1 MiB, twice the window of a stream

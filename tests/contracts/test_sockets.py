@@ -15,7 +15,7 @@ import trio
 from swimring.testing import open_simulated_network, run_simulation
 from tests.support.suite.hanging import HANGS
 
-pytestmark = [pytest.mark.quick, pytest.mark.skipif(sys.platform != "linux", reason="the simulation follows Linux")]
+pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="the simulation follows Linux")]
 
 HERE = "127.0.0.1"
 

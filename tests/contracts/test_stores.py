@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     Rule: TypeAlias = Callable[[Store], Awaitable[None]]
     World: TypeAlias = Callable[[Rule], None]
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["real", "simulated"])
 def in_a_world(request: pytest.FixtureRequest, tmp_path: Path) -> World:

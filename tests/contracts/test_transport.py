@@ -261,6 +261,7 @@ async def test_a_cancelled_receive_loses_nothing(world: World) -> None:
     assert await receiver.datagrams.receive() == [(b"kept", sender.address)]
 
 
+@pytest.mark.slow
 @contract
 async def test_datagrams_beyond_the_receive_buffer_are_lost(world: World) -> None:
     receiver, sender = await world.bind_there(), await world.bind_here()
@@ -347,6 +348,7 @@ async def test_closing_with_unread_data_resets_the_connection(world: World) -> N
         await dialled.receive_some()
 
 
+@pytest.mark.slow
 @contract
 async def test_a_sender_waits_for_its_reader_and_nothing_is_lost(world: World) -> None:
     dialled, accepted = await world.connect(await world.bind_there())
@@ -480,6 +482,7 @@ async def test_a_cancelled_dial_leaves_the_listener_working(world: World) -> Non
     assert await accepted.receive_some() == b"x"
 
 
+@pytest.mark.slow
 @contract
 async def test_streams_pass_the_generic_suite_of_trio(world: World) -> None:
     binding = await world.bind_there()

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 ME = Address("127.0.0.1", 7979)
 RING = "_ring._tcp.example"
 DOMAIN = "svc.cluster.example"

@@ -19,6 +19,8 @@ from swimring.testing import SimulatedNetwork, open_simulated_network, run_simul
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
+pytestmark = pytest.mark.slow
+
 P = ParamSpec("P")
 A, B, C = Address("a", 7979), Address("b", 7979), Address("c", 7979)
 

@@ -27,6 +27,8 @@ from swimring.testing import SimulatedNetwork, open_simulated_network, run_simul
 if TYPE_CHECKING:
     from swimring.net import Datagrams
 
+pytestmark = pytest.mark.slow
+
 KEY = multicast_key("c")
 A = Address("a", 7979)
 

@@ -12,8 +12,6 @@ from hypothesis import strategies as st
 from swimring.codec import decode, encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 
-pytestmark = pytest.mark.quick
-
 # Well-formed heads make random bytes reach deeper than the first item.
 HEADS = [
     b"\x82",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -14,6 +15,8 @@ from swimring.mux import CallHeader, Hello, Limits, Phase, Session, cluster_dige
 from swimring.mux.call_header import split_request
 from swimring.service import BUILT_IN, UNDECLARED
 from tests.support.wire.frame_strategies import bodies, frames, values
+
+pytestmark = pytest.mark.slow
 
 LIMITS = Limits(streams=50)
 HELLO = Hello(node=NodeId("b", 1), cluster=cluster_digest("test"), limits=LIMITS).to_bytes()

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
     from swimring.net import Datagrams, Network
 
+pytestmark = pytest.mark.slow
+
 KEY = tag_key("test")
 MALLORY = NodeId("mallory", 1)
 MUX, GOSSIP = 0xF1, 0xE1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 
+import pytest
 import siphash24
 from hypothesis import given
 from hypothesis import strategies as st
@@ -25,6 +26,8 @@ from swimring.swim import (
     frame_length,
     tag_key,
 )
+
+pytestmark = pytest.mark.slow
 
 KEY = tag_key("fuzz")
 LOOKALIKES = st.recursive(

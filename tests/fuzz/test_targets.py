@@ -15,6 +15,8 @@ from tests.support.wire.fuzz_targets import GREETING, TARGETS
 if TYPE_CHECKING:
     from collections.abc import Callable
 
+pytestmark = pytest.mark.slow
+
 first = st.sampled_from([b"", GREETING])
 conversations = st.tuples(st.binary(min_size=1, max_size=1), first, st.lists(frames, max_size=12).map(b"".join)).map(
     b"".join

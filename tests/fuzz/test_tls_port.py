@@ -210,6 +210,7 @@ attacks = st.one_of(
 )
 
 
+@pytest.mark.slow
 def test_malformed_bytes_end_their_connection_only(certificates: Certificates) -> None:
     @examples(80)
     @given(attacks)

@@ -14,6 +14,8 @@ from swimring.swim import REMEMBERED, Broadcast, Metadata, Profile, Status
 from swimring.testing import PASS, Packet, PacketKind, Verdict
 from tests.support.membership.gossip_nodes import ears_of, open_cluster, queued, simulated
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 RARELY = dataclasses.replace(LAN, push_pull_interval=3600)
 

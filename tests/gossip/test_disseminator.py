@@ -10,6 +10,8 @@ import trio
 from swimring.swim import Metadata, Profile, Status
 from tests.support.membership.gossip_nodes import open_cluster, record_of, simulated
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 
 

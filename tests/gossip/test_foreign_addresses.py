@@ -9,6 +9,8 @@ from swimring.security import Keyring
 from swimring.swim import Status
 from tests.support.membership.gossip_nodes import open_cluster, simulated
 
+pytestmark = pytest.mark.slow
+
 OTHER_NAME = {"cluster": "other"}
 OTHER_SECRET = {"keyring": Keyring([bytes(range(32))])}
 

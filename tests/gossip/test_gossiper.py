@@ -27,6 +27,8 @@ from swimring.swim import (
 from swimring.testing import PacketKind, Verdict
 from tests.support.membership.gossip_nodes import PORT, Rule, open_cluster, record_of, simulated
 
+pytestmark = pytest.mark.slow
+
 LOCAL, LAN = Profile.local(), Profile.lan()
 
 

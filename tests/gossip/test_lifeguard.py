@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 
     from tests.support.membership.gossip_nodes import Cluster, GossipNode
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 KEY = tag_key("test")
 

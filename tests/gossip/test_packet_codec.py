@@ -36,7 +36,6 @@ from swimring.swim import (
 if TYPE_CHECKING:
     from swimring.swim import Message
 
-pytestmark = pytest.mark.quick
 
 OLD, NEW = bytes([1]) * 32, bytes([2]) * 32
 

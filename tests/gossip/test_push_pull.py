@@ -34,6 +34,8 @@ from tests.support.membership.gossip_nodes import PORT, Cluster, GossipNode, Rul
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 RARELY = dataclasses.replace(LAN, push_pull_interval=3600)
 KEY = tag_key("test")

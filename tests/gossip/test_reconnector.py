@@ -10,6 +10,8 @@ import trio
 from swimring.swim import Profile, Status
 from tests.support.membership.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 RARELY = replace(LAN, push_pull_interval=3600)
 

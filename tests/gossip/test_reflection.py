@@ -30,6 +30,8 @@ from swimring.swim import (
 )
 from tests.support.membership.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
 
+pytestmark = pytest.mark.slow
+
 LAN = Profile.lan()
 KEY = tag_key("test")
 LARGE = Metadata(tags={"a": "x" * 480})

@@ -18,6 +18,8 @@ from swimring.swim import Envelope, Gossip, Ping, Profile, Rumour, Status, encod
 from swimring.testing import HostNetwork
 from tests.support.membership.gossip_nodes import PORT, GossipNode, open_cluster, record_of, simulated
 
+pytestmark = pytest.mark.slow
+
 LOCAL = Profile.local()
 STUCK = "stuck.example"
 

@@ -29,7 +29,6 @@ from tests.support.membership.gossip_nodes import PORT, open_cluster, record_of,
 if TYPE_CHECKING:
     from tests.support.membership.gossip_nodes import Cluster, GossipNode
 
-pytestmark = pytest.mark.quick
 
 RARELY = replace(Profile.lan(), push_pull_interval=3600, heal_interval=3600)
 KEY = tag_key("test")

@@ -26,8 +26,6 @@ from swimring.swim import (
 from swimring.testing import PacketKind, Verdict
 from tests.support.membership.gossip_nodes import PORT, Cluster, Rule, open_cluster, record_of, simulated
 
-pytestmark = pytest.mark.quick
-
 LAN = Profile.lan()
 KEY = tag_key("test")
 MUTE = NodeId("mute", 1)

@@ -10,8 +10,6 @@ from swimring.gossip.gossiper import supervise
 from swimring.instrument import Instruments
 from tests.support.membership.gossip_nodes import Recorder, simulated
 
-pytestmark = pytest.mark.quick
-
 
 @simulated
 async def test_a_task_that_crashes_is_restarted_after_a_pause() -> None:

@@ -15,8 +15,6 @@ from swimring.swim import Profile, Rumour, Status
 from tests.support.membership.gossip_nodes import Recorder, simulated
 from tests.support.membership.members import member, membership
 
-pytestmark = pytest.mark.quick
-
 
 @simulated
 async def test_a_suspicion_that_begins_while_the_timers_restart_is_not_lost() -> None:

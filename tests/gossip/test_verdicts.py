@@ -23,8 +23,6 @@ from swimring.swim import (
 )
 from tests.support.membership.gossip_nodes import Cluster, GossipNode, open_cluster, simulated
 
-pytestmark = pytest.mark.quick
-
 LOCAL = Profile.local()
 KEY = tag_key("test")
 

@@ -68,6 +68,7 @@ async def answer_at(path: str) -> int:
     return (await AdminRoutes().respond(HttpRequest(method="GET", path=path))).status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
 def test_a_node_of_the_compose_file_has_valid_settings(name: str) -> None:
     service = COMPOSE["services"][name]
@@ -84,6 +85,7 @@ def test_the_compose_file_builds_its_image_once_and_never_pulls_it() -> None:
     ]
 
 
+@pytest.mark.slow
 def test_a_pod_has_valid_settings(secret: Path) -> None:
     environ = {one["name"]: one.get("value", "10.0.0.1") for one in CONTAINER["env"]}
     mount, volume = CONTAINER["volumeMounts"][0], POD["volumes"][0]
@@ -161,6 +163,7 @@ def test_the_image_has_what_its_commands_need() -> None:
     assert CONTAINER["args"] == yaml.safe_load(DOCKERFILE.partition("\nCMD ")[2])
 
 
+@pytest.mark.slow
 def test_the_unit_runs_a_node_with_valid_settings(secret: Path, tmp_path: Path) -> None:
     service = unit()["Service"]
     command = service["ExecStart"].replace("%i", "n1").replace("%S", str(tmp_path))
@@ -179,6 +182,7 @@ def test_a_reload_of_the_unit_reads_the_secret_that_its_page_installs() -> None:
     assert f"groupadd --system {group}" in howto()
 
 
+@pytest.mark.slow
 def test_nginx_passes_on_to_an_admin_port_that_takes_its_name() -> None:
     (options,) = re.findall(r"^# +swimring run ticker:app (.*)", NGINX, re.M)
     check_settings("examples/ticker.py:app", *options.split())
@@ -196,6 +200,7 @@ def test_the_page_names_every_file() -> None:
     assert [name for name in files if f"examples/deploy/{name}" not in howto()] == []
 
 
+@pytest.mark.slow
 def test_a_pod_with_the_certificate_of_cert_manager_has_valid_settings(secret: Path, tmp_path: Path) -> None:
     made = list(yaml.safe_load_all((DEPLOY / "cert-manager.yaml").read_text()))
     patch = yaml.safe_load((DEPLOY / "cert-manager-patch.yaml").read_text())["spec"]["template"]["spec"]

@@ -15,6 +15,8 @@ import pytest
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 MODULES = sorted((ROOT / "swimring").rglob("*.py"))
 PACKAGES = sorted((ROOT / "swimring").rglob("__init__.py"))

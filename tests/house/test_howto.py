@@ -9,6 +9,8 @@ import pytest
 
 from tests.support.suite.pytest_process import run_pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 PAGES = sorted(page for page in (ROOT / "docs" / "howto").glob("*.md") if "```python" in page.read_text())
 """The pages with Python code."""

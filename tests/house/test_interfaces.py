@@ -13,8 +13,6 @@ from swimring.service import Caller, ManyCalls, NodeView, TypedCaller
 from swimring.service.handlers.endpoint import _ManyCalls
 from swimring.testing import Cluster, ClusterNode, SimCluster, SimNode
 
-pytestmark = pytest.mark.quick
-
 FOR_RECIPES = "detach event_loop origin"
 DIFFERENCES = {
     (Caller, TypedCaller): {"only recipes need it": "origin"},

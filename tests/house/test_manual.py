@@ -7,11 +7,7 @@ import tomllib
 from itertools import pairwise
 from pathlib import Path
 
-import pytest
-
 from tests.support.suite.page_files import WAY
-
-pytestmark = pytest.mark.quick
 
 DOCS = Path(__file__).parents[2] / "docs"
 NOT_FOR_USERS = {"spec", "contributing", "benchmarks.md", "_build"}

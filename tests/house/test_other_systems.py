@@ -53,6 +53,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 def test_on_windows_a_client_takes_a_secret_file_whose_mode_means_nothing(tmp_path: Path) -> None:
     secret = tmp_path / "ring.secret"
     secret.write_text("ab" * 32)

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.quick
-
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", *sorted(path for path in (ROOT / "docs").rglob("*.md") if "_build" not in path.parts)]
 PAGES += [ROOT / "tests" / "README.md", ROOT / "tests" / "ownership" / "guarantee-tests.md"]
@@ -54,9 +52,7 @@ def test_files_that_the_map_of_a_package_names_exist() -> None:
 
 
 def test_sessions_that_pages_name_exist() -> None:
-    sessions = set(
-        re.findall(r"^@(?:nox\.session|unlisted).*\ndef (\w+)", (ROOT / "noxfile.py").read_text(), re.MULTILINE)
-    )
+    sessions = set(re.findall(r"^@nox\.session.*\ndef (\w+)", (ROOT / "noxfile.py").read_text(), re.MULTILINE))
     named = {name for page in PAGES for name in re.findall(r"nox -s (\w+)", page.read_text())}
     assert named <= sessions
 

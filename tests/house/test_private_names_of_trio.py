@@ -10,6 +10,8 @@ import trio
 from swimring import ConfigError
 from swimring.testing.runtime import trio_internals
 
+pytestmark = pytest.mark.slow
+
 SOURCE = Path(__file__).parents[2] / "swimring"
 INSIDE_OF_SWIMRING = {"resource_report.py", "killed_node.py"}
 """These use private names of the parts of a node, some of which Trio has, too."""

@@ -13,6 +13,8 @@ import pytest
 import swimring
 from tests.support.suite.pytest_process import AS_MODEL, run_pytest
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 
 

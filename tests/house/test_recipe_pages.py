@@ -14,6 +14,8 @@ import swimring
 from swimring.testing import SimulatedDatabase, open_simulated_network, run_simulation
 from tests.support.simulation.simulated_nodes import node_at
 
+pytestmark = pytest.mark.slow
+
 PAGES = Path(__file__).parents[2] / "docs" / "recipes"
 PRINTED = {
     "cache": "<h1>/home</h1>",

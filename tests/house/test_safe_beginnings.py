@@ -3,10 +3,6 @@
 import re
 from pathlib import Path
 
-import pytest
-
-pytestmark = pytest.mark.quick
-
 ROOT = Path(__file__).parents[2]
 RECIPES = {"prices", "news", "room", "lines", "people"}
 """The names under which the pages and examples pass a recipe, whose handlers are fixed."""

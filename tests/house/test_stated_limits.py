@@ -15,6 +15,8 @@ from swimring.mux import Limits
 from swimring.observe.metrics import Metrics
 from swimring.recipes import Cache, KeyValue
 
+pytestmark = pytest.mark.slow
+
 
 def counter(name):
     app = Service(name)

@@ -1,4 +1,4 @@
-"""The rules that choose the tests of README's command and of CI, the record behind them, and the release check."""
+"""Which tests README's command, CI and the release check run, and what each says of the others."""
 
 import re
 import subprocess
@@ -6,108 +6,120 @@ import sys
 
 import pytest
 
-from tests.release_check import PARTS, run_parts
-from tests.support.suite.cost_record import ROOT, Cost, Function, Record, current_digests
-from tests.support.suite.tiers import WHOLE_IN_CI, Cases, choose_for_ci, choose_quick, is_unchecked_release
+from tests.compatibility.conftest import RELEASES
+from tests.release_check import PARTS, is_unchecked_release, run_parts
+from tests.support.suite.tiers import ROOT
 
-NOXFILE = (ROOT / "noxfile.py").read_text(encoding="utf-8")
-
-
-def cost(seconds, *, processes=False, digest="same"):
-    return Cost(3, seconds, processes, digest)
-
-
-@pytest.mark.parametrize(
-    ("file", "name", "recorded", "quick", "in_ci"),
-    [
-        ("node/test_a.py", "test_a", cost(0.001), Cases.ALL, Cases.ALL),
-        ("node/test_a.py", "test_a", cost(0.2), None, Cases.ALL),
-        ("ownership/test_a.py", "test_a", cost(0.2), Cases.ALL, Cases.ALL),
-        ("node/test_a.py", "test_a", cost(2), None, Cases.NONE),
-        ("node/test_a.py", "test_a", cost(2, digest="older"), None, Cases.ALL),
-        ("node/test_a.py", "test_promise", cost(2), Cases.FIRST, Cases.ALL),
-        ("node/test_a.py", "test_promise", cost(2, processes=True), None, Cases.ALL),
-        ("node/test_a.py", "test_a", cost(2, processes=True), None, Cases.FIRST),
-        ("node/test_a.py", "test_a_planted_bug", cost(0.2), None, Cases.NONE),
-        ("compatibility/test_a.py", "test_a", cost(2, processes=True), None, Cases.LAST),
-        ("compatibility/test_value_bytes.py", "test_a", cost(2, processes=True), None, Cases.ALL),
-    ],
-)
-def test_the_record_decides_which_cases_are_required(file, name, recorded, quick, in_ci):
-    function = Function(f"tests/{file}", name)
-    assert choose_quick({function: recorded}, {"test_promise"}).get(function) is quick
-    assert choose_for_ci({function: recorded}, {function: "same"}, {"test_promise"}, budget=0) == {function: in_ci}
-
-
-def test_a_test_without_a_record_always_runs():
-    new = Function("tests/test_a.py", "test_a")
-    assert choose_for_ci({}, {new: "any"}, set(), budget=0) == {new: Cases.ALL}
-
-
-@pytest.mark.parametrize(("required", "expected"), [(4, {"1", "2", "3"}), (7, {"1", "2"}), (10, set())])
-def test_required_tests_displace_the_dearest_of_the_others(required, expected):
-    costs = {Function("tests/test_a.py", str(seconds)): cost(seconds) for seconds in (3, 1, 2)}
-    costs[Function("tests/test_b.py", "required")] = cost(required, processes=True)
-    chosen = choose_for_ci(costs, dict.fromkeys(costs, "same"), set(), budget=10)
-    assert {function.name for function in costs if chosen[function] is Cases.FIRST} == {"required", *expected}
-
-
-def test_the_files_that_ci_runs_whole_exist():
-    assert [file for file in WHOLE_IN_CI if not (ROOT / file).exists()] == []
-
-
-def test_a_digest_changes_with_the_parameters_of_its_own_function(tmp_path):
-    (tmp_path / "tests").mkdir()
-    found = []
-    for parameters in ("1", "1, 2"):
-        (tmp_path / "tests/test_a.py").write_text(f"@cases({parameters})\ndef test_a(): ...\ndef test_b(): ...\n")
-        found.append(current_digests(tmp_path))
-    assert [function.name for function in found[0] if found[0][function] != found[1][function]] == ["test_a"]
-
-
-MEASURED = """
-import subprocess, sys, pytest
-
-def test_child():
-    subprocess.run([sys.executable, "-c", "import time\\nwhile time.process_time() < 0.1: pass"])
-
-@pytest.mark.parametrize("case", [1, 2])
-def test_plain(case): ...
-
-@pytest.mark.parametrize("case", [1, 2])
-def test_failing(case):
-    assert case == 1
-
-@pytest.mark.parametrize("case", ["chosen", "omitted"])
-def test_partial(case): ...
-"""
 CONFTEST = f"""
 import sys
 sys.path.insert(0, {str(ROOT)!r})
-from tests.support.suite.cost_record import CostRecorder
+from tests.support.suite.tiers import Tiers
 
 def pytest_configure(config):
-    config.pluginmanager.register(CostRecorder())
+    config.pluginmanager.register(Tiers())
 """
+OF_EACH_MARK = """
+import pytest
+
+def test_plain(): assert False
+@pytest.mark.quick
+def test_quick(): assert False
+@pytest.mark.slow
+def test_slow(): assert False
+@pytest.mark.release
+def test_release(): assert False
+"""
+LISTING = """
+import pytest
+from tests.support.suite.tiers import tier_of
+
+class Listing:
+    def pytest_collection_finish(self, session):
+        for item in session.items:
+            print(tier_of(item), item.nodeid)
+
+raise SystemExit(pytest.main(["--collect-only", "-qqq", "-p", "no:cacheprovider"], [Listing()]))
+"""
+MAY_WAIT_FOR_A_RELEASE = ("tests/libraries/",)
+QUICK = {"ring plain", "ring quick", "simulation quick"}
+SLOW = {"ring slow", "simulation plain", "simulation slow"}
 
 
 @pytest.mark.slow
-def test_workers_record_whole_functions_that_pass_with_their_child_processes(tmp_path):
-    (tmp_path / "tests").mkdir()
-    (tmp_path / "tests/test_a.py").write_text(MEASURED)
+@pytest.mark.parametrize(
+    ("options", "failing", "left_out"),
+    [
+        (["-m", "not slow"], QUICK, ["3 slow", "2 release"]),
+        (["-m", "not slow", "-n2"], QUICK, ["3 slow", "2 release"]),
+        (["-m", "slow and not release"], SLOW, ["2 release"]),
+    ],
+    ids=["quick", "quick in workers", "slow"],
+)
+def test_a_failing_test_either_fails_the_run_or_is_counted_as_left_out(tmp_path, options, failing, left_out):
     (tmp_path / "conftest.py").write_text(CONFTEST)
-    Record("0.1.0", {Function("tests/test_a.py", "test_removed"): cost(1)}).write(tmp_path / "tests/costs.txt")
-    subprocess.run([sys.executable, "-m", "pytest", "-n2", "-k", "not omitted"], cwd=tmp_path, check=False)
-    record = Record.read(tmp_path / "tests/costs.txt")
-    found = {function.name: (cost.cases, cost.has_processes) for function, cost in record.costs.items()}
-    assert found == {"test_child": (1, True), "test_plain": (2, False)}
-    assert record.costs["tests/test_a.py", "test_child"].seconds > 0.07
-    assert record.version == "0.1.0"
+    for folder in ("ring", "simulation"):
+        (tmp_path / "tests" / folder).mkdir(parents=True)
+        (tmp_path / "tests" / folder / f"test_{folder}.py").write_text(OF_EACH_MARK)
+    command = [sys.executable, "-m", "pytest", *options]
+    printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
+    assert set(map(" ".join, re.findall(r"FAILED tests/(\w+)/.*::test_(\w+)", printed))) == failing
+    assert re.findall(r"(\d+ \w+) tests are left out", printed) == left_out
+
+
+@pytest.fixture(scope="module")
+def tiers():
+    """The ids of the tests in each tier."""
+    printed = subprocess.check_output([sys.executable, "-c", LISTING], cwd=ROOT, text=True)
+    return {tier: re.findall(f"(?m)^{tier} (.*::.*)", printed) for tier in ("quick", "slow", "release")}
+
+
+def functions_of(tests):
+    return {test.partition("[")[0] for test in tests}
+
+
+def names_of(tests):
+    return {function.partition("::")[2] for function in functions_of(tests)}
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("tiers")
+def test_ci_runs_a_case_of_every_test_function(tiers):
+    never_in_ci = functions_of(tiers["release"]) - functions_of(tiers["quick"] + tiers["slow"])
+    assert [function for function in never_in_ci if not function.startswith(MAY_WAIT_FOR_A_RELEASE)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("tiers")
+def test_ci_runs_the_roll_with_the_last_release(tiers):
+    assert any("test_rolled_recipes" in test and RELEASES[-1] in test for test in tiers["slow"])
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("tiers")
+def test_the_quick_tests_have_each_package_real_processes_and_the_main_faults(tiers):
+    packages = {path.parent.name.removeprefix("_") for path in (ROOT / "swimring").glob("*/__init__.py")}
+    assert {test.split("/")[1] for test in tiers["quick"]} >= packages | {"integration"}
+    assert names_of(tiers["quick"]) >= {
+        "test_crashes_of_as_many_nodes_as_replicas_lose_no_acknowledged_count",
+        "test_both_sides_of_a_partition_serve_and_the_later_fence_wins",
+        "test_a_power_cut_loses_neither_states_nor_deletions",
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("tiers")
+def test_each_guarantee_has_a_quick_test_unless_it_needs_a_server(tiers):
+    folders = ("tests/compatibility/", "tests/contracts/", "tests/integration/", "tests/storage/")
+    with_servers = names_of(test for test in tiers["slow"] if test.startswith(folders))
+    quick = names_of(tiers["quick"])
+    lines = (ROOT / "tests/ownership/guarantee-tests.md").read_text(encoding="utf-8").splitlines()
+    rows = [set(re.findall(r"`(test_\w+)`", line)) for line in lines]
+    assert [row for row in rows if row - with_servers and not row & quick] == []
 
 
 @pytest.mark.parametrize(("version", "refused"), [("0.8.0", False), ("0.9.0.dev0", False), ("0.9.0", True)])
 def test_ci_refuses_a_release_without_its_check(version, refused):
-    assert is_unchecked_release(version, Record("0.8.0", {})) is refused
+    assert is_unchecked_release(version, "0.8.0") is refused
 
 
 def test_the_release_check_resumes_with_the_step_that_has_failed(tmp_path):
@@ -141,16 +153,13 @@ def test_a_long_step_repeats_only_the_tests_that_have_not_passed_or_have_changed
 
 
 def test_the_release_check_has_each_session_that_checks_something():
-    sessions = set(re.findall(r"(?m)^@(?:nox\.session|unlisted).*\ndef (\w+)", NOXFILE))
+    sessions = set(re.findall(r"(?m)^@nox\.session.*\ndef (\w+)", (ROOT / "noxfile.py").read_text()))
     used = {re.match(r"\w+", step)[0] for steps in PARTS.values() for step in steps}
-    others = {"release_check", "constraints", "durations", "pictures", "demo"}  # `release` runs the demo
+    others = {"release_check", "constraints", "pictures", "demo"}  # `release` runs the demo
     assert used == sessions - others
 
 
-def test_nox_lists_at_most_fifteen_sessions():
-    assert 0 < NOXFILE.count("\n@nox.session") <= 15
-
-
+@pytest.mark.slow
 @pytest.mark.parametrize("folder", ["examples", "benchmarks"])
 def test_an_index_names_each_program(folder):
     named = set(re.findall(r"`(\w+)", (ROOT / folder / "README.md").read_text(encoding="utf-8")))

@@ -15,7 +15,6 @@ from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import anyio
-import asyncpg
 import pytest
 import trio
 
@@ -93,6 +92,8 @@ def idle_loop():
 
 
 async def test_a_driver_that_is_used_directly_gets_advice(postgres, caplog, idle_loop):
+    import asyncpg  # README's command does not install it
+
     app = Service("app")
 
     @app.on("connect")

@@ -70,9 +70,7 @@ COMMANDS = {"run": ("--listen", "127.0.0.1:0", "--join", "127.0.0.1:1"), "dev": 
 
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize("setup", SETUPS)
-async def test_each_line_is_once_on_the_console_and_once_in_the_file(tmp_path, cluster, command, setup, in_a_sweep):
-    if command == "dev" and setup != "dictConfig" and not in_a_sweep:
-        pytest.skip("`dev` starts `run`, so its other cases need --seeds 3")
+async def test_each_line_is_once_on_the_console_and_once_in_the_file(tmp_path, cluster, command, setup):
     (tmp_path / "shop.py").write_text(PROGRAM + SETUPS[setup])
     with trio.fail_after(HANGS):
         async with started(command, "shop:app", "--cluster", cluster, *COMMANDS[command], cwd=tmp_path) as node:

@@ -6,10 +6,7 @@ import types
 from pathlib import Path
 
 import pytest
-import sqlalchemy
 import trio
-from alembic.autogenerate import produce_migrations, render_python_code
-from alembic.migration import MigrationContext
 
 from swimring import open_node
 from swimring.storage import open_storage
@@ -52,6 +49,11 @@ async def test_tables_and_keys_stay_in_step_through_failures_and_repetitions(pos
 
 @pytest.mark.slow
 async def test_with_the_filter_alembic_migrates_only_the_tables_of_the_program(postgres):
+    # README's command does not install these.
+    import sqlalchemy
+    from alembic.autogenerate import produce_migrations, render_python_code
+    from alembic.migration import MigrationContext
+
     def migration(**options):
         with engine.connect() as connection:
             context = MigrationContext.configure(connection, opts=options)

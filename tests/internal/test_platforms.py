@@ -22,6 +22,7 @@ def on_windows(monkeypatch):
     return call
 
 
+@pytest.mark.slow
 def test_only_two_modules_ask_for_the_name_of_the_system():
     package = Path(swimring.__file__).parent
     question = re.compile(rb"\b(sys\.platform|os\.name|platform\.system)\b")

@@ -6,7 +6,7 @@ from tests.support.suite.installed_libraries import needs
 from tests.support.suite.page_files import DOCS, blocks_of, edit
 from tests.support.suite.pytest_process import run_pytest
 
-pytestmark = [pytest.mark.slow, needs("pydantic_ai")]
+pytestmark = [pytest.mark.release, needs("pydantic_ai")]
 
 ORDINARY_DAY = """
 import asyncio

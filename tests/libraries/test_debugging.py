@@ -12,7 +12,7 @@ from tests.support.suite.installed_libraries import needs
 from tests.support.suite.page_files import DOCS, blocks_of, edit
 from tests.support.suite.pytest_process import ENVIRONMENT
 
-pytestmark = [pytest.mark.slow, needs("sentry_sdk")]
+pytestmark = [pytest.mark.release, needs("sentry_sdk")]
 PAGE = (DOCS / "howto" / "debug.md").read_text()
 
 CONCURRENT_CALLS = """

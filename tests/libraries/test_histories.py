@@ -14,7 +14,7 @@ from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.values.written_contracts import check, imported, routes_on
 
 LIBRARIES = ("anthropic", "langchain_core", "pydantic_ai")
-pytestmark = [pytest.mark.slow, needs(*LIBRARIES)]
+pytestmark = [pytest.mark.release, needs(*LIBRARIES)]
 
 
 @pytest.fixture(scope="module")

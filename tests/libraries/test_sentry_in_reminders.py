@@ -10,7 +10,7 @@ from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.installed_libraries import needs
 from tests.support.suite.page_programs import program_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("seed"), needs("sentry_sdk")]
+pytestmark = [pytest.mark.release, pytest.mark.usefixtures("seed"), needs("sentry_sdk")]
 
 
 @pytest.fixture

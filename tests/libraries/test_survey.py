@@ -10,7 +10,7 @@ from swimring import ConfigError, LocalProtocolError, Serializer
 from tests.support.suite.installed_libraries import needs
 from tests.support.values.library_survey import is_same, public_types, values_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]  # the libraries warn of their deprecated types
+pytestmark = [pytest.mark.release, pytest.mark.filterwarnings("ignore")]  # the libraries warn of their deprecated types
 
 VALUES_BACK = {
     "anthropic.types": 1298,

@@ -98,6 +98,7 @@ def test_a_hello_without_a_secret_has_no_authentication_item() -> None:
     assert Hello.from_bytes(plain.to_bytes()) == plain
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40))
 def test_any_other_proof_is_refused(proof: bytes) -> None:
     here, there = pair(secret(OLD), secret(OLD, nonce=8))

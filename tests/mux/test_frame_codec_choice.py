@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 CHOICE = "from swimring.mux import FRAME_CODEC, WHY_PYTHON; print(FRAME_CODEC, WHY_PYTHON)"
 OTHER_VERSION = "import sys, types; sys.modules['swimring.mux._native'] = types.SimpleNamespace(VERSION=0);"
 MISSING = "import sys; sys.modules['swimring.mux._native'] = None;"

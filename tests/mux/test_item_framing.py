@@ -53,6 +53,7 @@ def test_an_end_within_an_item_is_refused() -> None:
             reader.finish()
 
 
+@pytest.mark.slow
 @given(st.lists(st.binary(min_size=1, max_size=50), max_size=20))
 def test_random_bytes_are_items_or_refused_and_at_most_one_item_is_buffered(chunks: list[bytes]) -> None:
     reader, received, given_out = ItemReader(64), 0, 0

@@ -512,6 +512,7 @@ def test_the_connection_has_a_window_of_its_own() -> None:
     assert link.here.send(streams[2], bytes(20_000)) == 16384
 
 
+@pytest.mark.slow
 def test_credit_returns_in_time_for_a_sender_that_uses_a_part_of_a_very_large_window() -> None:
     link = Link(Limits(message_window=1024 * MIB, message=16 * MIB))
     for _ in range(12):

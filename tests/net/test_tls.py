@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from swimring.certificates import TlsSettings
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def authority(tmp_path: Path) -> Authority:

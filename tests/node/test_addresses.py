@@ -17,6 +17,8 @@ from tests.support.suite.hanging import HANGS
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 kv = Service("kv")
 
 

@@ -1,10 +1,13 @@
 """Work that a service repeats itself: the ids of its calls, and its spans."""
 
+import pytest
 import trio
 
 from examples.counter import add, app
 from swimring import Instrument, current_trace
 from swimring.instrument import SpanKind
+
+pytestmark = pytest.mark.slow
 
 
 async def test_the_calls_of_an_attempt_count_once_over_all_attempts(cluster):

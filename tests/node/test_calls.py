@@ -28,8 +28,6 @@ from tests.support.simulation.simulated_nodes import PORT, Recorder, Shop, key_o
 if TYPE_CHECKING:
     from swimring.testing import SimNode, SimulatedNetwork
 
-pytestmark = pytest.mark.quick
-
 
 # ------------------------------------------------------------------------------------------------------- calling
 

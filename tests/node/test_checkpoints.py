@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     Functions: TypeAlias = Mapping[str, Callable[[], Awaitable[object]]]
 
+pytestmark = pytest.mark.slow
+
 
 async def missing(functions: Functions, *, schedule: bool = True) -> list[str]:
     """What of ``functions`` is no checkpoint, the second time either, when everything is at hand."""

@@ -14,6 +14,8 @@ from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 class SoldOut(Exception):
     pass

@@ -5,8 +5,6 @@ import trio
 
 from swimring.node.exception_groups import unwrap_single_error
 
-pytestmark = pytest.mark.quick
-
 
 def wrapped(error: BaseException, times: int) -> BaseException:
     for _ in range(times):

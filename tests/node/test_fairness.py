@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from tests.support.calls.streaming_services import Library, Studio, Update
@@ -12,6 +13,8 @@ from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
+
+pytestmark = pytest.mark.slow
 
 
 @simulated

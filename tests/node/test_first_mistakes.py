@@ -25,8 +25,6 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
-pytestmark = pytest.mark.quick
-
 
 @dataclass
 class Order:

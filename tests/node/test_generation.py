@@ -16,6 +16,8 @@ from swimring.testing import SimCluster, open_sim_cluster, run_simulation
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 YEAR = 365 * 24 * 3600.0
 
 

@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 async def assert_nothing_bound(network: SimulatedNetwork, host: str) -> None:
     binding = await network.at(host).bind(Address(host, PORT))

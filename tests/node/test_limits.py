@@ -15,6 +15,8 @@ from tests.support.simulation.simulated_nodes import key_of, node_at, simulated
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 MIB = 1024 * 1024
 LARGE = Limits(message=4 * MIB, message_window=16 * MIB)
 

@@ -14,6 +14,8 @@ from swimring.node.node_process import NodeProcess
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import open_pidfd
 
+pytestmark = pytest.mark.slow
+
 CHILD = """
 import threading, time
 for _ in range(3):

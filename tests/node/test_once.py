@@ -20,8 +20,6 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
-pytestmark = pytest.mark.quick
-
 
 @dataclass
 class Account:

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
+pytestmark = pytest.mark.slow
+
 
 class Alarms:
     """A service with one handler that does what a test passes, and a record of the reminders that ran."""

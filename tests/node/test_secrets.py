@@ -26,6 +26,8 @@ if TYPE_CHECKING:
     from swimring.rpc import IncomingCall, Peer
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 KEY, WRONG = bytes(range(32)), bytes([3]) * 32
 
 

@@ -18,8 +18,6 @@ from swimring.swim import METADATA_LIMIT, PROFILES, STATE_LEVEL, Details, Metada
 if TYPE_CHECKING:
     from pathlib import Path
 
-pytestmark = pytest.mark.quick
-
 
 def check(*services: Service, **settings: Any) -> Settings:
     return check_settings(services or (Service("kv"),), **settings)

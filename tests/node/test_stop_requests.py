@@ -8,6 +8,8 @@ import trio
 
 from swimring import Request, Service, open_node
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("has_state", [False, True])
 @pytest.mark.parametrize("cause", ["end of the block", "drain", "leave", "ask_to_drain"])

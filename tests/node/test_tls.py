@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from swimring.rpc import IncomingCall
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 KEYS = ("k1", "k2", "k3", "k4", "k5", "k6")
 
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 def will_own(a: Node, *, before: Sequence[str], after: Sequence[str], owner: str, then: str) -> str:
     """A key of ``owner`` while the nodes ``before`` are there, and of ``then`` when those ``after`` are."""

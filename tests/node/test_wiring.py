@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import inspect
 
+import pytest
+
 from swimring import Node
 from swimring.node.wiring_aliases import WiringAliases
 from swimring.testing import open_sim_cluster, run_simulation
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_node_does_not_change_between_its_making_and_its_end(monkeypatch):

@@ -16,6 +16,8 @@ from swimring.observe.handler_stats import MAX_CALLERS, SLOT, SLOTS
 from swimring.observe.metrics import Metrics
 from swimring.recipes import Workflows
 
+pytestmark = pytest.mark.slow
+
 
 def calls_in(metrics):
     families = text_string_to_metric_families(metrics.text().decode())

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 SPOKEN = {"info", "warning", "error", "exception", "critical", "log"}
 STATUSES = {"alive", "suspect", "dead", "left"}

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from swimring.instrument import Instrument
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 def broken(kind: type[Instrument]) -> Instrument:
     """Return an observer without its attributes, so that every hook fails."""

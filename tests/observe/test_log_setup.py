@@ -22,8 +22,6 @@ from swimring.observe import JsonFormatter, RepeatFilter, set_up_logging
 from swimring.observe.log_setup import MAX_ERROR, PAUSE, REMEMBERED
 from swimring.tracing import Trace, use_trace
 
-pytestmark = pytest.mark.quick
-
 
 def line(text: str, *args: object, at: float = 0.0, level: int = logging.WARNING, **extra: object) -> logging.LogRecord:
     record = logging.LogRecord("swimring.test", level, __file__, 1, text, args, None)

@@ -14,6 +14,8 @@ from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork, VirtualClock
 from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, simulated
 
+pytestmark = pytest.mark.slow
+
 
 def samples(metrics: Metrics) -> dict[tuple[str, tuple[tuple[str, str], ...]], float]:
     """Return the values that Prometheus' parser finds, by name and labels."""

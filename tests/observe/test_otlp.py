@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextvars
 
+import pytest
 from opentelemetry.exporter.otlp.proto.http.trace_exporter import OTLPSpanExporter
 from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import TracerProvider
@@ -12,6 +13,8 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from swimring.instrument import Span, SpanKind
 from swimring.observe.tracing import Tracing
 from tests.support.monitoring.span_collector import receiving
+
+pytestmark = pytest.mark.slow
 
 
 def test_a_failed_call_is_exported_by_otlp() -> None:

@@ -13,8 +13,6 @@ from swimring.observe.timeline import KEPT
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize(
     ("statuses", "kinds"),

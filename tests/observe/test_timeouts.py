@@ -16,6 +16,8 @@ from swimring.testing import SimulatedNetwork  # noqa: TC001
 from tests.support.monitoring.span_recorder import collecting
 from tests.support.simulation.simulated_nodes import key_of, nodes_at, simulated
 
+pytestmark = pytest.mark.slow
+
 app = Service("slow")
 
 

@@ -14,8 +14,6 @@ from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.durable_counters import DurableCounters
 from tests.support.state.ownership_nodes import JOURNEY, PausingHost, open_nodes
 
-pytestmark = pytest.mark.quick
-
 
 def key_of(one):
     keys = (f"k{number}" for number in range(100))

@@ -10,8 +10,6 @@ from swimring.errors import LocalProtocolError
 from swimring.identity import Fence
 from swimring.ownership import PauseDetector, next_fence
 
-pytestmark = pytest.mark.quick
-
 
 @given(seen=st.integers(0, 2**62), wall_ms=st.integers(0, 2**42))
 def test_a_fence_is_greater_than_all_seen_ones_and_follows_the_wall_clock(seen: int, wall_ms: int) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 GUARANTEES = (ROOT / "docs" / "reference" / "guarantees.md").read_text()
 TESTS = Path(__file__).with_name("guarantee-tests.md").read_text()
@@ -18,6 +20,7 @@ def statements() -> list[str]:
     return ["".join(groups) for groups in found]
 
 
+@pytest.mark.slow
 def test_each_named_test_exists_once() -> None:
     tests = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
     named = re.findall(r"`(test_\w+)`", TESTS)

@@ -327,6 +327,7 @@ async def test_a_snapshot_lists_the_ranges_whose_owner_or_replicas_changed() -> 
     assert newer.owners("chat", "k", 2) == ()
 
 
+@pytest.mark.slow
 async def test_cached_owners_follow_the_current_ring() -> None:
     rebalancer = rebalancer_of(member("a"), member("b"))
     keys = [f"key {number}" for number in range(5000)]  # more than are remembered

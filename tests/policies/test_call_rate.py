@@ -29,6 +29,7 @@ def test_a_burst_passes_and_the_next_call_waits_exactly_one_interval(rate, burst
     assert allows(limit, now + 1 / rate.calls)
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(0, 0.5), max_size=60), st.integers(1, 20), st.integers(1, 5))
 def test_no_span_of_time_has_more_calls_than_the_rate_and_one_burst(pauses, calls, burst):
     limit, now, passed = RateLimit(Rate(calls, burst=burst)), 0.0, []
@@ -60,6 +61,7 @@ def test_a_full_table_forgets_the_subject_that_is_nearest_to_its_full_burst(monk
     assert limit.forgotten == 1
 
 
+@pytest.mark.slow
 def test_no_new_key_is_refused_for_the_rates_of_others_and_a_key_above_its_rate_stays_refused():
     limit = RateLimit(Rate(5 / 3600, per="key", burst=5))
     assert sum(allows(limit, 0, b"guessed") for _ in range(9)) == 5

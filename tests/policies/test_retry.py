@@ -123,6 +123,7 @@ def test_a_change_of_the_ring_resets_the_back_off() -> None:
     assert attempts.consider(B, "v2", now=0) == Wait(0.02)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(0, 20))
 def test_a_back_off_is_uniform_between_zero_and_its_ceiling(seed: int, rounds: int) -> None:
     policy = RetryPolicy()

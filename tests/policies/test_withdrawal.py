@@ -189,6 +189,7 @@ def test_never_more_than_a_third_is_withdrawn_however_late_news_arrives(
     assert found.count(limit) > 100, "the rule is tried in most runs"
 
 
+@pytest.mark.slow
 def test_without_the_wait_more_than_a_third_is_withdrawn(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(withdrawal, "SPREADS", 0)
     assert max(most_withdrawn(seed, nodes=9, fails=outage, seconds=60) for seed in range(50)) > 3

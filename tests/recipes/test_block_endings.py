@@ -13,6 +13,8 @@ from swimring.client import connect
 from swimring.recipes import KeyValue, Locks, Presence, Registry
 from swimring.testing import open_sim_cluster, run_simulation
 
+pytestmark = pytest.mark.slow
+
 locks = Locks("locks")
 room = Presence("room", int)
 registry = Registry("registry")

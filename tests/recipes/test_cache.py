@@ -20,6 +20,8 @@ from tests.support.suite.planted_bugs import seeds_from
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 class DatabaseDown(Exception):
     """What a load raises."""

@@ -31,7 +31,7 @@ from swimring.recipes import (
 )
 from tests.support.system.trio_thread import open_in_thread
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 store = KeyValue("kv", str)
 hits = KeyValue("hits", int)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 from swimring.recipes import Cache, Locks, Presence, Run, Schedule, Topics
@@ -15,6 +16,8 @@ if TYPE_CHECKING:
 
     from swimring import Node
     from swimring.testing import SimulatedNetwork
+
+pytestmark = pytest.mark.slow
 
 
 def total(nodes: Sequence[Node], service: str, gauge: str) -> float:

@@ -14,6 +14,8 @@ from tests.support.simulation.simulated_nodes import PORT, left_on, node_at, sim
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 news, room, store = Topics("news", str), Presence("room", str), KeyValue("store", str)
 
 

@@ -18,7 +18,6 @@ from swimring.recipes.schedule.job_clock import MOST, DueRun, JobRecord, JobTime
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-pytestmark = pytest.mark.quick
 
 ZURICH = "Europe/Zurich"
 NOON = datetime(2026, 6, 1, 12, tzinfo=UTC)

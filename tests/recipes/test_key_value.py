@@ -16,6 +16,8 @@ from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Profile:

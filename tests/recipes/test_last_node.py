@@ -6,6 +6,8 @@ import pytest
 
 from swimring.recipes import Cache, KeyValue, Presence, Registry
 
+pytestmark = pytest.mark.slow
+
 
 async def load(key: str) -> str:
     return key

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import math
 
-import pytest
-
 from swimring.recipes.locks.lock_queue import Holder, LockQueue, LockRecord
-
-pytestmark = pytest.mark.quick
 
 ADA, BOB = Holder(1, 10, "ada"), Holder(2, 11, "bob")
 

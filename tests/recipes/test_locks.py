@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 locks = Locks("locks")
 
 

@@ -1,7 +1,11 @@
 """Recipes work with a caller that a program has written, which has none of swimring's private members."""
 
+import pytest
+
 from swimring.recipes import Locks
 from swimring.service.recipe_interface import can_detach, failover_within, origin_of, rights_in
+
+pytestmark = pytest.mark.slow
 
 
 class MinimalCaller:

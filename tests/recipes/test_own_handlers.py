@@ -6,8 +6,6 @@ from swimring import ConfigError, Request
 from swimring.recipes import KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics
 from swimring.testing import open_sim_cluster, run_simulation
 
-pytestmark = pytest.mark.quick
-
 RELEASED = {
     "key_value": (lambda: KeyValue("a", int), "add delete get put watch"),
     "locks": (lambda: Locks("a"), "acquire holders release renew ticket"),

@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from swimring import CallNext, Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Person:

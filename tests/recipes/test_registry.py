@@ -15,6 +15,8 @@ if TYPE_CHECKING:
     from swimring import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 registry = Registry("registry")
 FIRST, SECOND = "10.0.0.5:5432", "10.0.0.6:5432"
 

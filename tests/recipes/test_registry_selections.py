@@ -5,10 +5,13 @@ from __future__ import annotations
 from contextlib import AsyncExitStack
 from datetime import timedelta
 
+import pytest
 import trio
 
 from swimring.recipes import Instance, Presence, Registry
 from swimring.recipes._shared.foreign_values import ForeignValues
+
+pytestmark = pytest.mark.slow
 
 registry = Registry("registry")
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -10,8 +9,6 @@ from swimring import Serializer
 from swimring.recipes.presence import roster as module
 from swimring.recipes.presence.attendance import AttendanceTable, Entry
 from swimring.recipes.presence.roster import MAX_CHANGES, PART, Roster
-
-pytestmark = pytest.mark.quick
 
 NAMES = st.sampled_from("abcdef")
 VALUES = st.none() | st.sampled_from([b"1", b"2"])

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 class Jobs:
     """A schedule with one job that does what a test passes, and a record of its runs."""

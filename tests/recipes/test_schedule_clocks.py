@@ -9,6 +9,8 @@ import trio
 
 from swimring.recipes import Schedule
 
+pytestmark = pytest.mark.slow
+
 
 def recording(**times):
     """Return a schedule with one job, and the list of how late each run began by the clock of its node."""

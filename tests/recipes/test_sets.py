@@ -18,6 +18,8 @@ from tests.support.simulation.simulated_nodes import in_virtual_time, node_at, s
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True)
 class Person:

@@ -17,8 +17,6 @@ from swimring.recipes._shared.topic_filters import (
     partitions_of,
 )
 
-pytestmark = pytest.mark.quick
-
 LEVELS = st.sampled_from(["a", "b", ""])
 TOPICS = st.lists(LEVELS, min_size=1, max_size=4).map("/".join).filter(bool)
 FILTERS = (

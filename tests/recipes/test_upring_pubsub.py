@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from swimring import Caller
     from swimring.testing import SimCluster, SimNode, SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 pubsub = Topics("pubsub", bytes)
 BINARY = bytes(range(256))
 

@@ -12,6 +12,8 @@ from swimring import CallError, NodeClosed, open_node
 from swimring.client import connect
 from swimring.recipes import Cache, KeyValue, LockLost, Locks, Presence, Topics
 
+pytestmark = pytest.mark.slow
+
 ALONE = {"listen": "127.0.0.1:0", "join": ["127.0.0.1:1"], "cluster": "ending"}
 
 

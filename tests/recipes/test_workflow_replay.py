@@ -14,8 +14,6 @@ from swimring.recipes.workflows.replay import trio_details
 from swimring.recipes.workflows.replay.journal_check import check_values
 from swimring.recipes.workflows.run_state import RunState
 
-pytestmark = pytest.mark.quick
-
 
 class Bank:
     async def refund(self, step: Step, cents: int, note: str = "") -> None:

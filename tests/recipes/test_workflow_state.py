@@ -8,8 +8,6 @@ from swimring.recipes.workflows.pending import CANCELLED, TIMED_OUT, Outcome, Pe
 from swimring.recipes.workflows.reports import warn_of_old_try
 from swimring.recipes.workflows.run_state import MAX_SIGNALS, MAX_VALUE, RunState, Waiter, WaitingSignal
 
-pytestmark = pytest.mark.quick
-
 TOO_POOR = Outcome(b"", "TooPoor")
 
 

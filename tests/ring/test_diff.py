@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from swimring.errors import ConfigError
 from swimring.ring import CIRCLE, HashRing, Move, Reassignment, moved_ranges, reassigned_ranges, ring_seed
 
+pytestmark = pytest.mark.slow
+
 SEED = ring_seed("test")
 
 names = st.text("abcdefgh", min_size=1, max_size=2)

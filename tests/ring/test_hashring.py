@@ -142,6 +142,7 @@ def test_a_changed_ring_equals_a_newly_built_one(before: dict[str, int], after: 
     assert changed == built
 
 
+@pytest.mark.slow
 @given(weights)
 def test_a_change_of_nothing_is_the_same_ring(nodes: dict[str, int]) -> None:
     ring = ring_of(nodes)
@@ -163,6 +164,7 @@ def test_removing_a_node_moves_its_keys_only_and_each_to_its_first_replica(
         assert after.lookup(key) == ((heirs[0] if heirs else None) if owner == gone else owner)
 
 
+@pytest.mark.slow
 @given(weights, names)
 def test_a_new_node_takes_keys_and_no_other_key_moves(nodes: dict[str, int], new: str) -> None:
     before = ring_of({name: weight for name, weight in nodes.items() if name != new})
@@ -180,6 +182,7 @@ def test_owners_are_distinct_and_begin_with_the_owner(nodes: dict[str, int], key
     assert ring.replicas(key, n) == ring.owners(key, n + 1)[1:]
 
 
+@pytest.mark.slow
 @given(weights.filter(bool), st.integers(0, CIRCLE - 1))
 def test_ranges_cover_the_circle_once_and_agree_with_lookup(nodes: dict[str, int], position: int) -> None:
     ring = ring_of(nodes)

@@ -16,6 +16,8 @@ from swimring.placement.ring_history import RecentChanges
 from swimring.ring import HashRing, Move, changed_in_slices, hashring, moved_ranges, ranges_of, ring_seed
 from tests.support.membership.member_table import Table, member
 
+pytestmark = pytest.mark.slow
+
 SEED = ring_seed("slices")
 weights = st.dictionaries(st.sampled_from("abcdef"), st.sampled_from([0, 1 / 16, 1 / 8, 0.5, 1, 1.0, 3]))
 

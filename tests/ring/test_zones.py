@@ -16,6 +16,7 @@ def ring_of(zones: dict[str, str]) -> HashRing:
     return EMPTY.with_nodes(dict.fromkeys(zones, 1), zones=zones)
 
 
+@pytest.mark.slow
 @given(layouts, st.integers(0, CIRCLE - 1))
 def test_the_second_keeper_is_the_nearest_in_another_zone_and_the_others_follow_the_circle(
     zones: dict[str, str], position: int

@@ -178,6 +178,7 @@ async def test_a_reply_that_cannot_be_encoded_is_a_failure_of_the_handler(clock:
             await (await a.to(b)).request(OutgoingCall(cmd="c"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [40_000, 2**24])
 async def test_a_reply_that_is_too_large_says_its_size_the_limit_and_the_ways_out(clock: MockClock, size: int) -> None:
     async def boast(incoming: IncomingCall) -> bytes:

@@ -297,6 +297,7 @@ async def test_a_busy_process_does_not_take_its_peers_for_silent(clock: MockCloc
         assert wires.dials == 1
 
 
+@pytest.mark.slow
 async def test_a_hello_that_was_read_counts_although_each_wait_for_it_ends_late(clock: MockClock) -> None:
     for _ in range(20):  # the case arises in half of the orders in which Trio runs the tasks
         await greet_a_busy_node(clock)

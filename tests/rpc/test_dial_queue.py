@@ -13,6 +13,8 @@ from swimring.identity import Address
 from swimring.rpc.dial_queue import AT_ONCE, CONNECT_COUNTS_FOR, HANDSHAKE_COUNTS_FOR, DialQueue, _SpareTime
 from tests.support.calls.rpc_endpoints import PATIENT, Wires, open_end
 
+pytestmark = pytest.mark.slow
+
 CONNECTS_IN = 0.2
 
 

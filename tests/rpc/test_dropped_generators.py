@@ -68,6 +68,7 @@ async def drop_in_a_cycle(make):
     gc.collect()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("block", "way"),
     [

@@ -26,6 +26,8 @@ if TYPE_CHECKING:
 
     from swimring.rpc import Serve
 
+pytestmark = pytest.mark.slow
+
 LIMITS = Limits(streams=40, stream_window=32_768, idle_interval=2, idle_patience=1)
 
 

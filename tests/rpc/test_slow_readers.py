@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring.calls import OpenCallHandle, SessionStream
     from swimring.rpc import Peer
 
+pytestmark = pytest.mark.slow
+
 KIB = 1024
 SMALL = Limits(stream_window=64 * KIB, connection_window=1024 * KIB, idle_interval=1e6)
 

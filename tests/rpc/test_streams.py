@@ -208,6 +208,7 @@ async def test_leaving_the_block_cancels_the_handler_and_its_streams(clock: Mock
         assert a.leftovers == b.leftovers == (0, 0, 0)
 
 
+@pytest.mark.slow
 async def test_a_cancelled_send_leaves_the_connection_whole(clock: MockClock) -> None:
     async def serve(incoming: IncomingCall) -> object:
         if incoming.streams:
@@ -333,6 +334,7 @@ async def test_a_closed_stream_says_so(clock: MockClock) -> None:
                 await talk.receive()
 
 
+@pytest.mark.slow
 async def test_calls_with_more_streams_than_allowed_wait_in_line_and_leave_nothing(clock: MockClock) -> None:
     few = Limits(streams=3, idle_interval=1e6)
     async with two_ends(digest, limits=few) as (a, b, _):
@@ -375,6 +377,7 @@ async def test_small_pieces_leave_and_are_read_together_and_others_run(clock: Mo
             assert len(pieces) < 1_600
 
 
+@pytest.mark.slow
 async def test_a_call_has_hundreds_of_streams_each_of_which_goes_both_ways() -> None:
     names = [f"part-{number}" for number in range(300)]
 

@@ -2,6 +2,7 @@
 
 import re
 
+import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
@@ -40,6 +41,7 @@ async def test_a_tree_shows_where_a_bound_has_cut_it(nursery, monkeypatch):
     assert await tree_of(nursery) == ["x" * 200, "... and 2 more lines"]
 
 
+@pytest.mark.slow
 async def test_any_name_of_a_task_stays_one_line_of_text_in_both_reports(cluster):
     app = Service("app")
 

@@ -15,6 +15,8 @@ from swimring.cli.cluster.doctor import _check_all
 from swimring.rpc import event_loop
 from tests.support.system.processes import environment
 
+pytestmark = pytest.mark.slow
+
 TESTS = "tests/rpc", "tests/node", "tests/simulation/calls/test_isolation.py", "tests/simulation/calls/test_contexts.py"
 ONLY_FOR_SPEED = "a_burst_gets_as_many_workers or runs_in_the_task_that_reads"
 """These count the steps and tasks that a worker saves by keeping its scope."""

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from swimring.mux import Event
     from swimring.rpc import IncomingCall
 
+pytestmark = pytest.mark.slow
+
 WINDOW = 64 * 1024
 SMALL = Limits(message_window=WINDOW, message=WINDOW // 2, idle_interval=1e6)
 ANSWER = 10_000

@@ -37,6 +37,7 @@ def test_golden_bytes() -> None:
     assert opened == Decrypted(plaintext=b"hello", key_id=key_id(KEY), salt=SALT, counter=0)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=2000), st.binary(max_size=5), st.binary(max_size=30))
 def test_a_box_is_48_bytes_longer_than_its_content(plaintext: bytes, prefix: bytes, purpose: bytes) -> None:
     box = sealer().seal(plaintext, minute=MINUTE, prefix=prefix, purpose=purpose)
@@ -44,6 +45,7 @@ def test_a_box_is_48_bytes_longer_than_its_content(plaintext: bytes, prefix: byt
     assert opener().open(box, minute=MINUTE, start=len(prefix), purpose=purpose).plaintext == plaintext
 
 
+@pytest.mark.slow
 @given(st.integers(0, len(GOLDEN) - 1), st.integers(1, 255))
 def test_any_change_of_any_byte_is_refused(at: int, change: int) -> None:
     forged = bytearray(GOLDEN)
@@ -51,6 +53,7 @@ def test_any_change_of_any_byte_is_refused(at: int, change: int) -> None:
     assert refusal(opener(), bytes(forged), start=1, purpose=b"datagram") in {"seal", "key", "time"}
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200))
 def test_any_bytes_are_refused(data: bytes) -> None:
     assert refusal(opener(), data) in {"truncated", "key", "seal", "time"}
@@ -142,6 +145,7 @@ def test_the_number_of_known_senders_is_limited() -> None:
     receiver.open(boxes[0], minute=MINUTE)  # its window was dropped, so only the minute limits replays
 
 
+@pytest.mark.slow
 def test_without_cryptography_a_seal_names_the_extra() -> None:
     program = (
         "import sys; sys.modules['cryptography'] = None\n"
@@ -154,6 +158,7 @@ def test_without_cryptography_a_seal_names_the_extra() -> None:
     assert "pip install '/path/to/swimring[seal]'" in said
 
 
+@pytest.mark.slow
 def test_importing_security_does_not_import_cryptography() -> None:
     program = "import sys, swimring.security; print('cryptography' in sys.modules)"
     said = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout

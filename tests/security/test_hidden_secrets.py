@@ -14,6 +14,8 @@ from swimring.node.settings import check_settings
 from swimring.security import Keyring
 from swimring.testing.clusters.real_child import ChildSetup
 
+pytestmark = pytest.mark.slow
+
 KEY = secrets.token_bytes(32)
 
 

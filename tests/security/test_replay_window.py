@@ -1,11 +1,13 @@
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.security import ReplayWindow, Windows
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 300), max_size=200))
 def test_a_counter_is_taken_once_and_only_within_64_of_the_highest(counters: list[int]) -> None:
     window = ReplayWindow()

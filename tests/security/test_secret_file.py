@@ -36,6 +36,7 @@ def test_a_malformed_secret_is_refused_and_not_quoted(text: str) -> None:
     assert not text.strip() or text not in str(caught.value)
 
 
+@pytest.mark.slow
 @given(st.text(max_size=200))
 def test_random_text_is_keys_or_a_config_error(text: str) -> None:
     with contextlib.suppress(ConfigError):

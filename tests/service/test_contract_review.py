@@ -16,6 +16,8 @@ from swimring.service import service as service_module
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.values.written_contracts import check, contract_of, imported, program
 
+pytestmark = pytest.mark.slow
+
 PUT = "@app.on('put')\nasync def put(request: Request, value: Value) -> None: ..."
 GET = "@app.on('get')\nasync def get(request: Request) -> Value: ..."
 KEEPING = PUT.replace(": Value", ": Annotated[Value, KeepUnknown]")

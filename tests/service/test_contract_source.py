@@ -26,6 +26,8 @@ from swimring.service import breaks, contract_source, description, question_abou
 from tests.support.values import contract_types
 from tests.support.values.written_contracts import imported, program
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
 

@@ -14,6 +14,8 @@ from swimring.codec import ShapeError, compile_validator
 from swimring.recipes import Cache
 from swimring.recipes.workflows.operations.handler_call import HandlerCall
 
+pytestmark = pytest.mark.slow
+
 app = Service("s")
 
 

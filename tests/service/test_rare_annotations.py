@@ -85,6 +85,7 @@ def test_writing_compiles_a_class_a_few_times_however_many_defaults_lead_to_it(m
     assert len(compiled) < 10
 
 
+@pytest.mark.newer_python
 @pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations where they stand")
 def test_only_the_annotations_of_values_need_a_value():
     source = """

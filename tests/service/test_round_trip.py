@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
     from swimring.identity import Key
 
+pytestmark = pytest.mark.slow
+
 P = ParamSpec("P")
 R = TypeVar("R")
 

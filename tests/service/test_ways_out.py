@@ -4,6 +4,8 @@ import pytest
 
 from swimring import ConfigError, HandlerFailed, InvalidRequest, Request, Service
 
+pytestmark = pytest.mark.slow
+
 stock = Service("stock")
 counts = stock.own_keys(int)
 

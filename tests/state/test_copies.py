@@ -15,6 +15,8 @@ from swimring.errors import RemoteProtocolError
 from swimring.identity import Fence
 from swimring.state import MAX_FENCE, NO_STATE, CopyFlag, ReplicaStore, StateCopy, read_copy
 
+pytestmark = pytest.mark.slow
+
 fences = st.builds(Fence, st.integers(1, MAX_FENCE), st.text(min_size=1, max_size=8))
 versions = st.tuples(fences, st.integers(0, MAX_FENCE))
 

@@ -171,6 +171,7 @@ def test_the_search_for_ended_keys_yields_also_at_those_that_end_a_moment_later(
     assert keys(held) == "abc"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("evict", [False, True])
 def test_many_keys_of_one_moment_share_no_large_table_and_all_end(evict) -> None:
     held = store(4_000, KeyLimits("cache", forget_after=80, evict=evict))

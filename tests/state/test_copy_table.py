@@ -11,6 +11,8 @@ from swimring.identity import Fence
 from swimring.state import CopyFlag, KeyLimits, ReplicaStore, RestNote, StateCopy, StoredReminder, copy_table
 from swimring.state.copy_table import CopyTable
 
+pytestmark = pytest.mark.slow
+
 
 def position_of(state_key):
     return 2**64 - 1 - int(state_key[1])

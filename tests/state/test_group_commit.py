@@ -33,6 +33,8 @@ from swimring.state import (
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+pytestmark = pytest.mark.slow
+
 
 class Item(NamedTuple):
     """Stands for a stored reminder."""

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from swimring.identity import Fence
 from swimring.state import KeyIndex, ReplicaStore, StateCopy, key_at, key_index, to_place
 
+pytestmark = pytest.mark.slow
+
 
 def copy(key: bytes, number: int = 1, *, service: str = "kv") -> StateCopy:
     return StateCopy(state_key=(service, key), fence=Fence(number, "n1"), sequence=1, replicas=0, state=b"s")

@@ -5,6 +5,8 @@ import pytest
 from swimring.identity import FIRST_NAMED, CallId
 from swimring.state import MAX_ANSWERS_BYTES, AnswerForgotten, CallAnswers, NoRoomForName
 
+pytestmark = pytest.mark.slow
+
 
 def named(number):
     return CallId(caller=(number * 0x9E3779B97F4A7C15 % 2**64).to_bytes(8), number=FIRST_NAMED)

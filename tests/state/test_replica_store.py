@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import permutations
-from typing import TYPE_CHECKING
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.identity import Fence
 from swimring.state import PutResult, ReplicaStore, StateCopy
 from swimring.state import replica_store as module
-
-if TYPE_CHECKING:
-    import pytest
 
 STATE_KEY = ("counter", b"k")
 
@@ -23,6 +20,7 @@ def copy(number: int, sequence: int = 1, *, owner: str = "n1", state: bytes = b"
     return StateCopy(state_key=("counter", key), fence=Fence(number, owner), sequence=sequence, replicas=1, state=state)
 
 
+@pytest.mark.slow
 @given(st.permutations([copy(number, sequence) for number in (3, 4) for sequence in (0, 1, 2)]))
 def test_the_newest_copy_is_held_whatever_the_order_of_arrival(copies: list[StateCopy]) -> None:
     holdings = ReplicaStore()

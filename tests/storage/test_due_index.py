@@ -21,6 +21,8 @@ from tests.support.databases.schema_samples import SAMPLES
 from tests.support.state.durable_counters import DurableCounters
 from tests.support.suite.hanging import HANGS
 
+pytestmark = pytest.mark.slow
+
 DUE = Due(within=30, in_any_order=True)
 NUMBERS = "WITH RECURSIVE numbers (number) AS (SELECT 1 UNION ALL SELECT number + 1 FROM numbers WHERE number < 20000)"
 

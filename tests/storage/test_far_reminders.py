@@ -10,6 +10,8 @@ from swimring.storage import Due, Save, database_copy, open_storage
 from swimring.storage.sql import DUE_INDEX, SqlStorage
 from tests.support.databases.fail_over import open_nodes
 
+pytestmark = pytest.mark.slow
+
 YEAR = 365 * 86_400.0
 CUT = 1e11
 """The seconds at which releases up to 0.7 cut a time."""

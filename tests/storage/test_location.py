@@ -13,8 +13,6 @@ from swimring.node import check_settings
 from swimring.storage import check_location, open_storage
 from swimring.storage.postgres.storage import PostgresStorage
 
-pytestmark = pytest.mark.quick
-
 URL = "postgresql://ada:s3cr3t@db:5432/links?sslmode=require"
 
 

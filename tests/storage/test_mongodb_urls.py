@@ -14,6 +14,7 @@ from tests.support.databases.mongo_servers import refusal_of
 PLACE = "127.0.0.1:1/shop"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "name"),
     [
@@ -26,6 +27,7 @@ def test_the_name_of_a_url_has_no_secret(url, name):
     assert MongoUrl(check_location(f" {url}\n")).name == name
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("url", "advice"),
     [
@@ -56,6 +58,7 @@ async def test_a_missing_driver_names_its_extra(monkeypatch):
         await copy_database(f"mongodb://{PLACE}", "unused.sqlite")
 
 
+@pytest.mark.slow
 def test_nodes_on_the_other_databases_do_not_import_the_driver(tmp_path, postgres):
     program = """
 import sys, trio, swimring, swimring.recipes, swimring.testing, swimring.storage.database_copy

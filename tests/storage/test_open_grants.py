@@ -14,6 +14,8 @@ from tests.support.suite.page_files import DOCS, blocks_of
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.patient_doctor import patient_doctor  # noqa: F401 - a fixture
 
+pytestmark = pytest.mark.slow
+
 app = Service("users")
 app.own_keys(int, durable=True, find_by=["real"])
 

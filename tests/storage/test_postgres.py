@@ -18,6 +18,8 @@ from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD
 from tests.support.databases.schema_samples import SAMPLES, check_version_1
 
+pytestmark = pytest.mark.slow
+
 KEY = ("links", b"k")
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)
 

@@ -18,6 +18,8 @@ from swimring.storage.postgres.options import is_refusal
 from tests.support.databases.fail_over import open_nodes
 from tests.support.system.processes import open_pidfd
 
+pytestmark = pytest.mark.slow
+
 KEY = ("links", b"k")
 SAVE = Save(key=KEY, fence=Fence(1, "n1"), sequence=1, content=b"one", may_insert=True)
 PROCESSES = "SELECT pid FROM pg_stat_activity WHERE datname = %s AND application_name = 'swimring' ORDER BY pid"

@@ -58,6 +58,7 @@ async def save_in_each_form(storage, fence):
     assert await storage.fences([KEY]) == [fence]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("statistics", ["SELECT", "VACUUM ANALYZE"])
 async def test_each_form_heeds_the_fence_and_its_plan_outlasts_the_growth_of_tables(postgres, database, statistics):
     async with open_storage(postgres.url(database), cluster="c") as storage:
@@ -76,6 +77,7 @@ async def test_each_form_heeds_the_fence_and_its_plan_outlasts_the_growth_of_tab
         assert 0 < postgres.rows_read(database, table) < 5_000, table
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_bug", [False, True])
 async def test_whole_seconds_arrive_as_seconds(postgres, database, monkeypatch, request, has_bug):
     if has_bug:
@@ -89,6 +91,7 @@ async def test_whole_seconds_arrive_as_seconds(postgres, database, monkeypatch, 
     assert postgres.execute(lasts, database=database) == [(not has_bug,)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deadline", [None, 600])
 async def test_a_statement_has_a_limit_unless_its_caller_has_an_earlier_one(postgres, database, monkeypatch, deadline):
     async with open_storage(postgres.url(database), cluster="c") as storage:

@@ -149,6 +149,7 @@ def url_of(postgres, database, *, is_pooled):
         yield stack.enter_context(postgres.pooled(database)) if is_pooled else postgres.url(database)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("open_gate")
 async def test_64_reads_take_a_few_round_trips_on_two_connections(postgres):
     async with open_link(postgres, delay=0.01) as link, open_nodes(1, app, storage=link.url) as (node,):
@@ -160,23 +161,27 @@ async def test_64_reads_take_a_few_round_trips_on_two_connections(postgres):
         assert link.connections == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("round_trips", "length"), [([0.0001, 0.02], 1), ([0.0011], 5), ([0.1], 32)])
 async def test_a_pipeline_grows_with_the_shortest_recent_round_trip(reader, round_trips, length):
     reader._round_trips.extend(round_trips * 32)
     assert reader.pipeline_length == length
 
 
+@pytest.mark.slow
 async def test_the_server_skips_the_reads_behind_a_slow_one_whose_time_is_no_distance(reader):
     began = trio.current_time()
     assert await read_many(reader, "SELECT 1 FROM pg_sleep(0.06)", "SELECT 2", "SELECT 3") == [[(1,)]]
     assert reader._round_trips[-1] <= trio.current_time() - began - 0.06
 
 
+@pytest.mark.slow
 async def test_a_slow_read_does_not_hold_back_the_rows_before_it(reader):
     assert await read_many(reader, "SELECT 1", "SELECT 2 FROM pg_sleep(3600)") == [[(1,)]]
     assert await read_many(reader, "SELECT current_setting('statement_timeout')") == [[("0",)]]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("open_gate")
 async def test_only_the_first_read_of_a_pipeline_fails(reader):
     assert await read_many(reader, "SELECT 1", "SELECT 2 WHERE false", "SELECT 1 / 0", "SELECT 4") == [[(1,)], []]
@@ -184,12 +189,14 @@ async def test_only_the_first_read_of_a_pipeline_fails(reader):
         await read_many(reader, "SELECT 1 / 0", "SELECT 2")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("open_gate")
 async def test_large_requests_do_not_wait_for_large_answers(reader):
     statements = ["SELECT repeat('x', 1000000) FROM pg_sleep(0.1)", *["SELECT :data::bytea"] * 8]
     assert (await read_many(reader, *statements, data=bytes(300_000)))[1:] == [[(bytes(300_000),)]] * 8
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pipelines")
 @pytest.mark.parametrize("is_pooled", [False, True])
 async def test_a_read_sees_the_save_before_it_while_its_neighbours_fail_or_leave(postgres, is_pooled):
@@ -220,6 +227,7 @@ async def test_a_read_sees_the_save_before_it_while_its_neighbours_fail_or_leave
             assert storage._primary._server is server
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("long_pipelines")
 async def test_no_read_of_a_pipeline_gets_the_rows_of_a_read_only_server(postgres):
     async def read():
@@ -236,6 +244,7 @@ async def test_no_read_of_a_pipeline_gets_the_rows_of_a_read_only_server(postgre
             await trio.testing.wait_all_tasks_blocked()
 
 
+@pytest.mark.slow
 async def test_a_commit_for_the_standby_serves_the_reads_that_ended_before_it_was_sent(postgres, monkeypatch):
     async def commit(_primary, _writer):
         events.append("commit")

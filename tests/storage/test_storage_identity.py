@@ -14,6 +14,8 @@ from tests.support.databases.postgres_server import find_programs
 from tests.support.membership.member_table import member
 from tests.support.suite.hanging import HANGS
 
+pytestmark = pytest.mark.slow
+
 store, news = KeyValue("prices", int, durable=True), Topics("news", str)
 KEYS = [str(number) for number in range(20)]
 

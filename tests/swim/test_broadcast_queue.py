@@ -196,6 +196,7 @@ def test_a_new_member_marks_earlier_broadcasts_as_seen() -> None:
     assert new.select([before.id]) == [], "and it has no copy to send"
 
 
+@pytest.mark.slow
 def test_members_that_have_forgotten_other_things_agree_on_the_later_floor() -> None:
     one, two = Broadcasts(), Broadcasts()
     for time in range(1, REMEMBERED + 10):
@@ -246,6 +247,7 @@ def test_the_ids_of_all_stored_broadcasts_fit_one_frame() -> None:
     assert decode_frame(encode_frame(envelope, key=bytes(16)), key=bytes(16)) == envelope
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["say", "tell", "meet"]), st.integers(0, 3), st.integers(0, 3)), max_size=60))
 def test_every_node_gets_every_broadcast_once_whatever_is_lost(steps: list[tuple[str, int, int]]) -> None:
     four = Four()
@@ -313,6 +315,7 @@ def test_a_quarter_of_the_space_is_reserved_or_what_the_first_broadcast_needs() 
     assert queue_of(large).share(300) == 75, "it does not fit, and keeps nothing from the others"
 
 
+@pytest.mark.slow
 @given(st.randoms(use_true_random=False), st.integers(0, 15), st.integers(0, 8), st.booleans())
 def test_packets_keep_their_budget_and_starve_neither_rumours_nor_broadcasts(
     rng: random.Random, rumours: int, broadcasts: int, sealed: bool

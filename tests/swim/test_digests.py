@@ -55,6 +55,7 @@ def test_whatever_differs_in_a_record_changes_the_checksum(change: dict[str, obj
     assert checksum.value != other.value
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abcde"), st.integers(1, 5), st.sampled_from(Status)), max_size=20))
 def test_the_checksum_depends_on_the_last_records_only(history: list[tuple[str, int, Status]]) -> None:
     checksum, fresh = Checksum(), Checksum()

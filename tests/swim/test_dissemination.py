@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -83,6 +84,7 @@ def test_a_packet_has_at_most_one_rumour_about_a_member() -> None:
     assert names(queue.take(budget=10_000, limit=9, besides=("bob",))) == ["carol"]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from("abcdefgh"), st.integers(0, 200)), max_size=20),
     st.lists(st.integers(0, 700), max_size=20),
@@ -138,6 +140,7 @@ class Plain:
         return chosen
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(

@@ -73,6 +73,7 @@ def test_a_known_line_of_a_digest_is_the_same_object() -> None:
     assert first[1] is second[0] is lines[1]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 40), st.sampled_from(Status)), max_size=60))
 def test_a_digest_is_parsed_as_it_was_encoded(said: list[tuple[int, int, Status]]) -> None:
     digest(*(Summary.of(member(f"n{name}", status, number)) for name, number, status in said))
@@ -92,6 +93,7 @@ def test_accusers_make_different_rumours_about_one_record() -> None:
     assert read.rumours[0].member is read.rumours[1].member
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 30), st.integers(1, 40), st.sampled_from(Status)), max_size=60))
 def test_rumours_are_parsed_as_they_were_encoded(said: list[tuple[int, int, Status]]) -> None:
     rumours = tuple(rumour(status, number, name=f"n{name}") for name, number, status in said)
@@ -143,6 +145,7 @@ def test_malformed_rumours_are_refused_with_the_cache_as_without(body: bytes) ->
         decode_datagram(_sealed(b"\xe1" + body, KEY)[:4096], key=KEY)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 70_000).filter(lambda count: count < 65_536))
 def test_the_head_of_an_array_is_that_of_cbor(count: int) -> None:
     head = array_head(count)

@@ -34,6 +34,7 @@ def test_the_few_that_are_wanted_are_found_among_many(others: int, wanted: int) 
         assert {each.name for each in found} == {f"other{number * 10}" for number in range(wanted)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("others", [4, 30])
 def test_all_that_are_wanted_are_equally_likely(others: int) -> None:
     believes, rng = membership(others=others), random.Random(7)

@@ -11,6 +11,8 @@ from swimring.testing import FAULT_KINDS, FaultStep, open_sim_cluster, run_simul
 from swimring.testing.clusters.fault_plans import Plan, Scenario, plan_faults
 from swimring.testing.failures.reduction import Reduction
 
+pytestmark = pytest.mark.slow
+
 
 async def tick(_node=None):
     while True:

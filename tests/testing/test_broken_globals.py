@@ -4,6 +4,8 @@ import pytest
 
 from swimring.testing.exploration import explorer  # noqa: F401 - pytester would import it anew for each run
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 SHOP = """

@@ -8,6 +8,8 @@ import trio
 from swimring.service import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

@@ -10,6 +10,8 @@ from swimring.identity import Fence
 from swimring.storage import Save
 from swimring.testing import open_sim_cluster, run_simulation
 
+pytestmark = pytest.mark.slow
+
 
 def new(number):
     return Save(key=("links", b"%d" % number), fence=Fence(1, "n1"), sequence=1, content=b"", may_insert=True)

@@ -13,6 +13,8 @@ from swimring.errors import ConfigError
 from swimring.testing import Deadlock, allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime import watchdog
 
+pytestmark = pytest.mark.slow
+
 
 def deadlock_of(main, **options):
     with pytest.raises(Deadlock) as failure:

@@ -42,6 +42,8 @@ from tests.support.simulation import clock_importer as clocks_by_name
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass(frozen=True, kw_only=True)
 class Order:

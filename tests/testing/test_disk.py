@@ -15,6 +15,8 @@ from swimring.testing import DiskVerdict, SimCluster, SimNode, open_sim_cluster,
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

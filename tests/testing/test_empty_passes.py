@@ -18,6 +18,8 @@ from swimring.testing import (
 from swimring.testing.clusters.fault_plans import plan_faults
 from swimring.testing.clusters.real_cluster import RealNode
 
+pytestmark = pytest.mark.slow
+
 app = Service("counter")
 counts = app.own_keys(int, durable=True)
 

@@ -7,7 +7,11 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.support.suite.pytest_process import ROOT, run_pytest
+
+pytestmark = pytest.mark.slow
 
 
 def run(*arguments: str) -> str:

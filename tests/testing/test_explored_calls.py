@@ -28,6 +28,8 @@ from swimring.testing.exploration.search.script import LoggedCall, Script
 from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, replay, script_of, start, summary_of, verdict_of
 
+pytestmark = pytest.mark.slow
+
 CALL = "at the call of shop store from save+1 #1"
 REPLY = "at the reply of shop store from save+1 #1"
 

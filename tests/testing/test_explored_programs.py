@@ -75,7 +75,6 @@ def lending(*, puts_back=False):
     return test
 
 
-@pytest.mark.quick
 def test_half_done():
     summary = summary_of(lending(), only="lose at the reply of shelf")
     assert "warns with a lost connection at the reply of shelf set" in summary
@@ -83,6 +82,7 @@ def test_half_done():
     assert "swimring_accept" not in summary
 
 
+@pytest.mark.slow
 @slow
 def test_a_refused_call_leads_to_the_lost_reply_which_fails_a_strict_search():
     search = explore(lending(), 1, only="refuse", is_strict=True)
@@ -90,6 +90,7 @@ def test_a_refused_call_leads_to_the_lost_reply_which_fails_a_strict_search():
     assert search.explanation[-1].startswith("half done")
 
 
+@pytest.mark.slow
 @slow
 def test_a_fallback_that_undoes_the_call_is_not_half_done():
     summary = summary_of(lending(puts_back=True), only="refuse")
@@ -97,6 +98,7 @@ def test_a_fallback_that_undoes_the_call_is_not_half_done():
     assert summary.endswith('swimring_accept("shelf set")')
 
 
+@pytest.mark.slow
 @slow
 def test_an_accepted_name_says_that_it_hides_a_lost_reply():
     assert "trials left out); 1 with a lost reply" in summary_of(lending(), only="refuse", accepted=["shelf"])
@@ -134,13 +136,13 @@ def quoting(fallback):
     return test
 
 
-@pytest.mark.quick
 def test_paused_callee():
     search = explore(quoting(fallback=10), 1, only="pause at price")
     assert search.failure is None
     assert next(search.notes()).startswith("warns with a pause at")
 
 
+@pytest.mark.slow
 @slow
 def test_a_fallback_after_a_pause_fails_if_the_caller_is_not_told():
     assert summary_of(quoting(fallback=7), only="pause at price").startswith("fails with a pause")
@@ -167,7 +169,6 @@ async def stamp(_key):
     return time.time()
 
 
-@pytest.mark.quick
 def test_clock_behind():
     async def check(act):
         assert await act("ada") < await act("bob")
@@ -177,6 +178,7 @@ def test_clock_behind():
     assert next(search.notes()).startswith("warns with a wall clock that is a little behind at test_")
 
 
+@pytest.mark.slow
 @slow
 def test_a_duration_by_the_wall_clock_survives_a_clock_that_is_behind():
     async def measure(_key):
@@ -192,6 +194,7 @@ def test_a_duration_by_the_wall_clock_survives_a_clock_that_is_behind():
     assert "1 of 1 extra faults survived" in summary_of(test, 2, only="skew", is_strict=True)
 
 
+@pytest.mark.slow
 @slow
 def test_a_stopwatch_that_runs_from_one_call_to_another_survives_a_clock_that_is_behind():
     starts = {}
@@ -210,6 +213,7 @@ def test_a_stopwatch_that_runs_from_one_call_to_another_survives_a_clock_that_is
     assert "1 of 1 extra faults survived" in summary_of(with_handler(lap, check), 8, only="skew", is_strict=True)
 
 
+@pytest.mark.slow
 @slow
 def test_a_duration_that_a_child_task_ends_survives_a_clock_that_is_behind():
     app = Service("crawler")
@@ -240,6 +244,7 @@ def test_a_duration_that_a_child_task_ends_survives_a_clock_that_is_behind():
     assert "1 of 1 extra faults survived" in summary_of(test, 8, only="skew", is_strict=True)
 
 
+@pytest.mark.slow
 @slow
 def test_a_time_to_live_by_the_wall_clock_survives_a_clock_that_is_behind():
     ends = {}
@@ -260,6 +265,7 @@ def test_a_time_to_live_by_the_wall_clock_survives_a_clock_that_is_behind():
     assert "2 of 2 extra faults survived" in summary_of(with_handler(time_left, check), 8, only="skew", is_strict=True)
 
 
+@pytest.mark.slow
 @slow
 def test_no_clock_is_behind_after_a_sleep_or_after_a_read_of_the_test():
     async def check(act):
@@ -296,18 +302,19 @@ def office(*second_order):
 BETWEEN_LOCKS = "overlap at the call of devices ticket from use+2 #2 with call 2"
 
 
-@pytest.mark.quick
 def test_opposite_locks():
     summary = summary_of(office("printer", "scanner"), only=BETWEEN_LOCKS)
     assert summary.startswith("fails with an overlap of two calls at the call of devices ticket")
     assert "the two calls wait for each other" in summary
 
 
+@pytest.mark.slow
 @slow
 def test_locks_in_one_order_survive_an_overlap_between_them():
     assert summary_of(office("scanner", "printer"), only=BETWEEN_LOCKS).startswith("1 of 1 faults survived")
 
 
+@pytest.mark.slow
 @slow
 def test_two_calls_that_hang_do_not_fail_if_the_reverse_order_hangs_too():
     async def test(cluster):
@@ -379,18 +386,19 @@ def is_newest(name, files):
     return name == [*files][-1]
 
 
-@pytest.mark.quick
 def test_slow_poller():
     assert summary_of(uploading(is_newest), only=SLOWLY).startswith("fails with an overlap")
     assert str(PointFault.read(f"{SLOWLY} closely")) == f"{SLOWLY} closely"
 
 
+@pytest.mark.slow
 @slow
 def test_a_slow_overlap_is_undecided_if_the_hold_alone_fails_the_test():
     summary = summary_of(uploading(lambda _name, _files: False), only=SLOWLY)
     assert "1 undecided, because the test fails, but it does so from the delay alone" in summary
 
 
+@pytest.mark.slow
 @slow
 def test_a_poller_that_only_sleeps_in_a_loop_gets_slow_overlaps_and_a_test_without_one_gets_none():
     async def wait(_key):
@@ -409,6 +417,7 @@ def test_a_poller_that_only_sleeps_in_a_loop_gets_slow_overlaps_and_a_test_witho
 # --------------------------------------------------------------------------------------------------------- small things
 
 
+@pytest.mark.slow
 @slow
 @pytest.mark.parametrize(("is_called", "verdict"), [(False, "fails with a crash"), (True, "the test fails, but keys")])
 def test_keys_in_memory_excuse_a_failure_only_if_their_service_is_used(is_called, verdict):
@@ -436,6 +445,7 @@ def test_keys_in_memory_excuse_a_failure_only_if_their_service_is_used(is_called
     assert verdict_of(test, "crash at pay+3 #1").startswith(verdict)
 
 
+@pytest.mark.slow
 @slow
 def test_a_report_names_the_topic_of_a_publication():
     news = Topics("news", str)
@@ -474,6 +484,7 @@ def wait_for_stuck_run(beside):
     return run_simulation(main, seed=0)
 
 
+@pytest.mark.slow
 @slow
 def test_a_test_that_waits_for_a_stuck_run_fails_with_its_cause():
     with pytest.raises(Deadlock, match="run 'may' of report is stuck: a task waits for something") as raised:
@@ -481,6 +492,7 @@ def test_a_test_that_waits_for_a_stuck_run_fails_with_its_cause():
     assert 300 <= raised.value.at < 310
 
 
+@pytest.mark.slow
 @slow
 @pytest.mark.parametrize(("beside", "result"), [("a mending service", "sent"), ("a deadline", None)])
 def test_a_wait_for_a_stuck_run_goes_on_while_something_can_end_it(beside, result):

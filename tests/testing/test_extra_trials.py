@@ -21,6 +21,8 @@ from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, start, summary_of
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 

@@ -11,6 +11,8 @@ from swimring.testing.clusters import sim_cluster
 from swimring.testing.plugin import failure_report
 from swimring.testing.runtime import call_log
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 GOSSIP = "the last events of each node"
 

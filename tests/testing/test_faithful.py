@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, TypeAlias
 
-import pytest
 import trio
 
 from swimring.identity import Address
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedStream
 
-pytestmark = pytest.mark.quick
 
 Simulate: TypeAlias = Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None]
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 import trio
 
 from swimring.testing import History, run_simulation
-
-pytestmark = pytest.mark.quick
 
 
 def timeline_of(happened: dict[str, list[str]]) -> list[str]:

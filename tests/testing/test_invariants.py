@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

@@ -14,8 +14,6 @@ from swimring import CallError, Instrument, NodeClosed, Request, Service
 from swimring.recipes import Presence, Topics
 from swimring.testing import also_on_kill, open_simulated_network, run_simulation
 
-pytestmark = pytest.mark.quick
-
 ENDS = pytest.mark.parametrize("end", ["crash", "freeze"])
 
 

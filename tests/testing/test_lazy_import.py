@@ -9,6 +9,8 @@ import pytest
 import swimring.testing
 from tests.support.suite.pytest_process import ENVIRONMENT, run_pytest
 
+pytestmark = pytest.mark.slow
+
 
 def modules_after(code):
     program = f"import json, sys\n{code}\nprint(json.dumps(sorted(sys.modules)))"

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from swimring.rpc.connection import Connection
     from swimring.testing import Invariant, SimNode
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

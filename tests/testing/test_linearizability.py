@@ -42,6 +42,8 @@ from swimring.testing.failures.picture import draw
 from swimring.testing.plugin import failure_report
 from tests.support.simulation.quick_profile import QUICK
 
+pytestmark = pytest.mark.slow
+
 OPERATIONS = {
     RegisterModel: [("read", ()), ("write", (1,)), ("write", (2,)), ("swap", (1, 2))],
     CounterModel: [("read", ()), ("add", (1,)), ("add", (2,))],

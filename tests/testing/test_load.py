@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import Load
 
+pytestmark = pytest.mark.slow
+
 
 class Register:
     """A service that keeps each value on the node that got it, without a hand-off."""

@@ -9,6 +9,8 @@ from swimring import Reminder, Request, Service
 from tests.support.state.between_keys import logged
 from tests.support.suite.explorations import explore, replay, start
 
+pytestmark = pytest.mark.slow
+
 app = Service("wallets")
 wallets = app.own_keys(int, durable=True)
 

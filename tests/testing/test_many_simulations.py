@@ -3,13 +3,10 @@
 import datetime
 import gc
 
-import pytest
 import trio
 
 from swimring.testing import run_simulation
 from swimring.testing.runtime import host_answers
-
-pytestmark = pytest.mark.quick
 
 
 def test_a_search_for_stored_clocks_finds_no_copy_that_an_earlier_simulation_has_made():

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from swimring.net import Binding
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 async def _ends(network: SimulatedNetwork) -> tuple[Binding, Binding]:
     return tuple([await network.at(name).bind(Address(name, 7979)) for name in "ab"])  # type: ignore[return-value]

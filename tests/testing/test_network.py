@@ -24,7 +24,6 @@ from swimring.testing import (
 if TYPE_CHECKING:
     from swimring.net import Binding, Datagrams
 
-pytestmark = pytest.mark.quick
 
 Simulate: TypeAlias = Callable[[Callable[[SimulatedNetwork], Awaitable[None]]], None]
 

@@ -12,6 +12,8 @@ from swimring.testing import allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime.determinism_guard import is_allowed
 from tests.support.suite.pytest_process import run_pytest
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 app = Service("files")

@@ -11,6 +11,8 @@ import pytest
 
 from tests.support.suite.pytest_process import ENVIRONMENT
 
+pytestmark = pytest.mark.slow
+
 TESTS = """
 import pytest
 

@@ -10,6 +10,8 @@ from swimring.service import Request, Service
 from swimring.swim import Status
 from swimring.testing import SimCluster, open_sim_cluster, run_simulation
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

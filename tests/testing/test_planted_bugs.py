@@ -9,6 +9,8 @@ from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT, ROOT
 from tests.support.suite.reduction_reports import Report
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 SEEDS = {

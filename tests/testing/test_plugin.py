@@ -14,6 +14,8 @@ import pytest
 from swimring.testing.failures.seed_sweep import hash_seed
 from tests.support.suite.pytest_process import ENVIRONMENT, PLUGIN
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 

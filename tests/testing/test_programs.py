@@ -36,6 +36,8 @@ from swimring.service import Request, Service
 from swimring.testing import NotRepeatable, allow, open_sim_cluster, open_simulated_network, run_simulation
 from tests.support.suite.pytest_process import ENVIRONMENT
 
+pytestmark = pytest.mark.slow
+
 START = 1_750_000_000
 AUTHORITY = trustme.CA()
 SERVER_TLS, CLIENT_TLS = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -297,6 +299,7 @@ def test_random_numbers_repeat_with_the_seed_and_differ_by_host_and_life():
     assert len({value for values in first + other for value in values}) == 32
 
 
+@pytest.mark.newer_python
 @pytest.mark.skipif(not hasattr(uuid, "uuid7"), reason="needs Python 3.14")
 def test_uuid7_has_the_time_of_the_host_whatever_was_drawn_before():
     async def draw():

@@ -15,6 +15,8 @@ import trio
 from swimring.testing import NotRepeatable, open_sim_cluster, run_simulation
 from tests.support.suite.pytest_process import run_pytest
 
+pytestmark = pytest.mark.slow
+
 FIXTURES = """
 import pytest, pytest_trio, trio
 

@@ -22,6 +22,8 @@ from tests.support.system.processes import open_pidfd
 if TYPE_CHECKING:
     from pathlib import Path
 
+pytestmark = pytest.mark.slow
+
 SUITE = """
 import os, sys
 import pytest, trio

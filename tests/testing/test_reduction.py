@@ -15,6 +15,8 @@ from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT
 from tests.support.suite.reduction_reports import Report
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 HEAD = """

@@ -17,6 +17,8 @@ import trustme
 
 from swimring.testing import NotRepeatable, allow, open_simulated_network, run_simulation
 
+pytestmark = pytest.mark.slow
+
 GENERATORS = """
 import random
 from trio import current_time, sleep

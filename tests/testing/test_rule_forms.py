@@ -17,6 +17,8 @@ from swimring.testing import (
     views_converge,
 )
 
+pytestmark = pytest.mark.slow
+
 RULES = each_node_trusts_itself, incarnations_come_from_their_owner, nothing_leaks, one_owner_per_fence, views_converge
 
 

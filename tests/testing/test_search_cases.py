@@ -10,8 +10,6 @@ from swimring import CallError, Request, Service
 from swimring.testing.exploration.search import abandonment_judge, runs
 from tests.support.suite.explorations import explore, start, summary_of, verdict_of
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch):

@@ -16,8 +16,6 @@ from swimring.testing.exploration.search.script import Script
 from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from tests.support.suite.explorations import script_of, start
 
-pytestmark = pytest.mark.quick
-
 
 @cache
 def script():

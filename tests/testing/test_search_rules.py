@@ -25,8 +25,6 @@ from swimring.testing.exploration.search.trial_loop import Passed, Search
 from swimring.testing.exploration.search.verdicts import RULES, Evidence, Severity, judge_run
 from swimring.testing.exploration.trials import TrialRun
 
-pytestmark = pytest.mark.quick
-
 CRASH = PointFault(Kind.CRASH, "at pay+2", 1)
 
 

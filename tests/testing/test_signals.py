@@ -11,6 +11,8 @@ from swimring import ConfigError, open_node
 from swimring.testing import FaultStep, SimProcess, open_sim_cluster, run_simulation
 from swimring.testing.failures.repeated_runs import StepRecorder
 
+pytestmark = pytest.mark.slow
+
 
 async def until_sigterm(log, receive=open_signal_receiver, takes=2):
     with receive(signal.SIGINT, signal.SIGTERM) as signals:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
+pytestmark = pytest.mark.slow
+
 kv = Service("kv")
 
 

@@ -21,6 +21,8 @@ from swimring.testing import NotRepeatable, SimulatedHost, SimulatedNetwork, ope
 if TYPE_CHECKING:
     from swimring.net import Datagrams
 
+pytestmark = pytest.mark.slow
+
 
 async def gossip_at_random() -> str:
     """Five hosts that send each other datagrams and are cut off from time to time; the hash of what happened."""

@@ -18,6 +18,8 @@ from swimring.testing import (
     sweep_summary,
 )
 
+pytestmark = pytest.mark.slow
+
 
 async def scenario():
     for _ in range(3):

@@ -10,6 +10,8 @@ from swimring.errors import ConfigError
 from swimring.testing import run_simulation
 from swimring.testing.runtime.task_order import Iteration, check_decisions, decisions_of, ordering
 
+pytestmark = pytest.mark.slow
+
 
 def take_steps(block, *, seed, steps=1):
     """Return the order in which three tasks take their steps within ``block``, and the value of the block."""

@@ -20,6 +20,8 @@ from swimring import Request, Service, asyncio_loop
 from swimring.testing import NotRepeatable, allow, open_sim_cluster, run_simulation
 from swimring.testing.runtime import threads
 
+pytestmark = pytest.mark.slow
+
 
 def told(main):
     with pytest.raises(BaseException) as failure:

@@ -9,6 +9,8 @@ from swimring import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.plugin import failure_report
 
+pytestmark = pytest.mark.slow
+
 app = Service("app")
 
 

@@ -15,6 +15,8 @@ from fastapi import Depends, FastAPI, Request
 import swimring
 from swimring import Service, asgi
 
+pytestmark = pytest.mark.slow
+
 shop = Service("shop")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from typing import TYPE_CHECKING
 
+import pytest
 import trio
 
 import swimring
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from swimring.testing import SimCluster
+
+pytestmark = pytest.mark.slow
 
 
 async def test_a_node_asks_by_handler_and_by_message(cluster: SimCluster) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from examples import counter
 from swimring.admin.http import gauges_of
 from swimring.cli.cluster.watch import _describe_state, _gauge_rows
@@ -34,6 +36,7 @@ def test_a_large_gauge_has_all_its_digits() -> None:
     assert _gauge_rows(gauges) == [("shop", "12,345,678,901 kept bytes, 0.3 load")]
 
 
+@pytest.mark.slow
 async def test_durable_keys_are_shown_as_open_keys_and_not_as_no_copies(cluster) -> None:
     [one] = await cluster.start(1, counter.app)
     for number in range(40):

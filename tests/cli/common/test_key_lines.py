@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from swimring.cli.common.key_lines import key_of_line, key_to_line
 
+pytestmark = pytest.mark.slow
+
 PIECES = st.sampled_from(
     [b'"', b"\\", b"\\n", b"\\x41", b"-", b" ", b"\n", "ë\u2028".encode(), "\u200c".encode(), b"1"]
 ) | st.binary(max_size=2)

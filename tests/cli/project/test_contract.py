@@ -14,6 +14,8 @@ from swimring.testing.runtime.task_gate import belonging_to
 from tests.support.system.command_runner import run
 from tests.support.system.processes import environment
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["run"]
 
 PROGRAM = """

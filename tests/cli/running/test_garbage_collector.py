@@ -72,6 +72,7 @@ async def test_a_collector_that_the_program_has_switched_off_is_left_alone(autoj
     assert (gc.get_threshold()[0], gc.get_freeze_count()) == (DEFAULT[0], frozen)
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*multi-threaded.*:DeprecationWarning")
 async def test_a_forked_worker_gets_the_default_thresholds(autojump_clock, nursery):
     nursery.start_soon(collect_less_often)

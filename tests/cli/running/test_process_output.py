@@ -4,6 +4,8 @@ import pytest
 
 from swimring.cli.running.process_output import HELD_LINES, ProcessOutput
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def output(monkeypatch):

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring.rpc import OutgoingCall
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 LARGE = {"shards": list(range(5000)), "note": "x" * 30_000}
 
 

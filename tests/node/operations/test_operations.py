@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 seen_from_afar = Service(NAMESPACE)
 

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from swimring.node import Answers, Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 async def all_of(answers: Answers) -> list[Answer]:
     return [answer async for answer in answers]

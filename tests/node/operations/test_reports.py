@@ -12,6 +12,8 @@ from tests.support.simulation.simulated_nodes import Shop, key_of, nodes_at, sim
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 ASK = {"ns": "swimring", "cmd": "statistics"}
 
 

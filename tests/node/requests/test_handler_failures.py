@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 class SoldOut(Exception):
     pass

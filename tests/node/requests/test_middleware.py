@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Account:

@@ -17,6 +17,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 def ask(node: Node, cmd: str, at: str = "a") -> Any:
     return node.peer(at).request({"ns": "monitoring", "cmd": cmd})

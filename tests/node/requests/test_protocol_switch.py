@@ -26,6 +26,8 @@ from tests.support.simulation.simulated_nodes import PORT, Recorder, Shop, key_o
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 async def send_and_read(network: SimulatedNetwork, data: bytes) -> bytes:
     """What the node at "a" answers to ``data`` before it closes."""

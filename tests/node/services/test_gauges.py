@@ -15,6 +15,8 @@ from tests.support.simulation.simulated_nodes import key_of, node_at, nodes_at, 
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @simulated
 async def test_what_a_service_reports_is_in_statistics_reports_and_metrics(network: SimulatedNetwork) -> None:

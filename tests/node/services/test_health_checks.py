@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from swimring.node import Node
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 def status(node: Node, service: str = "shop") -> OfferStatus:
     return next(one.status for one in node.health_checker.health if one.service == service)

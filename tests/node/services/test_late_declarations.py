@@ -11,6 +11,8 @@ from swimring import Blocked, CallNext, ConfigError, NodeView, Rate, Reminder, R
 from swimring.testing import run_simulation
 from tests.support.simulation.settled_cluster import settled_cluster
 
+pytestmark = pytest.mark.slow
+
 
 def test_handlers_state_reminders_and_middleware_of_a_running_service_take_effect() -> None:
     app, seen = Service("s"), []

@@ -15,6 +15,8 @@ from tests.support.simulation.simulated_nodes import Shop, node_at, nodes_at, si
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @simulated
 async def test_a_withdrawn_service_leaves_the_ring_of_all_members_and_comes_back(network: SimulatedNetwork) -> None:

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 class Shop:
     """A service with two resources, and a diary of what happened to them."""

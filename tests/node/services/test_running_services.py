@@ -16,6 +16,8 @@ from tests.support.simulation.simulated_nodes import PORT, Shop, node_at, simula
 if TYPE_CHECKING:
     from swimring.testing import SimulatedNetwork
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Count:

@@ -11,6 +11,8 @@ import trio
 from swimring import ConfigError, Request, Service
 from swimring.instrument import Instrument
 
+pytestmark = pytest.mark.slow
+
 tenant = ContextVar("tenant", default=None)
 mirror = Service("mirror")
 

@@ -21,6 +21,8 @@ from swimring.node import open_node
 from swimring.node.watches import loop_watch
 from swimring.service import Request, Service
 
+pytestmark = pytest.mark.slow
+
 PATIENCE = 20.0
 
 

@@ -33,6 +33,7 @@ async def add_one(own: KeyState[int]) -> None:
     own.state = before + 1
 
 
+@pytest.mark.slow
 async def test_an_idle_key_has_few_objects_that_the_garbage_collector_visits(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -81,6 +82,7 @@ async def test_other_tasks_run_while_many_idle_keys_are_closed(autojump_clock: t
     assert min(open_keys) == 0
 
 
+@pytest.mark.slow
 async def test_nine_thousand_calls_of_one_key_wait_for_their_turns(autojump_clock: trio.testing.MockClock) -> None:
     owned, counts = Service("kv").own_keys(int), list[int]()
 

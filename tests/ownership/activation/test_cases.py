@@ -19,8 +19,6 @@ from swimring.recipes import Topics
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.ownership_nodes import PausingHost, open_nodes
 
-pytestmark = pytest.mark.quick
-
 
 class Counters:
     """Keys with a number. `events` has what their handlers did, in order."""

@@ -18,8 +18,6 @@ from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.one_key import open_key
 from tests.support.state.ownership_nodes import open_nodes
 
-pytestmark = pytest.mark.quick
-
 
 async def start(cluster, *services):
     [member] = await cluster.start(1, *services, profile=QUICK, points=8)

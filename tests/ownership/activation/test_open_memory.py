@@ -57,7 +57,6 @@ def test_open_keys_get_what_the_copies_leave_and_a_quarter_unless_copies_exceed_
 
 
 @pytest.mark.parametrize("make", [list, dict, lambda: Line("a", 1)])
-@pytest.mark.quick  # so that it runs with each supported Python
 def test_one_further_reference_to_a_state_is_noticed(make):
     working = SharedState(None, "key", None)
     for _ in range(100):  # the interpreter specialises code that runs often

@@ -13,8 +13,6 @@ from tests.support.state.ownership_nodes import open_nodes
 
 FORGET_AFTER = 100.0
 
-pytestmark = pytest.mark.quick
-
 
 async def write(own: KeyState[int]) -> None:
     own.state += 1

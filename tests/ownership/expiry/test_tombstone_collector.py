@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import pytest
 import trio
 import trio.testing
 
@@ -17,8 +16,6 @@ from tests.support.state.ownership_nodes import member, open_nodes
 if TYPE_CHECKING:
     from swimring.swim import Member
     from tests.support.state.ownership_nodes import One
-
-pytestmark = pytest.mark.quick
 
 
 def present(name: str) -> Member:

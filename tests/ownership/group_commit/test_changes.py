@@ -19,8 +19,6 @@ from tests.support.state.ownership_nodes import One, open_nodes
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
-pytestmark = pytest.mark.quick
-
 
 @dataclass(frozen=True)
 class Point:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import pytest
 import trio
 import trio.testing
 
@@ -13,8 +12,6 @@ from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
 if TYPE_CHECKING:
     from tests.support.state.ownership_nodes import One
-
-pytestmark = pytest.mark.quick
 
 
 def key_of(node: One) -> str:

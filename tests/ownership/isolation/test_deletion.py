@@ -18,7 +18,6 @@ if TYPE_CHECKING:
 
     from tests.support.state.ownership_nodes import One
 
-pytestmark = pytest.mark.quick
 
 KEY = to_state_key("kv", "k")
 

@@ -13,8 +13,6 @@ from swimring.recipes import KeyValue
 from swimring.service.keys.isolation import fields_of
 from tests.support.state.ownership_nodes import open_nodes
 
-pytestmark = pytest.mark.quick
-
 
 @dataclass
 class Post:

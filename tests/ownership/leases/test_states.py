@@ -9,8 +9,6 @@ import pytest
 from swimring.errors import LocalProtocolError
 from swimring.ownership.leases.states import FENCED, HOLDING, NEXT, LeaseEvent, State, next_state
 
-pytestmark = pytest.mark.quick
-
 
 @pytest.mark.parametrize(("state", "event"), list(itertools.product(State, LeaseEvent)))
 def test_a_lease_follows_the_table_and_refuses_everything_else(state: State, event: LeaseEvent) -> None:

@@ -17,8 +17,6 @@ from tests.support.state.ownership_nodes import open_nodes
 if TYPE_CHECKING:
     from tests.support.state.ownership_nodes import One
 
-pytestmark = pytest.mark.quick
-
 
 def put(node: One, key: bytes, number: int, *, is_deleted: bool = False) -> None:
     flags = CopyFlag.DELETED if is_deleted else CopyFlag(0)

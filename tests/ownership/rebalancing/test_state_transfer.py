@@ -72,6 +72,7 @@ async def test_a_copy_that_only_a_promise_refuses_is_not_dropped(
         assert holds(a)
 
 
+@pytest.mark.slow
 async def test_a_copy_is_dropped_only_after_the_replicas_have_it_as_well(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -184,6 +185,7 @@ def endpoint_of(one: One, cmd: str) -> Endpoint[..., Any]:
     return endpoint
 
 
+@pytest.mark.slow
 async def test_no_transfer_counts_as_done_before_all_copies_were_compared_with_the_ring(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -356,6 +358,7 @@ async def test_copies_go_to_all_nodes_at_once(autojump_clock: trio.testing.MockC
         assert all(offers_to(one) for one in others)
 
 
+@pytest.mark.slow
 async def test_members_without_keys_do_not_make_batches_larger(autojump_clock: trio.testing.MockClock) -> None:
     async with open_nodes("a", "b", "c") as (a, b, c):
         idle = {f"idle{number}": 0 for number in range(100)}

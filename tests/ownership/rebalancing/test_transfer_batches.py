@@ -41,6 +41,7 @@ def write(owner, sequence):
     owner.ownership._transfer.touch(STATE_KEY)
 
 
+@pytest.mark.slow
 async def test_six_thousand_keys_move_within_ten_round_trips(autojump_clock, monkeypatch):
     monkeypatch.setattr(ownership_nodes, "JOURNEY", 0.05)
     async with open_nodes("a", "b") as (a, b):

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from swimring.ownership.rebalancing.transfer_queue import FIRST_PAUSE, LATER, MAX_PAUSE, RANGES, TransferQueue
-
-pytestmark = pytest.mark.quick
 
 A, B, C, D = (("kv", name) for name in (b"a", b"b", b"c", b"d"))
 

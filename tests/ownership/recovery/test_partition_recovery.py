@@ -44,6 +44,7 @@ async def lose(one: One, *names: str) -> None:
     await trio.sleep(2)
 
 
+@pytest.mark.slow
 async def test_keys_with_a_later_fence_on_the_other_side_are_closed(autojump_clock: trio.testing.MockClock) -> None:
     owned, keys = Service("kv").own_keys(int), [f"k{number}" for number in range(MAX_KEYS + 100)]
     async with open_nodes("a", "b") as (a, b):

@@ -52,6 +52,7 @@ async def test_members_that_had_the_node_all_along_are_asked_about_no_key(
         assert [(one.asked["presence"], one.asked["superseded"]) for one in (b, c)] == [(1, 0), (1, 0)]
 
 
+@pytest.mark.slow
 async def test_a_member_that_lacked_the_node_is_asked_about_each_key_a_thousand_in_a_message(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -69,6 +70,7 @@ async def test_a_member_that_lacked_the_node_is_asked_about_each_key_a_thousand_
         assert b.asked["superseded"] == 3
 
 
+@pytest.mark.slow
 async def test_questions_about_the_longest_keys_fit_the_message_limit(autojump_clock: trio.testing.MockClock) -> None:
     host, owned = PausingHost(), Service("kv").own_keys(int)
     keys = [f"{number:0{MAX_KEY_BYTES}}" for number in range(MAX_KEYS)]

@@ -8,8 +8,6 @@ from swimring.ownership.reminders.dispatcher import BEGIN_WITHIN, NO_HANDLER_PAU
 from swimring.state import MAX_LOST
 from tests.support.simulation.quick_profile import QUICK
 
-pytestmark = pytest.mark.quick
-
 
 class Alarms:
     """Keys whose reminder "ring" awaits ``work``. `begun` has the `Reminder` of each attempt, and `times` its time."""

@@ -1,6 +1,5 @@
 """The rows of closed keys reach their owners in pages, which one node reads for all, and no faster than they run."""
 
-import pytest
 import trio
 
 from swimring import Reminder, Request, Service
@@ -8,8 +7,6 @@ from swimring.ownership.reminders import due_pages, due_scan
 from swimring.ownership.reminders.due_keys import Timetable
 from swimring.ownership.reminders.due_pages import PAGE_LASTS
 from tests.support.simulation.quick_profile import QUICK
-
-pytestmark = pytest.mark.quick
 
 
 async def node_with_overdue_rows(cluster, count, **settings):

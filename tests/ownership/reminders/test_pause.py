@@ -84,7 +84,6 @@ def shows_pause(node):
     return statistics.reminders_paused, node.report([], {})["reminders_paused"], gauge.samples[0].value
 
 
-@pytest.mark.quick
 async def test_paused_node(cluster, state_due, caplog):
     shop = Shop()
     [first] = await cluster.start(1, *shop.services, profile=QUICK)
@@ -120,7 +119,6 @@ async def test_paused_node(cluster, state_due, caplog):
     assert counts((await state_due(copy, "accounts"))[1]) == {}
 
 
-@pytest.mark.quick
 async def test_a_running_attempt_ends_and_neither_its_outbox_nor_a_queued_call_begins_another(cluster):
     shop = Shop(durable=False, takes=0.2)
     [one] = await cluster.start(1, shop.app, profile=QUICK)
@@ -136,7 +134,6 @@ async def test_a_running_attempt_ends_and_neither_its_outbox_nor_a_queued_call_b
     assert shop.done["charges"] == 4
 
 
-@pytest.mark.quick
 async def test_the_setting_overrides_the_flag_until_it_is_unset(cluster):
     [one] = await cluster.start(1, Shop().app, profile=QUICK, paused=True)
     await one.node.set_for_all("reminders", None)
@@ -190,7 +187,6 @@ async def test_a_backlog_of_several_pages_stays_closed_and_is_counted_whole(clus
     assert shop.done == {"charges": 1100}
 
 
-@pytest.mark.quick
 async def test_a_running_attempt_counts_as_begun_and_invented_names_share_a_line(cluster, state_due, monkeypatch):
     monkeypatch.setattr(due_counts, "MAX_GROUPS", 1)
     shop = Shop(takes=5)

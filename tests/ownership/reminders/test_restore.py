@@ -13,8 +13,6 @@ from swimring.codec import encode
 from swimring.state import StoredReminder, read_reminders
 from tests.support.simulation.quick_profile import QUICK
 
-pytestmark = pytest.mark.quick
-
 ROUNDS = 3
 
 

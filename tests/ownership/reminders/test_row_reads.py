@@ -9,8 +9,6 @@ from swimring.identity import Fence
 from swimring.ownership.durable.row_reads import NEEDS_LEASE, read_row
 from swimring.state import StateCopy
 
-pytestmark = pytest.mark.quick
-
 
 async def read(own):
     return list(own.state)

@@ -284,6 +284,7 @@ def fill(one: One) -> None:
         number += 1
 
 
+@pytest.mark.slow
 async def test_a_claim_ends_when_its_key_moves_while_many_copies_are_compared_with_the_rings(
     autojump_clock: trio.testing.MockClock,
 ) -> None:

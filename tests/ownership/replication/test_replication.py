@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-import pytest
 import trio
 import trio.testing
 
@@ -12,8 +11,6 @@ from swimring.codec import decode
 from swimring.ownership.replication.replication import REPLACE_AFTER
 from swimring.service import Service
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
-
-pytestmark = pytest.mark.quick
 
 
 def keys_of(node) -> list[str]:

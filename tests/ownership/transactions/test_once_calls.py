@@ -17,8 +17,6 @@ if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from tests.support.state.ownership_nodes import One
 
-pytestmark = pytest.mark.quick
-
 
 def key_of(node: One) -> str:
     """A key that ``node`` owns, so that the others are its replicas."""

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import itertools
 
-import pytest
 import trio
 import trio.testing
 
 from swimring.ownership.turns.turns import NO_TURN, Turns
-
-pytestmark = pytest.mark.quick
 
 
 def new_turns() -> Turns:

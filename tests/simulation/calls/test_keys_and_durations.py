@@ -73,6 +73,7 @@ def test_an_int_or_a_uuid_is_the_key_that_its_text_is():
     run_simulation(use_keys, seed=0)
 
 
+@pytest.mark.quick
 def test_one_key_is_refused_where_many_are_meant():
     assert to_keys([Rank.HIGH, "a", b"b"]) == ["2", "a", b"b"]
     for one in ("12", b"12", 12, UUID(int=1)):
@@ -82,6 +83,7 @@ def test_one_key_is_refused_where_many_are_meant():
         to_key(10**5000)
 
 
+@pytest.mark.quick
 def test_the_state_of_one_key_can_be_declared_by_its_number():
     other = Service("other")
     seventh = other.own_keys(int, keys=7)
@@ -114,6 +116,7 @@ def test_a_timedelta_counts_as_its_seconds():
     assert Overloaded("busy", retry_after=SECOND).retry_after == 1
 
 
+@pytest.mark.quick
 def test_another_duration_is_refused_with_its_name():
     assert to_seconds(None) is None
     with pytest.raises(ConfigError, match="idle: found '5m'; a number of seconds, or a timedelta"):

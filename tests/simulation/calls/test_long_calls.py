@@ -80,6 +80,7 @@ def errors_in_a_roll(kind: str, *, seed: int, options: dict[str, Any] | None, **
     return errors
 
 
+@pytest.mark.quick
 @pytest.mark.costly
 @pytest.mark.parametrize("kind", ["call", "stream", "reply"])
 def test_calls_and_streams_within_their_budget_survive_a_drain_and_a_join(kind: str, seed: int) -> None:

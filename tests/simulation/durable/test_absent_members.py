@@ -14,6 +14,7 @@ from swimring.swim import Metadata
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.rolls import keys_in_memory, restart_with, storages
+from tests.support.suite.tiers import all_but_first
 
 old, new = KeyValue("kv", int, replicas=2), KeyValue("kv", int, replicas=2, durable=True)
 KEYS = [f"k{number}" for number in range(12)]
@@ -45,7 +46,8 @@ async def roll(updated, **settings):
         yield cluster, *nodes
 
 
-@pytest.mark.parametrize("settings", [{}, {"expect": 2}], ids=["plain", "expect"])
+@pytest.mark.quick
+@pytest.mark.parametrize("settings", all_but_first(pytest.mark.slow, [{}, {"expect": 2}]), ids=["plain", "expect"])
 def test_the_move_waits_for_an_old_node_that_crashes_and_restarts(settings):
     async def main():
         async with roll(2, **settings) as (cluster, first, _, last):
@@ -81,6 +83,7 @@ def test_the_first_updated_node_moves_nothing_while_it_finds_itself_alone(fault)
     run_simulation(main, seed=1)
 
 
+@pytest.mark.quick
 def test_the_move_begins_when_the_dead_member_is_evicted(caplog):
     async def main():
         async with roll(2) as (cluster, first, second, last):
@@ -114,7 +117,8 @@ def test_a_member_that_died_before_the_roll_does_not_count():
     run_simulation(main, seed=1)
 
 
-@pytest.mark.parametrize("after", [5, 200], ids=["marks", "no marks"])
+@pytest.mark.quick
+@pytest.mark.parametrize("after", all_but_first(pytest.mark.slow, [5, 200]), ids=["marks", "no marks"])
 def test_an_old_node_that_returns_after_the_move_gets_the_rows(after):
     async def main():
         async with roll(3) as (cluster, first, _, last):
@@ -146,7 +150,8 @@ def test_an_old_node_waits_for_a_row_while_the_storage_does_not_answer():
     run_simulation(main, seed=1)
 
 
-@pytest.mark.parametrize(("after", "openings"), [(5, 4), (70, 1), (70, 4)])
+@pytest.mark.quick
+@pytest.mark.parametrize(("after", "openings"), all_but_first(pytest.mark.slow, [(5, 4), (70, 1), (70, 4)]))
 def test_a_state_that_an_old_node_began_blank_replaces_no_row(after, openings, caplog):
     """With several openings, the blank state has had more writes than the row, and no longer shows how it began."""
 

@@ -90,6 +90,7 @@ def test_calls_of_many_keys_and_group_commit_of_one_share_statements():
     simulate(scenario, nodes=1)
 
 
+@pytest.mark.quick
 def test_both_sides_of_a_partition_serve_and_lose_nothing(seed):
     async def scenario(cluster, counters):
         one, *others = cluster.nodes
@@ -101,6 +102,7 @@ def test_both_sides_of_a_partition_serve_and_lose_nothing(seed):
     simulate(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_plain_write_fails_if_the_other_side_of_a_partition_has_taken_its_key():
     async def scenario(cluster, counters):
         one, other = cluster.nodes
@@ -138,6 +140,7 @@ def test_a_handler_that_ends_right_after_a_pause_is_saved_before_its_answer():
     run_simulation(main, seed=0)
 
 
+@pytest.mark.quick
 def test_a_call_waits_for_the_storage_and_then_names_it():
     async def scenario(cluster, counters):
         node = other_than(cluster, "k").node
@@ -179,6 +182,7 @@ async def lose_the_answers_of_a_save(cluster, counters):
     return errors
 
 
+@pytest.mark.quick
 def test_a_checkpoint_with_an_unknown_outcome_loses_the_key():
     (error,) = simulate(lose_the_answers_of_a_save)
     assert isinstance(error, OwnershipLost)
@@ -341,6 +345,7 @@ def test_a_call_that_is_cancelled_is_a_use_of_its_key():
     run_simulation(main, seed=0)
 
 
+@pytest.mark.quick
 def test_idle_keys_are_closed_to_free_space():
     async def scenario(cluster, counters):
         node = cluster.nodes[0].node
@@ -428,6 +433,7 @@ def test_a_block_that_owns_a_durable_key_shares_its_row():
 # ---------------------------------------------------------------------------------------------------------- reminders
 
 
+@pytest.mark.quick
 def test_reminders_run_on_time_in_closed_keys_and_at_once_after_a_power_cut(seed):
     async def scenario(cluster, counters):
         began = trio.current_time()
@@ -458,6 +464,7 @@ def test_a_backlog_of_more_than_a_page_of_reminders_runs():
     simulate(scenario, nodes=1, state_memory=1_000_000, job=1.0)
 
 
+@pytest.mark.quick
 def test_a_long_job_runs_on_one_side_of_a_partition(seed):
     async def scenario(cluster, counters):
         owner = cluster.owner_of("k")
@@ -532,6 +539,7 @@ def test_a_job_that_ends_its_nodes_is_parked(caplog):
 # -------------------------------------------------------------------------------------------------------- one storage
 
 
+@pytest.mark.quick
 def test_a_node_with_another_storage_does_not_start():
     async def scenario(cluster, counters):
         ours, cluster.database = cluster.database, SimulatedDatabase(99)
@@ -542,6 +550,7 @@ def test_a_node_with_another_storage_does_not_start():
     simulate(scenario, nodes=2)
 
 
+@pytest.mark.quick
 def test_running_nodes_that_meet_another_storage_refuse_durable_calls():
     async def scenario(cluster, counters):
         first = cluster.nodes[0]

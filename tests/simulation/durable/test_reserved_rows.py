@@ -26,6 +26,7 @@ async def two_nodes(service, key, *others):
         yield cluster, *sorted(nodes, key=lambda one: one is not cluster.owner_of(key, service=service.name))
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 @pytest.mark.three_cases
 def test_a_job_that_saves_runs_once_although_both_sides_of_a_partition_poll_it(seed):
@@ -90,6 +91,7 @@ def ticker(*, again: float, work: float):
     return app, start, peek, set_to, attempts
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("again", [0, 3600])
 @pytest.mark.parametrize("how", ["checkpoint", "change"])
 def test_reads_leave_a_running_reminder_alone_and_an_idempotent_write_takes_its_key(again, how):

@@ -58,6 +58,7 @@ async def lose_the_shared_dependency(nodes: int) -> int:
     return most
 
 
+@pytest.mark.quick
 @pytest.mark.costly
 @pytest.mark.parametrize(("nodes", "expected"), [(1, 0), (2, 1), (3, 1), (7, 2)])
 def test_a_third_of_the_nodes_withdraws_when_all_lose_one_dependency(seed: int, nodes: int, expected: int) -> None:
@@ -144,6 +145,7 @@ async def withdraw_under_load(*, forget: bool = False) -> list[str]:
         return [*map(repr, counters.refused), *counters.bad_reads, *await counters.wrong(cluster, exact=True)]
 
 
+@pytest.mark.quick
 @pytest.mark.costly
 def test_acknowledged_state_survives_withdrawal_removal_and_return_in_any_order(seed: int) -> None:
     assert run_simulation(withdraw_under_load, seed=seed) == []

@@ -19,6 +19,7 @@ from tests.support.access.access_teams import logged
 from tests.support.simulation import mistaken_programs as programs
 from tests.support.simulation.mistaken_programs import BAD, GOOD, Mistake
 from tests.support.simulation.supervisor import supervise
+from tests.support.suite.tiers import all_but_first
 
 MISTAKES = "raises", "unencodable", "hangs", "exits", "stalls"
 
@@ -68,13 +69,13 @@ OF_A_NODE = {
 
 
 def cells(table):
+    cases = {
+        f"{place.strip('`')} {kind}": (program, kind, cell)
+        for place, (program, *row) in table.items()
+        for kind, cell in zip(MISTAKES, row, strict=True)
+    }
     return pytest.mark.parametrize(
-        ("program_of", "kind", "cell"),
-        [
-            pytest.param(program, kind, cell, id=f"{place.strip('`')} {kind}")
-            for place, (program, *row) in table.items()
-            for kind, cell in zip(MISTAKES, row, strict=True)
-        ],
+        ("program_of", "kind", "cell"), all_but_first(pytest.mark.slow, cases.values()), ids=list(cases)
     )
 
 
@@ -124,6 +125,7 @@ async def check_work_goes_on(program, node, cell):
             await trio.sleep(20 if cell == PARKED else 1)
 
 
+@pytest.mark.quick
 @cells(OF_A_KEY)
 async def test_a_mistake_for_one_key(cluster, caplog, program_of, kind, cell):
     caplog.set_level(logging.INFO)
@@ -177,6 +179,7 @@ async def is_in_ring(old):
     return all(samples)
 
 
+@pytest.mark.quick
 @cells(OF_A_NODE)
 async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_of, kind, cell):
     caplog.set_level(logging.INFO)

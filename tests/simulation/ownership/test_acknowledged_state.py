@@ -67,6 +67,7 @@ async def add_around_a_restart(joined: int, how: str, seed: int) -> set[int]:
         return {result.value for result in (await nodes[-1].node.call_many(add, keys, 0)).values()}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("joined", [1, 2])
 @pytest.mark.three_cases
 def test_a_restart_of_all_seed_nodes_erases_nothing(joined: int, seed: int) -> None:
@@ -74,6 +75,7 @@ def test_a_restart_of_all_seed_nodes_erases_nothing(joined: int, seed: int) -> N
     assert run_simulation(add_around_a_restart, joined, how, seed, seed=seed) == {1000 + joined}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("left_out", [(lifecycle, "wait_for_callers"), (SeedCaller, "_call")], ids=["wait", "calls"])
 def test_a_restart_erases_state_without_the_wait_or_the_calls(
     left_out: tuple[object, str], monkeypatch: pytest.MonkeyPatch
@@ -107,6 +109,7 @@ async def read_around_two_crashes(seed: int) -> tuple[int, int]:
         return before, await store.get(caller.node, key)
 
 
+@pytest.mark.quick
 def test_no_crash_takes_back_what_a_new_owner_has_answered(seed: int) -> None:
     assert run_simulation(read_around_two_crashes, seed, seed=seed) == (2, 2)
 
@@ -196,6 +199,7 @@ def warnings_of(caplog: pytest.LogCaptureFixture, event: str) -> list[str]:
     return [record.getMessage() for record in found if record.levelno == logging.WARNING]
 
 
+@pytest.mark.quick
 def test_a_state_that_gives_way_to_one_without_it_is_logged_and_counted(
     seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -243,6 +247,7 @@ async def number_before_and_after_a_clock_is_corrected(seed: int) -> list[tuple[
         return list(zip(before, await numbers(), strict=True))
 
 
+@pytest.mark.quick
 def test_fences_and_versions_rise_for_a_forgotten_key_although_the_clock_went_back(seed: int) -> None:
     for before, after in run_simulation(number_before_and_after_a_clock_is_corrected, seed, seed=seed):
         assert before < after

@@ -1,4 +1,4 @@
-"""No key opens without the newest copy, or beside another lease. `nox -s claims` runs the long sweep.
+"""No key opens without the newest copy, or beside another lease. `nox -s simulate -- claims` runs the long sweep.
 
 tests/support/claims has the oracle and the scenarios.
 """
@@ -37,10 +37,10 @@ def play_and_compare(scenario, seed):
 
 
 @pytest.mark.costly
-@pytest.mark.parametrize("name", FIXED)
-def test_no_claim_misses_a_copy_or_a_lease(name, seed, in_a_sweep):
-    if name not in IN_EVERY_RUN and not in_a_sweep:
-        pytest.skip("runs with --seeds 3 or more")
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name in IN_EVERY_RUN else pytest.mark.release) for name in FIXED]
+)
+def test_no_claim_misses_a_copy_or_a_lease(name, seed):
     counts = play_and_compare(SCENARIOS[name], seed)
     assert counts["claimed"] >= 10
     assert counts["unnamed"] == 0 or name in WITH_UNNOTICED_FAULTS

@@ -1,4 +1,4 @@
-"""No orderly deploy loses an acknowledged write. `nox -s ledger` runs the long sweep.
+"""No orderly deploy loses an acknowledged write. `nox -s simulate -- ledger` runs the long sweep.
 
 tests/support/deploys has the ledger, the operations, and what a seed draws.
 """
@@ -25,6 +25,7 @@ EVERYTHING = Plan(
 )
 
 
+@pytest.mark.quick
 @pytest.mark.three_cases
 def test_a_drawn_deploy_breaks_no_promise(seed):
     plan = draw(seed)

@@ -11,7 +11,7 @@ from swimring.errors import CallError, NodeClosed
 from swimring.service import Request, Service
 from swimring.testing import SimCluster, SimNode, current_seed, dice, open_sim_cluster, run_simulation
 
-pytestmark = pytest.mark.costly
+pytestmark = [pytest.mark.quick, pytest.mark.costly]
 
 KEYS = [f"k{number}" for number in range(12)]
 

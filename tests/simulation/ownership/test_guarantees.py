@@ -94,6 +94,7 @@ async def be_silent(_stream: ByteStream) -> None:
 # -------------------------------------------------------------------------------------------- answers and dead fences
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("amount", [1, 50])
 def test_no_result_of_a_replaced_owner_reaches_the_caller(seed: int, amount: int) -> None:
     async def scenario() -> None:
@@ -116,6 +117,7 @@ def test_no_result_of_a_replaced_owner_reaches_the_caller(seed: int, amount: int
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_no_item_leaves_after_the_next_owner_has_opened(seed: int) -> None:
     async def scenario() -> None:
         bank, heard = Bank(), list[float]()
@@ -141,6 +143,7 @@ def test_no_item_leaves_after_the_next_owner_has_opened(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_streams_of_a_reply_end_when_the_key_moves(seed: int) -> None:
     bank, heard = Bank(idle=2.0), list[float]()
 
@@ -173,6 +176,7 @@ def test_streams_of_a_reply_end_when_the_key_moves(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_calls_that_wait_behind_a_handler_are_answered_by_the_next_owner(seed: int) -> None:
     async def scenario() -> None:
         bank, answers = Bank(), list[int]()
@@ -201,6 +205,7 @@ def test_calls_that_wait_behind_a_handler_are_answered_by_the_next_owner(seed: i
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_an_owner_that_was_replaced_during_a_pause_stores_and_answers_nothing(seed: int) -> None:
     async def scenario() -> None:
         bank = Bank()
@@ -227,6 +232,7 @@ def test_an_owner_that_was_replaced_during_a_pause_stores_and_answers_nothing(se
 # ------------------------------------------------------------------------------------------------------- two owners
 
 
+@pytest.mark.quick
 def test_the_next_owner_opens_when_the_calls_of_the_last_one_have_ended(seed: int) -> None:
     async def scenario() -> None:
         bank, taken = Bank(budget=2.0), list[int]()
@@ -248,6 +254,7 @@ def test_the_next_owner_opens_when_the_calls_of_the_last_one_have_ended(seed: in
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_paused_owner_is_replaced_and_gives_up_the_key_when_it_continues(seed: int) -> None:
     async def scenario() -> None:
         bank = Bank()
@@ -265,6 +272,7 @@ def test_a_paused_owner_is_replaced_and_gives_up_the_key_when_it_continues(seed:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("ahead", "left"), [(0, 20), (60, 10)])
 def test_after_a_partition_the_wall_clock_says_who_was_later_and_nothing_is_merged(
     seed: int, ahead: int, left: int
@@ -292,6 +300,7 @@ def test_after_a_partition_the_wall_clock_says_who_was_later_and_nothing_is_merg
 # ------------------------------------------------------------------------------------------------- what is not promised
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("replicas", "lost"), [(0, True), (1, False)])
 def test_state_that_a_drain_could_not_hand_off_survives_on_replicas(seed: int, replicas: int, lost: bool) -> None:
     app = Service("blobs")
@@ -323,6 +332,7 @@ def test_state_that_a_drain_could_not_hand_off_survives_on_replicas(seed: int, r
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("everybody", [False, True])
 def test_a_state_is_lost_if_all_of_its_copies_crash(seed: int, everybody: bool) -> None:
     async def scenario() -> None:
@@ -340,6 +350,7 @@ def test_a_state_is_lost_if_all_of_its_copies_crash(seed: int, everybody: bool) 
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_changes_without_a_checkpoint_are_lost_in_a_crash(seed: int) -> None:
     async def scenario() -> None:
         bank = Bank()
@@ -352,6 +363,7 @@ def test_changes_without_a_checkpoint_are_lost_in_a_crash(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("is_lost", "restored"), [(True, 5), (False, 6)])
 def test_a_checkpoint_that_was_cancelled_may_be_restored_or_not(seed: int, is_lost: bool, restored: int) -> None:
     async def scenario() -> None:
@@ -371,6 +383,7 @@ def test_a_checkpoint_that_was_cancelled_may_be_restored_or_not(seed: int, is_lo
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("sync", "restored"), [(True, 6), (False, 5)])
 def test_without_sync_a_crash_can_lose_the_last_checkpoints(seed: int, sync: bool, restored: int) -> None:
     async def scenario() -> None:
@@ -387,6 +400,7 @@ def test_without_sync_a_crash_can_lose_the_last_checkpoints(seed: int, sync: boo
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_malicious_member_can_replace_a_state_and_lock_a_key(seed: int) -> None:
     async def scenario() -> None:
         bank = Bank()
@@ -405,6 +419,7 @@ def test_a_malicious_member_can_replace_a_state_and_lock_a_key(seed: int) -> Non
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_calls_that_are_made_at_once_run_in_any_order() -> None:
     app, ran = Service("log"), list[int]()
 

@@ -146,6 +146,7 @@ async def test_caches_get_the_time_that_the_states_leave_of_a_limit(stage):
     assert 25 < copies_on(other, service=cache) < 35
 
 
+@pytest.mark.quick
 @simulated
 async def test_the_last_node_on_a_ring_waits_for_a_node_that_joins(stage):
     first, last = await stage.start(2)
@@ -181,6 +182,7 @@ async def test_a_whole_cluster_stops_at_once_and_without_an_error(stage):
 # ------------------------------------------------------------------------------------------------------------ memory
 
 
+@pytest.mark.quick
 @simulated
 async def test_an_owner_exceeds_its_bound_by_half_and_then_the_loss_is_reported(stage):
     [leaver] = await stage.start(1)

@@ -135,11 +135,13 @@ async def one_side_writes(kind: str) -> list[str]:
         return await sides.find_lost()
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 def test_writes_of_one_side_win_over_reads_of_the_other(seed: int) -> None:
     assert run_simulation(one_side_writes, KINDS[seed % len(KINDS)], seed=seed) == []
 
 
+@pytest.mark.quick
 def test_writes_are_lost_if_an_opening_counts_as_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug: versions alone decide which copy wins."""
     monkeypatch.setattr(settings, "STATE_LEVEL", 0)

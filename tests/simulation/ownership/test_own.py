@@ -71,6 +71,7 @@ class Cron:
             await own.checkpoint(state)
 
 
+@pytest.mark.quick
 def test_a_job_runs_on_one_node_at_a_time_and_continues_with_its_state(seed: int) -> None:
     async def scenario() -> None:
         async with open_sim_cluster() as cluster, trio.open_nursery() as nursery:
@@ -148,6 +149,7 @@ def test_a_block_is_cancelled_when_the_key_moves_and_can_still_checkpoint(seed: 
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_block_can_store_nothing_after_its_budget(seed: int) -> None:
     async def stubborn(owner: SimNode, late: list[str]) -> None:
         async with owner.node.own("job", Runs, budget=0.5) as own:
@@ -313,6 +315,7 @@ def test_waiting_for_a_key_ends_when_the_node_leaves(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_block_ends_if_another_node_has_opened_its_key_during_a_pause(seed: int) -> None:
     async def scenario() -> None:
         async with open_sim_cluster() as cluster:

@@ -143,6 +143,7 @@ def test_a_state_that_is_too_large_fails_no_other_checkpoint_after_a_pause(seed:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_short_pause_loses_no_change_and_no_call_and_is_one_line_in_the_log(
     seed: int, nodes: int, caplog: pytest.LogCaptureFixture

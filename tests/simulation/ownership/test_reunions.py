@@ -14,6 +14,7 @@ from swimring import CallError, Request, Service
 from swimring.ownership.recovery.partition_recovery import PartitionRecovery
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.suite.planted_bugs import seeds_from
+from tests.support.suite.tiers import all_but_first
 
 if TYPE_CHECKING:
     from swimring.testing import SimNode
@@ -83,8 +84,9 @@ async def find_lost(count: int) -> list[str]:
         return [f"{key}: {number}" for key in KEYS for number in stays[key] if number not in kept[key]]
 
 
+@pytest.mark.quick
 @pytest.mark.costly
-@pytest.mark.parametrize("count", [4, 5])
+@pytest.mark.parametrize("count", all_but_first(pytest.mark.slow, [4, 5]))
 def test_what_an_owner_acknowledges_after_a_partition_is_not_lost(seed: int, count: int) -> None:
     assert run_simulation(find_lost, count, seed=seed) == []
 

@@ -69,6 +69,7 @@ async def lose_a_zone(seed: int, *, named: bool = True) -> dict[str, int]:
         return await store.get_many(caller.node, KEYS)
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 def test_the_loss_of_a_whole_zone_loses_no_key(seed: int) -> None:
     assert run_simulation(lose_a_zone, seed, seed=seed) == VALUES

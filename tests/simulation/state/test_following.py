@@ -151,6 +151,7 @@ async def follow_under_faults(cluster: SimCluster) -> list[str]:
     return wrong + marks.find_steps_back()
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 async def test_a_follower_never_goes_back_and_ends_with_the_newest_state(cluster: SimCluster, seed: int) -> None:
     assert await follow_under_faults(cluster) == []

@@ -154,6 +154,7 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 @pytest.mark.usefixtures("short_grace")
 async def test_a_key_lives_as_long_as_promised_and_not_longer(cluster: SimCluster, seed: int) -> None:

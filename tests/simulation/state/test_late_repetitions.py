@@ -55,6 +55,7 @@ async def bank_is_down(shop, *, crash=False, pad=0):
         return total
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("durable", [True, False])
 def test_a_reminder_that_fails_for_minutes_debits_once(seed, durable, caplog):
     assert run_simulation(bank_is_down, Shop(durable=durable), seed=seed) == 100
@@ -86,6 +87,7 @@ def test_each_rule_is_needed(place, name, bug, how, monkeypatch):
     assert run_simulation(lambda: bank_is_down(Shop(durable=bool(how)), **how), seed=0) > 100
 
 
+@pytest.mark.quick
 async def test_a_call_that_got_no_answer_is_refused_when_its_key_cannot_tell(cluster):
     shop, failures = Shop(durable=False), []
 
@@ -176,6 +178,7 @@ async def test_the_calls_of_a_called_handler_count_once_and_its_failed_ones_are_
     assert [await one.node.call(shop.total, key) for key in ("ada", "bob")] == [-30, 70]
 
 
+@pytest.mark.quick
 def test_a_reminder_that_resumes_or_polls_loses_no_call_and_is_warned(caplog):
     assert list(outcomes().values()) == [10, 10, 1, 1]
     warnings = events(caplog, "once.ambiguous")
@@ -262,6 +265,7 @@ async def test_a_job_that_saves_its_progress_loses_no_call_when_its_node_crashes
 # ------------------------------------------------------------------------------------------- named calls with an age
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("is_deleted", [False, True])
 async def test_a_durable_key_gives_the_first_answer_after_any_pause_and_after_its_deletion(cluster, is_deleted):
     shop = Shop()
@@ -409,6 +413,7 @@ async def test_a_wrong_age_is_refused(cluster, age, stored_errors):
 # ---------------------------------------------------------------------------------------------------- random faults
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 @pytest.mark.costly
 async def test_each_order_debits_once_under_random_faults_and_a_long_outage(cluster, seed):

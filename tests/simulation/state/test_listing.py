@@ -96,6 +96,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_listing, "_MIN_KEYS", 10)
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 @pytest.mark.usefixtures("small_pages")
 def test_a_listing_has_each_lasting_key_once_while_keys_move(seed: int) -> None:
@@ -131,6 +132,7 @@ def test_a_listing_has_the_keys_of_nodes_that_have_just_withdrawn_the_service(se
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_listing_begins_its_page_again_when_a_node_leaves_or_joins(seed: int) -> None:
     async def scenario() -> None:
         app = Links(replicas=1)

@@ -92,6 +92,7 @@ async def run_under_faults(cluster: SimCluster) -> list[str]:
     return app.wrong()
 
 
+@pytest.mark.quick
 @pytest.mark.invariant
 async def test_each_reminder_runs_and_the_first_attempt_is_made_once_under_faults(
     cluster: SimCluster, seed: int

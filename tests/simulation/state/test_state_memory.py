@@ -57,6 +57,7 @@ class Texts:
         self.keep, self.change, self.size, self.copy = keep, change, size, copy
 
 
+@pytest.mark.quick
 def test_a_new_key_without_capacity_is_refused_at_once_and_before_its_handler_runs(seed: int) -> None:
     async def scenario() -> None:
         texts = Texts()
@@ -87,6 +88,7 @@ def test_a_new_key_without_capacity_is_refused_at_once_and_before_its_handler_ru
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_a_state_that_was_never_checkpointed_is_not_lost_when_the_memory_is_full(seed: int) -> None:
     async def scenario() -> None:
         texts = Texts(idle=5.0)
@@ -173,6 +175,7 @@ def test_a_state_that_was_made_for_a_cache_outlives_the_closing_of_its_key(seed:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.quick
 def test_only_states_that_may_be_evicted_free_space_for_others(seed: int) -> None:
     async def scenario() -> None:
         pages, links = Texts("pages", evict=True, forget_after=3600.0), Texts("links")

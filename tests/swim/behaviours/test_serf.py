@@ -153,6 +153,7 @@ def test_all_queues_of_broadcasts_drain(order: tuple[int, ...]) -> None:
     assert one.broadcast_digest == two.broadcast_digest
 
 
+@pytest.mark.slow
 @simulated
 async def test_a_restarted_node_gets_no_old_broadcasts_and_can_send_new_ones(seed: int) -> None:
     async with open_cluster() as cluster:

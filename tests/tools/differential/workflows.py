@@ -11,11 +11,11 @@ from contextlib import suppress
 
 import trio
 
-from benchmarks.differential import open_cluster_without_jitter
 from swimring import CallError
 from swimring.recipes import NoSuchRun, RunCancelled, Step, WorkflowRun, Workflows
 from swimring.testing import run_simulation
 from tests.support.recipes.workflow_shop import BUDGET, CUSTOMERS, Buyers, Declined, Shop, start
+from tests.tools.differential import open_cluster_without_jitter
 
 _ID = re.compile("[0-9a-f]{32}|[0-9a-f-]{36}")
 WORDS = ("step", "step", "slow", "flaky", "broken", "declined", "sleep", "wait", "draw", "race", "limit", "again")

@@ -11,9 +11,9 @@ import re
 
 import trio
 
-from benchmarks.differential import open_cluster_without_jitter
 from swimring import CallError, Request, Service
 from swimring.testing import run_simulation
+from tests.tools.differential import open_cluster_without_jitter
 
 KEYS = 12
 FAULTS = 3

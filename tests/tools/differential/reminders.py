@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from benchmarks.differential import open_cluster_without_jitter
 from swimring import CallError, Reminder, Request, Service
 from swimring.testing import run_simulation
+from tests.tools.differential import open_cluster_without_jitter
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

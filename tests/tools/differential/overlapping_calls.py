@@ -13,11 +13,11 @@ from typing import Any
 
 import trio
 
-from benchmarks.differential import keep_task_order
 from swimring import Request, Service
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 from tests.support.state.scripted_handlers import Account, Declined, Script
+from tests.tools.differential import keep_task_order
 
 KEYS = 60
 WORDS = [

@@ -31,9 +31,9 @@ import pytest
 from cosmic_ray.ast import ast_nodes, get_ast
 from cosmic_ray.operators.provider import OperatorProvider
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 MECHANISMS = tomllib.loads(Path(__file__).with_suffix(".toml").read_text())
-QUICK_TESTS = ("-m", "not slow", "-k", "not planted")  # a test that plants a bug fails after any change of its line
+QUICK_TESTS = ("-m", "not slow")
 HANGS_AFTER = 40
 WANTED_SHARE = 0.8
 

@@ -12,8 +12,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks import differential
 from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.tools import differential
 
 SCENARIOS = [module.name for module in pkgutil.iter_modules(differential.__path__) if module.name != "__main__"]
 SHOWN_LINES = 40
@@ -22,7 +22,7 @@ SHOWN_LINES = 40
 def print_outcomes(scenario: str, seeds: int, source: Path) -> None:
     package = importlib.import_module("swimring")
     assert Path(package.__file__).is_relative_to(source), package.__file__
-    outcomes = importlib.import_module(f"benchmarks.differential.{scenario}").outcomes
+    outcomes = importlib.import_module(f"tests.tools.differential.{scenario}").outcomes
     logging.getLogger("swimring").addHandler(logging.NullHandler())
     for seed in range(seeds):
         for line in outcomes(seed):
@@ -31,7 +31,15 @@ def print_outcomes(scenario: str, seeds: int, source: Path) -> None:
 
 def run_with(source: Path, scenario: str, seeds: int) -> list[str]:
     """Return the outcomes in a process that imports swimring from ``source``, and all else from this checkout."""
-    command = [sys.executable, "-P", "-m", "benchmarks.differential", scenario, f"--seeds={seeds}", f"--print={source}"]
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "tests.tools.differential",
+        scenario,
+        f"--seeds={seeds}",
+        f"--print={source}",
+    ]
     environment = os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{ROOT}", "PYTHONHASHSEED": "0"}
     return subprocess.check_output(command, env=environment, text=True).splitlines()
 

@@ -8,9 +8,9 @@ from typing import Any
 
 import trio
 
-from benchmarks.differential import open_cluster_without_jitter
 from swimring import CallError, Request, Service
 from swimring.testing import run_simulation
+from tests.tools.differential import open_cluster_without_jitter
 
 KEYS = [f"k{number}" for number in range(8)]
 CLUSTER_READY_WITHIN = 10
