@@ -1,0 +1,91 @@
+"""The tasks of the functions that handlers return in a `Reply`. They may outlive their connection.
+
+A caller that uploads to such a function gets no answer for it. It leaves its block, the connection is idle, and either
+side may close it in good order while the function still stores the input. So the function goes on, as a cast does.
+
+A subscription looks much the same: its function has read a topic, and waits for news that no caller will read. It ends
+at its next send, and must not linger if there is none. So the time that a function gets depends on how it reads:
+
+    the function                                         goes on for
+    has unread input, or has read the input's end        ``call_lifetime``
+    has read all input, and does not ask for more        `IDLE_AFTER` from its last read
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+
+    from swimring.calls import SessionStream
+
+IDLE_AFTER: Final = 10.0
+"""Seconds without a read after which a function without a connection counts as a subscription."""
+_CHECK_INTERVAL: Final = 1.0
+"""Seconds between two looks at a function's progress. An event for each read would cost every stream time."""
+
+_log = logging.getLogger("swimring.rpc")
+
+
+@dataclass(frozen=True, slots=True)
+class _Task:
+    name: str
+    scope: trio.CancelScope
+    ended: trio.Event = field(default_factory=trio.Event)
+
+
+class ReplyFunctions:
+    """The running functions of all connections of a node, by their streams."""
+
+    def __init__(self, nursery: trio.Nursery) -> None:
+        """Run them in ``nursery``, which outlives the connections."""
+        self._nursery = nursery
+        self._tasks: dict[SessionStream, _Task] = {}
+
+    def start(self, stream: SessionStream, function: Callable[[], Awaitable[None]], *, name: str) -> None:
+        """Run the ``function`` that serves ``stream``."""
+        task = self._tasks[stream] = _Task(name, trio.CancelScope())
+
+        async def run() -> None:
+            try:
+                with task.scope:
+                    await function()
+            finally:
+                del self._tasks[stream]
+                task.ended.set()
+
+        self._nursery.start_soon(run, name=name)
+
+    def on_connection_end(self, stream: SessionStream, *, lifetime: float) -> None:
+        """Cancel the function of ``stream``, or give it up to ``lifetime`` seconds if its input is complete."""
+        task = self._tasks.get(stream)
+        if task is None:  # it has ended together with the connection
+            return
+        if stream.has_complete_input:
+            task.scope.deadline = trio.current_time() + lifetime
+            self._nursery.start_soon(_cancel_when_idle, stream, task, name="swimring wait for a reply")
+        else:
+            task.scope.cancel()
+
+    async def wait_idle(self) -> None:
+        """Wait while a function works on the input of a caller that has left."""
+        for stream, task in list(self._tasks.items()):
+            while stream.has_complete_input and not task.ended.is_set() and stream.busy_until > trio.current_time():
+                with trio.move_on_at(min(stream.busy_until, trio.current_time() + _CHECK_INTERVAL)):
+                    await task.ended.wait()
+
+
+async def _cancel_when_idle(stream: SessionStream, task: _Task) -> None:
+    while not (task.ended.is_set() or stream.is_read_to_end):
+        if not stream.has_unread and trio.current_time() >= stream.last_read_at + IDLE_AFTER:
+            text = "%s is cancelled: its connection has ended, and it has not read for %g s"
+            _log.info(text, task.name, IDLE_AFTER, extra={"event": "reply.idle"})
+            task.scope.cancel()
+            return
+        with trio.move_on_after(_CHECK_INTERVAL):
+            await task.ended.wait()
