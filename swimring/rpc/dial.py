@@ -5,11 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:
-    import trio
+import trio
 
+if TYPE_CHECKING:
     from swimring._internal.error_codes import ErrorCode
     from swimring.identity import Address
+    from swimring.net import Network
 
     from .connection import Connection
 
@@ -34,6 +35,20 @@ class Dial:
     """Whether the kernel of the peer has accepted it."""
     is_unanswered: bool = False
     """Whether it has failed without an answer of the peer's process."""
+    _opening: trio.CancelScope | None = None
+
+    async def open_socket(self, network: Network) -> trio.abc.Stream:
+        """Connect to the address, anew after each `restart`; raises as `Network.connect`."""
+        while True:
+            with trio.CancelScope() as self._opening:
+                stream = await network.connect(self.address)
+                self.has_socket = True
+                return stream
+
+    def restart(self) -> None:
+        """Connect anew unless the peer's kernel has answered. The time limit stays."""
+        if self._opening is not None:
+            self._opening.cancel()
 
     @property
     def may_be_blocked(self) -> bool:

@@ -192,6 +192,8 @@ class Detours:
         # The target answers probes through others, so it is alive. The last dial may have failed only because the
         # target was restarting, so a new direct dial gets a head start.
         self._pool.dial_again(target)
+        if not (search.dial.has_socket or search.dial.settled.is_set()):
+            start_clean(self._nursery, self._restart_if_healed, search.dial, target, name=f"swimring knock at {name}")
         for relay in relays:
             now = trio.current_time()
             if now < search.asked_at.get(relay.name, -math.inf) + self._limits.dial_within:
@@ -201,6 +203,12 @@ class Detours:
                 return
             search.asked_at[relay.name] = now
             start_clean(self._nursery, self._try_relay, target, relay, name=f"swimring tunnel to {name}")
+
+    async def _restart_if_healed(self, dial: Dial, target: Member) -> None:
+        """Restart ``dial`` if the link works again. Its next SYN may be seconds away, and a tunnel would win."""
+        with trio.move_on_after(NEXT_RELAY_AFTER):
+            if await self._accepts_knock(target):
+                dial.restart()
 
     async def _probe_through_others(self, target: Member) -> list[Member]:
         """Return the members that get an answer when they probe ``target``; none if no relay is needed any more."""
