@@ -100,3 +100,14 @@ async def test_doctor_lists_the_readers_after_the_default_privileges_are_withdra
         assert {anon, visitor, analyst} <= set(re.findall(r"\w+", finding["found"]))
         execute(re.search("REVOKE .*;", finding["do"])[0])
         assert database not in "".join(finding["found"] for finding in await readers())
+
+
+@pytest.mark.slow
+async def test_doctor_lists_the_members_of_the_owning_role_before_any_grant(postgres, database, execute, run):  # noqa: F811
+    execute(f"CREATE USER {database} PASSWORD '{PASSWORD}'; GRANT ALL ON SCHEMA public TO {database}")
+    execute(f"CREATE ROLE {database}_analyst IN ROLE {database}")
+    async with open_nodes(1, app, storage=postgres.url(database, f"{database}:{PASSWORD}")) as (node,):
+        status, out, _ = await trio.to_thread.run_sync(run, "doctor", "--join", str(node.me.address), "--json")
+    (finding,) = [finding for finding in json.loads(out) if finding["check"] == "readers"]
+    assert status == 0
+    assert f"{database}_analyst" in finding["found"]

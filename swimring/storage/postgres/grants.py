@@ -26,13 +26,15 @@ OPEN_GRANTS: Final = """WITH granted AS (
 """Returns each such role with its REVOKE. A node that does not own the tables leaves out its own roles."""
 
 # The rights stay when the default privilege that has granted them is withdrawn, and `OPEN_GRANTS` then misses them.
+# Until the first GRANT on a table, its `relacl` is null, which stands for the default rights of its owner.
 READERS: Final = """WITH relations AS (
         SELECT oid, relowner, relacl, relnamespace::regnamespace::text || '.' || quote_ident(relname) AS name
         FROM pg_class
         WHERE relnamespace = (SELECT relnamespace FROM pg_class WHERE oid = to_regclass('swimring_states'))
             AND starts_with(relname, 'swimring_') AND relkind IN ('r', 'p', 'v')),
     granted AS (
-        SELECT name, relowner, grantee FROM relations, aclexplode(relacl) WHERE privilege_type = 'SELECT'
+        SELECT name, relowner, grantee FROM relations, aclexplode(coalesce(relacl, acldefault('r', relowner)))
+            WHERE privilege_type = 'SELECT'
         UNION SELECT name, relowner, grantee FROM relations JOIN pg_attribute ON attrelid = oid, aclexplode(attacl)
             WHERE privilege_type = 'SELECT'
         UNION SELECT name, relowner, to_regrole('pg_read_all_data') FROM relations)
