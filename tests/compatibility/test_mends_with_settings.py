@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from swimring import open_node
-from swimring.cli.cluster.doctor_checks import loss_findings
+from swimring.admin.inspection.doctor_checks import loss_findings
 from swimring.client import connect
 from tests.compatibility.conftest import extract
 from tests.compatibility.test_rolling_upgrade import COUNTER, start

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import Request, Service, open_node
-from swimring.cli.cluster.doctor_checks import expiry_findings, loss_findings, member_findings
+from swimring.admin.inspection.doctor_checks import expiry_findings, loss_findings, member_findings
 from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.access.certificate_authority import Authority
 from tests.support.databases.fail_over import open_nodes

@@ -10,7 +10,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from swimring.cli.data.state_file import MAX_LINE
+from swimring.admin.inspection.state_file import MAX_LINE
 from swimring.client import Mesh
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 from tests.support.system.processes import nodes_of

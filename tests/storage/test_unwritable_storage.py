@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import Request, Service
-from swimring.cli.data.state_records import ExportedKey
+from swimring.admin.inspection.state_records import ExportedKey
 from swimring.storage.sqlite.storage import SqliteStorage
 from tests.support.databases.fail_over import open_nodes, refusal_of, replicated  # noqa: F401 - a fixture
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture

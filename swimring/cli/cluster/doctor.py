@@ -22,18 +22,7 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from swimring._internal.fallbacks import fallbacks_taken
-from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
-from swimring.certificates.derived_certificates import Encryption, read_encryption
-from swimring.cli.common.client import ask_each, open_client
-from swimring.cli.common.output import print_json, print_text
-from swimring.errors import CallError, ConfigError, NotJoined
-from swimring.identity import Address
-from swimring.mux import FRAME_CODEC, WHY_PYTHON
-from swimring.rpc.event_loop import SHORT_CUTS
-from swimring.service import builtin_api
-from swimring.swim import Status
-
-from .doctor_checks import (
+from swimring.admin.inspection.doctor_checks import (
     BAD,
     GOOD,
     LARGEST,
@@ -51,10 +40,22 @@ from .doctor_checks import (
     reader_findings,
     relay_findings,
     schema_findings,
+    sole_relay_findings,
     storage_findings,
     tls_finding,
     udp_finding,
 )
+from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
+from swimring.certificates.derived_certificates import Encryption, read_encryption
+from swimring.cli.common.client import ask_each, open_client
+from swimring.cli.common.output import print_json, print_text
+from swimring.errors import CallError, ConfigError, NotJoined
+from swimring.identity import Address
+from swimring.mux import FRAME_CODEC, WHY_PYTHON
+from swimring.rpc.event_loop import SHORT_CUTS
+from swimring.service import builtin_api
+from swimring.swim import Status
+
 from .gossip_ping import GossipPinger, PingReply
 
 if TYPE_CHECKING:
@@ -201,6 +202,7 @@ class _ClusterChecks:
         self._pings: dict[str, PingReply] = {}
         self._reports: dict[str, Mapping[str, Any]] = {}
         self._storages: dict[str, dict[str, Any]] = {}
+        self._relays: dict[str, Mapping[str, str]] = {member.name: {} for member in self._members}
         self._sealed: set[str] = set()  # members that take calls without their secret, and no pings
 
     async def run(self) -> list[Finding]:
@@ -217,10 +219,9 @@ class _ClusterChecks:
         # `small` counts the small pings that a member has answered. `missed` has the members that it was asked to ping,
         # and that did not answer.
         answering = {name for name, pings in self._pings.items() if pings.small}
-        return findings + reach_findings(
-            {name: view for name, view in self._views.items() if name in answering},
-            {name: pings.missed for name, pings in self._pings.items()},
-        )
+        missed = {name: pings.missed for name, pings in self._pings.items()}
+        findings += reach_findings({name: view for name, view in self._views.items() if name in answering}, missed)
+        return findings + sole_relay_findings(self._relays, missed)
 
     async def _check_member(self, member: Member, direct: DirectMember) -> None:
         number = self._members.index(member)
@@ -266,6 +267,7 @@ class _ClusterChecks:
         )
         findings += library_findings(member.name, report.get("library_fallbacks"))
         findings += relay_findings(member.name, report.get("relays"))
+        self._relays[member.name] = report.get("relays") or {}
         ownership = report.get("ownership") or {}
         findings += loss_findings(member.name, ownership)
         # The member's database. Because of `grants` above, this also says which database roles can read the states.

@@ -20,13 +20,12 @@ from typing import TYPE_CHECKING, Any, Final
 import anyio
 
 from swimring._internal.platforms import Feature, has
+from swimring.admin.inspection.doctor_checks import LARGEST, PINGS
 from swimring.gossip import PacketCodec
 from swimring.identity import NodeId
 from swimring.net import SystemHost
 from swimring.security import Keyring, Sealing
 from swimring.swim import Ack, BytesRefused, Envelope, Nack, Ping, PingRequest
-
-from .doctor_checks import LARGEST, PINGS
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Sequence

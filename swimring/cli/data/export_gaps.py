@@ -15,17 +15,16 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from swimring.admin.inspection.state_file import VERSION, End, Entry, Header, RecordsLine
 from swimring.cli.common.key_lines import count_keys, key_to_line
 from swimring.codec import decode
 from swimring.errors import CallError
 from swimring.state import read_reminders
 
-from .state_file import VERSION, End, Entry, Header, RecordsLine
-
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from .state_file import Line
+    from swimring.admin.inspection.state_file import Line
 
 _NAMED: Final = 20
 

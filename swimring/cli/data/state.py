@@ -35,6 +35,21 @@ import anyio
 from cyclopts import Parameter
 
 from swimring._internal.text_files import expand_home
+from swimring.admin.inspection.documents import read_key_document
+from swimring.admin.inspection.state_file import (
+    MAX_LINE,
+    VERSION,
+    WITH_RECORDS,
+    DamagedLine,
+    End,
+    Entry,
+    Header,
+    RecordsLine,
+    read_line,
+    to_document,
+    toggle_token_masks,
+)
+from swimring.admin.inspection.state_records import ExportedKey, ImportedKey
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.completers import ServiceName
@@ -49,28 +64,13 @@ from swimring.service import list_keys as list_pages
 
 from .export_gaps import ExportGaps
 from .state_client import StateClient
-from .state_file import (
-    MAX_LINE,
-    VERSION,
-    WITH_RECORDS,
-    DamagedLine,
-    End,
-    Entry,
-    Header,
-    RecordsLine,
-    read_line,
-    to_document,
-    toggle_token_masks,
-)
-from .state_records import ExportedKey, ImportedKey, read_key
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
     from typing import TextIO
 
+    from swimring.admin.inspection.state_file import Line
     from swimring.client import Mesh
-
-    from .state_file import Line
 
 T = TypeVar("T")
 
@@ -120,18 +120,8 @@ def show(
 
     async def print_entry(mesh: Mesh) -> None:
         ask = StateClient(mesh, within=client.within)
-        if (found := await read_key(ask, service, raw)) is None:
+        if (document := await read_key_document(ask, service, raw)) is None:
             raise CallError(f"this key of {service} has no state", key=key)
-        # The mark identifies the records that belong to this state, and has the highest id of each kind of them.
-        entry, mark = found
-        document = to_document(with_fields(entry, answers=None))
-        for name, last_id in mark.last_ids.items():
-            records = await builtin_api.send(
-                ask, builtin_api.last_records, service, raw, mark=mark.to_wire(), last_of=name
-            )
-            line = to_document(RecordsLine(key=raw, records=[list(record) for record in records], receipts=[]))
-            last = [{"id": id_, "value": value} for _, id_, value in line.get("records", ())]
-            document.setdefault("records", {})[name] = {"last_id": last_id, "last": last}
         print_json(document)
 
     run_with_client(print_entry, client, service=service, endless=True)

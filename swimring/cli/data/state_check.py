@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 from cyclopts import Parameter
 
+from swimring.admin.inspection.state_file import DamagedLine, End, Entry, Header, RecordsLine
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions, Target
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.importer import load_services
@@ -35,16 +36,14 @@ from swimring.state import LINK, MAX_STATE_BYTES, STORED_ERROR, read_reminders
 
 from .state import Prefix, read_export, read_service
 from .state_client import StateClient
-from .state_file import DamagedLine, End, Entry, Header, RecordsLine
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
     from contextlib import AbstractContextManager
 
+    from swimring.admin.inspection.state_file import Line
     from swimring.client import Mesh
     from swimring.service import OwnedKeys, Service
-
-    from .state_file import Line
 
 _SHOWN: Final = 20
 _LISTED_IN_JSON: Final = 1_000

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import Parameter
 
+from swimring.admin.inspection.state_file import Entry, to_document
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.completers import ServiceName
@@ -25,7 +26,6 @@ from swimring.state import Span
 from swimring.storage import PAGE_ROWS
 
 from .state_client import StateClient
-from .state_file import Entry, to_document
 
 if TYPE_CHECKING:
     from swimring.client import Mesh

@@ -22,6 +22,7 @@ import anyio
 from cyclopts import Parameter
 
 from swimring._internal.control_characters import escape_line
+from swimring.admin.inspection.documents import run_document
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import run_with_client
 from swimring.cli.common.completers import ServiceName
@@ -67,7 +68,7 @@ def list_runs(
                     break
                 found.append(run)
         if as_json:
-            print_json([{"id": key_to_json(run_id), **asdict(info)} for run_id, info in found])
+            print_json([run_document(run_id, info) for run_id, info in found])
             return
         rows = [(key_to_line(id_), run.status, run.workflow, _time(run.started), _doing(run)) for id_, run in found]
         print_table(("run", "status", "workflow", "started", "detail"), rows, title=f"runs of {service}")
@@ -86,7 +87,7 @@ def show(
         info = await workflows.status(mesh, run)
         steps = await workflows.steps(mesh, run)
         if as_json:
-            print_json({"id": key_to_json(run), **asdict(info), "steps": [asdict(step) for step in steps]})
+            print_json({**run_document(run, info), "steps": [asdict(step) for step in steps]})
             return
         print_text(f"{key_to_line(run)}: {info.workflow}, version {info.version}, started {_time(info.started)}")
         print_text(_summary(run, info), wrap=True)
@@ -230,7 +231,7 @@ def _change_and_report(
 
     run_with_client(use, client, service=service)
     if as_json:
-        print_json({"id": key_to_json(run), **asdict(statuses[-1])})
+        print_json(run_document(run, statuses[-1]))
     else:
         print_text(_summary(run, statuses[-1]), wrap=True)
     return FAILED if statuses[-1].status == "stuck" else 0

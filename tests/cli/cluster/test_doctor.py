@@ -6,10 +6,11 @@ import json
 
 import pytest
 
-from swimring.cli.cluster.doctor_checks import (
+from swimring.admin.inspection.doctor_checks import (
     clock_finding,
     mtu_findings,
     reach_findings,
+    sole_relay_findings,
     storage_findings,
     udp_finding,
 )
@@ -114,3 +115,18 @@ def test_members_of_one_service_need_the_same_storage() -> None:
     assert [(one.verdict, one.found.partition(", unlike ")[2]) for one in findings] == [
         ("bad", "b"), ("bad", "a"), ("good", ""),
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    ("relays", "missed", "warned"),
+    [
+        ({"a": {}, "b": {}, "c": {}}, {}, []),
+        ({"a": {"b": "c"}, "b": {"a": "c"}, "c": {}}, {}, ["a to b"]),
+        ({"a": {"b": "c"}, "b": {}, "c": {}, "d": {}}, {}, []),
+        ({"a": {"b": "c"}, "b": {}, "c": {}, "d": {}}, {"d": ["b"]}, ["a to b"]),
+        ({"a": {"b": "c"}, "b": {}, "c": {}, "d": {"a": "c"}}, {}, ["a to b", "a to d"]),
+    ],
+)
+def test_a_pair_that_only_one_relay_joins_gets_one_warning(relays, missed, warned):
+    findings = sole_relay_findings(relays, missed)
+    assert [(finding.subject, finding.verdict) for finding in findings] == [(pair, "warn") for pair in warned]

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring import CallError, Serializer
+from swimring.admin.inspection.state_file import DamagedLine, End, Entry, Header, RecordsLine, read_line, to_document
 from swimring.cli.data.export_gaps import is_in_progress, to_first_version
-from swimring.cli.data.state_file import DamagedLine, End, Entry, Header, RecordsLine, read_line, to_document
 from swimring.codec import decode, encode
 from swimring.recipes._shared.topic_log import MAX_ROWS, TopicLog
 from swimring.recipes.sets import SetRecord

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import Reminder, Request, Service
-from swimring.cli.data.state_file import Entry, read_line, to_document, toggle_token_masks
+from swimring.admin.inspection.state_file import Entry, read_line, to_document, toggle_token_masks
 from swimring.codec import encode
 from swimring.state import StoredReminder, read_reminders
 from tests.support.simulation.quick_profile import QUICK

@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from swimring import CallError, InvalidRequest
-from swimring.cli.data.state_file import Entry, RecordsLine, read_line, to_document
-from swimring.cli.data.state_records import ExportedKey, ImportedKey
+from swimring.admin.inspection.state_file import Entry, RecordsLine, read_line, to_document
+from swimring.admin.inspection.state_records import ExportedKey, ImportedKey
 from swimring.codec import decode
 from swimring.ownership.durable import record_transfer
 from tests.support.state.durable_chats import simulate, stored_records

@@ -3,7 +3,7 @@
 import pytest
 
 from swimring import CallError, Request, Service
-from swimring.cli.cluster.doctor_checks import loss_findings
+from swimring.admin.inspection.doctor_checks import loss_findings
 from swimring.testing import open_sim_cluster, run_simulation
 
 pytestmark = pytest.mark.slow

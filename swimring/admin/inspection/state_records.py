@@ -20,7 +20,7 @@ from collections import Counter
 from dataclasses import replace
 from typing import IO, TYPE_CHECKING, Any, Final
 
-from swimring.cli.common.key_lines import key_to_line
+from swimring._internal.key_lines import key_to_line
 from swimring.codec import decode, encode
 from swimring.errors import CallError, InvalidRequest, LocalProtocolError, NoSuchHandler
 from swimring.service import builtin_api

@@ -1,7 +1,8 @@
 """The judgements of ``swimring doctor``: turns its measurements and the nodes' reports into findings.
 
 A `Finding` says what was found, whether that is good, what it means, and what to do. Each function here judges one
-subject, and does no I/O, so that a test can give it any report. `doctor` collects the input.
+subject, and does no I/O, so that a test can give it any report. The command collects the input. The dashboard
+applies the functions that need only reports.
 
 A *report* is a node's answer to the built-in command ``statistics``. A *storage* is the database of durable keys, and
 in arguments the part of a report about it. The texts of each finding explain the condition that it tests.
@@ -292,6 +293,31 @@ def relay_findings(name: str, relays: object) -> list[Finding]:
         )
         for other, relay in sorted(relays.items())
     ]  # fmt: skip
+
+
+def sole_relay_findings(
+    relays: Mapping[str, Mapping[str, str]], missed: Mapping[str, Collection[str]] | None = None
+) -> list[Finding]:
+    """Warn of each pair of members that has no other way than its present relay.
+
+    Args:
+        relays: for each active member, the relay of each member that it calls through one.
+        missed: for each member, the members that did not answer its pings.
+    """
+    broken: set[frozenset[str]] = set()
+    for name, unreached in [*relays.items(), *(missed or {}).items()]:
+        broken.update(frozenset((name, other)) for other in unreached)
+    findings = []
+    for one, other in sorted({tuple(sorted((name, target))) for name in relays for target in relays[name]}):
+        thirds = relays.keys() - {one, other}
+        ways = [third for third in thirds if {one, third} not in broken and {third, other} not in broken]
+        if len(ways) == 1:
+            findings.append(Finding(
+                check="reach", subject=f"{one} to {other}", verdict=WARN, found=f"only {ways[0]} reaches both",
+                means=f"if {ways[0]} stops, as in a deploy, the two are partitioned",
+                do=f"repair their link before you stop {ways[0]}, or add a member that reaches both",
+            ))  # fmt: skip
+    return findings
 
 
 def clock_finding(name: str, ahead: float) -> Finding:
