@@ -62,9 +62,10 @@ def test_runs_of_0_8_end_without_a_retry_and_repeat_no_step():
     assert continue_runs("0.8") == set()
 
 
-def test_runs_of_0_9_fit_the_first_order(monkeypatch):
+@pytest.mark.parametrize("release", ["0.9", "0.10"])
+def test_runs_of_later_releases_fit_the_first_order(monkeypatch, release):
     try_only_the_first_order(monkeypatch)
-    assert continue_runs("0.9") == set()
+    assert continue_runs(release) == set()
 
 
 def test_each_retry_tries_a_fresh_order(monkeypatch):
