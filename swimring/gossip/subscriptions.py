@@ -51,7 +51,7 @@ class Subscription(Generic[E]):
         """Queue ``event`` without blocking."""
         self._append(event)
 
-    def _put_slices(self, slices: Iterator[E | None]) -> None:
+    def put_slices(self, slices: Iterator[E | None]) -> None:
         """Queue the events of an iterator that may take long to compute them, without blocking the event loop.
 
         The node uses this for the ranges of keys that it gains or loses when a ring changes. The iterator yields None

@@ -1,7 +1,12 @@
-"""Programs, scripts and settings written for an earlier release find each name, argument and option they use."""
+"""Programs, scripts and settings written for an earlier release find each name, argument and option they use.
+
+Public is what the API reference lists, with each member that has no underscore. Every other name that a released
+package has exported stays too. A class outside the reference may gain members, which promise nothing.
+"""
 
 from __future__ import annotations
 
+import ast
 import functools
 import importlib
 import json
@@ -17,6 +22,7 @@ from swimring.instrument import Instruments
 from swimring.net import SocketNetwork
 from tests.support.releases.public_api import breaking_changes, load, public_names
 
+from .conftest import RELEASES, extract
 from .record import LIST, describe, describe_commands, describe_modules, describe_settings
 
 ROOT = Path(__file__).parents[2]
@@ -84,6 +90,20 @@ def test_each_released_name_has_its_members_and_takes_what_it_took() -> None:
     entries = [entry for entry in RELEASED if entry.startswith("swimring")]
     assert {"swimring:upgrade", "swimring.mux:Session", "swimring.recipes:Workflows"} <= set(entries)
     assert [f"{entry}: {one}" for entry in entries for one in broken_entry(entry)] == []
+
+
+def exports_of(file: Path) -> list[str]:
+    listed = re.search(r"(?ms)^__all__[^=]*= (\[.*?\])", file.read_text())
+    return ast.literal_eval(listed[1]) if listed else []
+
+
+def test_each_package_keeps_the_names_that_it_exported_in_the_last_release(tmp_path: Path) -> None:
+    exported = []
+    for file in extract(RELEASES[-1], tmp_path, "swimring").rglob("__init__.py"):
+        package = ".".join(file.parent.relative_to(tmp_path).parts)
+        exported += [(package, name) for name in exports_of(file)]
+    assert ("swimring.rpc", "Pool") in exported
+    assert [(package, name) for package, name in exported if not hasattr(importlib.import_module(package), name)] == []
 
 
 def test_each_released_command_takes_the_options_it_took() -> None:

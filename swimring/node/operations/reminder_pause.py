@@ -38,7 +38,7 @@ class ReminderPause:
 
     def hold(self, ownership: Ownership) -> None:
         """Let the reminders of a node that is about to start wait for `take_control`."""
-        ownership._set_reminders_paused(is_paused=True)  # noqa: SLF001 - programs use the setting
+        ownership.set_reminders_paused(is_paused=True)
 
     def take_control(self, ownership: Ownership) -> None:
         """Begin to apply the settings, because those for all nodes are fetched."""
@@ -55,7 +55,7 @@ class ReminderPause:
         if self._ownership is None or wanted == self._in_force:
             return
         self._in_force = wanted
-        self._ownership._set_reminders_paused(is_paused=wanted == PAUSED)  # noqa: SLF001 - programs use the setting
+        self._ownership.set_reminders_paused(is_paused=wanted == PAUSED)
         if wanted == PAUSED:
             _log.warning(
                 "%s begins no reminder, job or workflow run. `swimring state due` lists those that wait. "

@@ -57,8 +57,8 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
         "handling": statistics.calls.handling,
         "handlers_in_flight": statistics.calls._for_services,  # noqa: SLF001 - no program needs it
         "reminders_paused": statistics.ownership is not None and statistics.ownership.reminders_paused,
-        "expected_members": statistics._expected_members,  # noqa: SLF001 - the same
-        "certificate_end": statistics._certificate_end,  # noqa: SLF001 - the same
+        "expected_members": statistics.expected_members,
+        "certificate_end": statistics.certificate_end,
         "hand_off": {"total": hand_off.total, "left": hand_off.left},
         "gauges": {service: dict(gauges) for service, gauges in statistics.gauges.items()},
         "suspicions": _describe_suspicions(statistics.gossip.suspicions),
@@ -67,10 +67,10 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
 
 def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str | None) -> dict[str, Any]:
     """Return the numbers about state on this node, and its open and tracked keys, of one service or of all."""
-    statistics = ownership.statistics()
+    numbers = asdict(ownership.statistics())
+    del numbers["oldest_turns"], numbers["hand_over_ratio"]  # only the metrics show these
     return {
-        **{name: value for name, value in asdict(statistics).items() if not name.startswith("_")},
-        "writes_in_one_zone": statistics._writes_in_one_zone,  # noqa: SLF001 - no program needs it
+        **numbers,
         "tracked": len(tracking),
         "open": _some_keys(((lease.service, lease.key) for lease in ownership.open_keys()), service),
         "tracking": _some_keys(tracking.keys(), service),

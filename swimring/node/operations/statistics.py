@@ -106,8 +106,8 @@ class NodeStatistics:
     gauges: Mapping[str, Mapping[str, float]] = field(default_factory=dict)
     version: str = __version__
     trio_version: str = trio.__version__
-    _expected_members: int = field(default=1, repr=False)
-    _certificate_end: float | None = field(default=None, repr=False)
+    expected_members: int = field(default=1, repr=False)
+    certificate_end: float | None = field(default=None, repr=False)
     """When the first certificate in the node's chain expires, in seconds since 1970; None without ``tls``."""
 
 
@@ -134,8 +134,8 @@ def gather_statistics(
         ownership=None if ownership is None else ownership.statistics(),
         withdrawn=dict.fromkeys(metadata.services, False) | dict.fromkeys(withdrawn_services(metadata), True),
         gauges=gauges,
-        _expected_members=settings.expect,
-        _certificate_end=None if settings.certificates is None else _end_of_chain(settings.certificates),
+        expected_members=settings.expect,
+        certificate_end=None if settings.certificates is None else _end_of_chain(settings.certificates),
     )
 
 

@@ -229,5 +229,5 @@ def _store_result(
 def _store_error(writes: Writes, answers: KeyAnswers, delivery: Delivery, error: Exception) -> None:
     """Let the next commit store ``error`` as the answer."""
     writes.write_answers()
-    failure = encode_failure(error, executed=True, declare=delivery.errors._describe_raised)  # noqa: SLF001
+    failure = encode_failure(error, executed=True, declare=delivery.errors.describe_raised)
     answers.add(delivery.id, STORED_ERROR + failure)

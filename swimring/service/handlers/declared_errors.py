@@ -103,13 +103,13 @@ class ErrorTypes:
         An error of an undeclared subclass is described as its nearest declared base, so that ``except`` of the base
         works at the caller.
         """
-        return next(self._descriptions(error), None)
+        return next(self.descriptions(error), None)
 
-    def _describe_raised(self, error: BaseException) -> tuple[str, bytes] | None:
+    def describe_raised(self, error: BaseException) -> tuple[str, bytes] | None:
         """As `describe`, for an error with which a handler has ended."""
         return None if is_of_other_key(error) else self.describe(error)
 
-    def _descriptions(self, error: BaseException) -> Iterator[tuple[str, bytes]]:
+    def descriptions(self, error: BaseException) -> Iterator[tuple[str, bytes]]:
         """Describe ``error`` as each declared type that it is an instance of, the nearest first.
 
         One case needs care. A handler calls another service, which raises a subclass that this program does not know.

@@ -134,11 +134,11 @@ class SqliteStatements(SqlRecords):
 
     async def take(self, takes: Sequence[Take], /) -> list[Row | None]:
         """See `Storage.take`."""
-        return await self._each(self._take_row, takes)
+        return await self._each(self.take_row, takes)
 
     async def save(self, saves: Sequence[Save], /) -> list[bool]:
         """See `Storage.save`."""
-        return await self._each(self._save_row, saves)
+        return await self._each(self.save_row, saves)
 
     async def fences(self, keys: Sequence[StateKey], /) -> list[Fence | None]:
         """See `Storage.fences`."""
@@ -149,7 +149,7 @@ class SqliteStatements(SqlRecords):
 
     async def purge(self, keys: Sequence[StateKey], ended: Ended, /) -> int:
         """See `Storage.purge`."""
-        return sum(await self._each(lambda key: self._purge_row(key, ended), keys))
+        return sum(await self._each(lambda key: self.purge_row(key, ended), keys))
 
     async def _each(self, apply: Callable[[Item], T], items: Iterable[Item]) -> list[T]:
         sent = list(items)  # the transaction may run after its caller has given up, and has changed the batch
@@ -160,7 +160,7 @@ class SqliteStatements(SqlRecords):
     async def prepare_records(self) -> None:
         """See `RecordStorage.prepare_records`."""
         if not await self._query(_HAS_RECORDS, {}):
-            await self._commit(self._create_records)
+            await self._commit(self.create_records)
 
     async def write_heads(self, service: str, lives: Mapping[bytes, bytes], ends_in: float, /) -> None:
         """See `RecordStorage.write_heads`."""
@@ -194,7 +194,7 @@ class SqliteStatements(SqlRecords):
         """See `RecordStorage.purge_lives`."""
 
         def purge_one(key: StateKey, life: bytes) -> bool:
-            if is_purged := self._purge_row(key, ended):
+            if is_purged := self.purge_row(key, ended):
                 self._writer.execute(f"DELETE FROM swimring_entries WHERE {_ROW}", (self._cluster, *key))
                 self._put_records(key, [end_of(life)] if life else ())
             return is_purged
@@ -211,28 +211,34 @@ class SqliteStatements(SqlRecords):
 
     # ---------------------------------------------------------------------------------------- within a transaction
 
-    def _create_states(self) -> None:
+    def create_states(self) -> None:
+        """Create the table of states."""
         for statement in _STATES_SCHEMA:
             self._writer.execute(statement)
 
-    def _create_records(self) -> None:
+    def create_records(self) -> None:
+        """Create the tables of records and indexes, unless they exist."""
         if not self._writer.execute(_HAS_RECORDS).fetchall():  # another process may have been quicker
             for statement in _RECORDS_SCHEMA:
                 self._writer.execute(statement)
 
-    def _read_rows(self, condition: str, values: Values | Sequence[object]) -> list[Row]:
+    def read_rows(self, condition: str, values: Values | Sequence[object]) -> list[Row]:
+        """Return the rows that meet a condition in SQL."""
         select = f"SELECT service, key, {self.columns()}, content FROM swimring_states WHERE {condition}"
         return [read_row(service, key, columns) for service, key, *columns in self._writer.execute(select, values)]
 
-    def _read_row(self, key: StateKey) -> Row | None:
-        return next(iter(self._read_rows(_ROW, (self._cluster, *key))), None)
+    def read_row(self, key: StateKey) -> Row | None:
+        """Return the row of a key, if it has one."""
+        return next(iter(self.read_rows(_ROW, (self._cluster, *key))), None)
 
-    def _take_row(self, take: Take) -> Row | None:
+    def take_row(self, take: Take) -> Row | None:
+        """Do for one key what `take` does."""
         fence = take.fence.number, take.fence.owner
         self._writer.execute(_TAKE, (*fence, self._cluster, *take.key, *fence, take.unless_due_later))
-        return self._read_row(take.key)
+        return self.read_row(take.key)
 
-    def _save_row(self, save: Save) -> bool:
+    def save_row(self, save: Save) -> bool:
+        """Do for one key what `save` does."""
         values = (
             save.sequence, save.exists, save.age, save.due_in, save.content,
             self._cluster, *save.key, save.fence.number, save.fence.owner,
@@ -246,7 +252,8 @@ class SqliteStatements(SqlRecords):
             self._put_entries(save.key, save.sequence, save.entries)
         return True
 
-    def _purge_row(self, key: StateKey, ended: Ended) -> bool:
+    def purge_row(self, key: StateKey, ended: Ended) -> bool:
+        """Delete the row of a key if its life has ended; return whether it has."""
         condition, values = self.condition(ended)
         delete = f"DELETE FROM swimring_states WHERE {OURS} AND key = :key AND {condition}"
         row = {"cluster": self._cluster, "service": key[0], "key": key[1]}

@@ -171,7 +171,7 @@ class SqliteStorage(SqliteStatements):
             raise ConfigError("storage", self.name, "this file system has no write-ahead log; use a local disk")
         with self._transaction():
             if not self._writer.execute("SELECT 1 FROM sqlite_master WHERE name = 'swimring_storage'").fetchall():
-                self._create_states()
+                self.create_states()
                 _log.warning("created the database %s for durable keys", self.name, extra={"event": "storage.created"})
             found = self._writer.execute("SELECT id, version FROM swimring_storage").fetchall()
         if len(found) != 1:

@@ -104,5 +104,5 @@ async def open_real_cluster(
             finally:
                 cluster.history.test_has_ended = cluster.call_log.is_closed = True
             if isinstance(cluster, RelayedCluster):
-                cluster._check_proxies()  # noqa: SLF001
+                cluster.check_proxies()
             nursery.cancel_scope.cancel()

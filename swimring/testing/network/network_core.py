@@ -175,12 +175,12 @@ class NetworkCore:
         self._faults: list[Fault] = []
         self._fault_ended = RepeatedEvent()
         self._stalled: dict[Callable[[], None], None] = {}
-        self._healed_at = -math.inf
+        self.healed_at = -math.inf
 
     @property
     def quiet_for(self) -> float:
         """Seconds since the last fault has ended; 0 while one is in force."""
-        return 0.0 if self._faults else trio.current_time() - self._healed_at
+        return 0.0 if self._faults else trio.current_time() - self.healed_at
 
     @contextmanager
     def inject(self, fault: Fault) -> Iterator[None]:
@@ -197,7 +197,7 @@ class NetworkCore:
 
     def resume_stalled(self) -> None:
         """Retry everything that waits for the end of a fault."""
-        self._healed_at = trio.current_time()
+        self.healed_at = trio.current_time()
         stalled = self._stalled
         self._stalled = {}
         for resume in stalled:
