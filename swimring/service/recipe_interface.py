@@ -16,6 +16,7 @@ from swimring._internal.blocking_thread import BLOCKING_THREAD as BLOCKING_THREA
 from swimring._internal.call_id import IdKind, is_of_attempt, kind_of, number_without_generation
 from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
+from swimring._internal.quoted_values import text_for_log as text_for_log
 from swimring.calls import FollowedStream
 from swimring.calls.fair_queue import FairLock as FairLock
 from swimring.calls.isolation import run_apart as run_apart

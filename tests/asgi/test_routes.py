@@ -314,6 +314,27 @@ def test_errors_of_calls_say_whether_the_handler_may_have_run_and_name_no_node(
     assert ("10.0.0.7" in caplog.text) is (status >= 500)
 
 
+@pytest.mark.parametrize("kind", [errors.StateUnavailable, errors.StateMemoryFull, errors.TooManyStreams])
+def test_a_visitor_is_refused_with_429_and_only_the_log_names_the_database_or_the_node(kind, caplog):
+    caplog.set_level(logging.INFO)
+    problem = describe(kind("postgresql://owner@10.0.0.7"), "shop:buy")
+    assert problem.status == 429  # after a 503, a balancer would stop serving the pages that need no database
+    assert "10.0.0.7" not in problem.to_json()
+    assert "10.0.0.7" in caplog.text
+
+
+def test_a_visitor_reads_the_refusals_of_the_program_but_no_identity_of_the_access_file():
+    def refusal(type_name):
+        error = PermissionError("team-a may not")
+        error.__cause__ = errors.HandlerFailed(type_name=type_name, message=str(error))
+        return describe(error, "shop:buy")
+
+    assert describe(errors.Overloaded("your quota is used up"), "shop:buy").detail == "your quota is used up"
+    assert refusal("PermissionError").detail == "team-a may not"
+    assert refusal("swimring.access.AccessRefused").status == 403
+    assert "team-a" not in refusal("swimring.access.AccessRefused").to_json()
+
+
 # -------------------------------------------------------------------------------------------------- who reaches what
 
 

@@ -19,7 +19,7 @@ from uuid import UUID
 from swimring.codec.values.constraints import constrained, constraints_in
 from swimring.codec.values.hints import is_from, split
 from swimring.codec.values.scalars import as_is
-from swimring.codec.values.validator import ANYTHING, ARGUMENT, Violation, check_exit
+from swimring.codec.values.validator import ANYTHING, ARGUMENT, Violation, check_exit, quoting
 
 if TYPE_CHECKING:
     from swimring.codec.values.validator import Validator
@@ -82,7 +82,7 @@ def validated(plain: Validator, hint: object, metadata: list[object]) -> Validat
             return adapter.validate_python(value, from_attributes=True)  # as FastAPI does
         except ValidationError as error:
             found = type(wire).__name__  # without the value, which may be a password
-            raise Violation(found, f"{plain.allowed}: {error.errors()[0]['msg']}") from error
+            raise quoting(wire, Violation(found, f"{plain.allowed}: {error.errors()[0]['msg']}")) from error
         except BaseException as error:
             check_exit(error, wire, plain.allowed)
             raise

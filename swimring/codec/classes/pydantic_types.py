@@ -42,6 +42,7 @@ from swimring.codec.values.validator import (
     differs,
     distinct_names,
     mismatch,
+    quoting,
     show,
 )
 from swimring.errors import ConfigError
@@ -155,7 +156,7 @@ class _PydanticType(ClassType):
         first = problems[0]
         found = "nothing" if first["type"] == "missing" else show(first["input"])
         path = tuple(self.aliases.get(step, step) if isinstance(step, str) else step for step in first["loc"])
-        violation = Violation(found, f"what {self.name} accepts: {first['msg']}", path)
+        violation = quoting(first["input"], Violation(found, f"what {self.name} accepts: {first['msg']}", path))
         # By these marks, a state that already had these problems when it was loaded may be written again.
         violation.marks = frozenset((self.name, one["loc"][:1], one["msg"], repr(one["input"])) for one in problems)
         return violation

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, get_args, get_origin
 
 from swimring.codec.values.hints import class_hints
 from swimring.codec.values.ordered_sets import PLAIN_KINDS
-from swimring.codec.values.validator import Convert, ShapeError, Violation, check_exit, show
+from swimring.codec.values.validator import Convert, ShapeError, Violation, check_exit, quoting, show
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -209,7 +209,9 @@ class ClassType(StructType):
 
     def explain(self, error: Exception, wire: object) -> Violation:
         """Return the error for ``wire``, whose values the constructor has refused with ``error``."""
-        violation = Violation(show(wire), f"what {self.name} accepts: {str(error) or type(error).__name__}")
+        violation = quoting(
+            wire, Violation(show(wire), f"what {self.name} accepts: {str(error) or type(error).__name__}")
+        )
         # The mark identifies this problem, so that a state which had it already when loaded may be written again.
         violation.marks = frozenset({(self.name, str(error))})
         return violation

@@ -29,6 +29,7 @@ from dataclasses import replace
 from itertools import combinations, repeat
 from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
 
+from swimring._internal.quoted_values import with_quote
 from swimring.codec.values.hints import unwrap
 from swimring.codec.values.shortcuts import NONE_STAYS, shortcuts_of, with_shortcuts
 from swimring.codec.values.unknown_fields import NOTES
@@ -43,6 +44,7 @@ from swimring.codec.values.validator import (
     differs,
     distinct_names,
     mismatch,
+    quoting,
     show,
 )
 from swimring.codec.values.work_bound import TAG, spend
@@ -253,7 +255,8 @@ def _read_back(dump: Convert, load: Convert, allowed: str, watched: str | None =
         if type(back) is not type(value) and differs(back, value):
             name, other = distinct_names(type(value), type(back))
             shown = show(value).replace(type(value).__name__, name, 1)
-            raise Violation(f"{shown}, which would come back as {other}", f"{allowed}; or convert it to {other} first")
+            advice = f"{allowed}; or convert it to {other} first"
+            raise with_quote(shown, name, Violation(f"{shown}, which would come back as {other}", advice))
         if watched is not None:
             _watch_items(value, back, watched)
         return wire
@@ -344,7 +347,9 @@ class _TaggedUnion:
                 left = [one for one in able if name not in one.tags or (one is self._untagged and name in one.optional)]
             if not left:
                 choices = " or ".join(repr(tag) for one in able for _kind, tag in one.tags[name])
-                raise ShapeError(show(value[name]) if name in value else "nothing", choices, (name,))
+                raise quoting(
+                    value.get(name), ShapeError(show(value[name]) if name in value else "nothing", choices, (name,))
+                )
             able = left
         return able if len(able) == 1 else sorted(able, key=lambda one: len(one.names.symmetric_difference(value)))
 

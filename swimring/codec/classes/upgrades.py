@@ -23,7 +23,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
 from swimring.codec.values.unknown_fields import AS_IS, MEMBERS, NOTES, VERSION
-from swimring.codec.values.validator import ShapeError, UnknownName, Validator, differs, show
+from swimring.codec.values.validator import ShapeError, UnknownName, Validator, differs, quoting, show
 from swimring.errors import ConfigError, is_exit
 
 C = TypeVar("C", bound=type)
@@ -299,6 +299,7 @@ def with_upgrades(present: Validator, kind: type, *, names: Collection[str], tak
             raise ShapeError(f"a value that down and up turn into {error.found}", allowed, error.path) from error
         for name in wire.keys() - NOTES if takes_extra else names:
             if name in wire and not _is_same(wire[name], again.get(name, _MISSING)):
-                raise ShapeError(f"{show(wire[name])}, which down and up do not restore", allowed, (name,))
+                lost = f"{show(wire[name])}, which down and up do not restore"
+                raise quoting(wire[name], ShapeError(lost, allowed, (name,)))
 
     return replace(present, load=load, dump=dump)

@@ -35,7 +35,7 @@ from swimring.codec.values.containers import MAX_SET_MEMBERS, is_small
 from swimring.codec.values.hints import unwrap
 from swimring.codec.values.ordered_sets import sort_sets
 from swimring.codec.values.unknown_fields import NOTES, PYDANTIC, SERIALIZED, attach_unknown, is_serialized
-from swimring.codec.values.validator import ShapeError, UnknownName, Violation, check_exit
+from swimring.codec.values.validator import ShapeError, UnknownName, Violation, check_exit, quoting
 from swimring.codec.values.work_bound import TooMuchWork, is_counting, spend
 
 from .differences import compare
@@ -108,8 +108,8 @@ class Delegated:
                 path.append(step)
         allowed = f"what {self.name} accepts: {deepest['msg']}"
         if deepest["type"] == "missing":
-            return ShapeError("nothing", allowed, (*path, *deepest["loc"][-1:]))
-        return ShapeError(type(deepest["input"]).__name__, allowed, tuple(path))
+            return quoting(wire, ShapeError("nothing", allowed, (*path, *deepest["loc"][-1:])))
+        return quoting(wire, ShapeError(type(deepest["input"]).__name__, allowed, tuple(path)))
 
     def _keep_unknown(self, made: object, wire: object) -> None:
         """Keep each entry that pydantic has ignored: with its object, or in its TypedDict. Refuse it in an argument."""
@@ -262,7 +262,7 @@ class Delegated:
         try:
             return self._adapter.serializer.to_python(value, warnings=False, **options)
         except Exception as error:
-            raise ShapeError(type(value).__name__, self.name) from error
+            raise quoting(value, ShapeError(type(value).__name__, self.name)) from error
         except BaseException as error:
             check_exit(error, value, self.name)
             raise

@@ -18,7 +18,7 @@ from swimring._internal.numpy_scalars import plain_number
 
 from .converted import is_mark
 from .hints import is_from
-from .validator import Form, ShapeError, Validator, Violation, check_exit, show
+from .validator import Form, ShapeError, Validator, Violation, check_exit, quoting, show
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -151,7 +151,7 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
                 # A predicate that calls `sys.exit` must fail this value, and not end the node.
                 check_exit(error, value, allowed)
                 raise
-            violation = Violation(show(value), f"{plain.allowed} {one.text}{reason}")
+            violation = quoting(value, Violation(show(value), f"{plain.allowed} {one.text}{reason}"))
             violation.marks = frozenset({(one.text, repr(value))})
             report(violation)
 

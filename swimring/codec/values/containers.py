@@ -19,6 +19,7 @@ from functools import cache, partial
 from typing import Any, Final, get_args, get_origin
 from uuid import UUID
 
+from swimring._internal.quoted_values import with_quote
 from swimring.codec.cbor import MAX_DECIMAL_DIGITS
 from swimring.codec.native_choice import encode
 from swimring.errors import ConfigError
@@ -26,7 +27,7 @@ from swimring.errors import ConfigError
 from .hints import unwrap
 from .scalars import UNCHANGED_BY, as_is
 from .shortcuts import Shortcut, with_shortcuts
-from .validator import ARRAY, MAP, Compile, Convert, ShapeError, Validator, mismatch
+from .validator import ARRAY, MAP, Compile, Convert, ShapeError, Validator, mismatch, show
 
 MAX_SET_MEMBERS: Final = 4096
 """Limit for sets and maps whose members or keys are no text, because an attacker can make numbers collide.
@@ -383,7 +384,10 @@ def _entries(convert_key: Convert, convert_item: Convert, allowed: str) -> Conve
             for key, item in value.items():
                 done[convert_key(key)] = convert_item(item)
         except ShapeError as error:
-            error.add_path(key if isinstance(key, str) else repr(key))
+            name = key if isinstance(key, str) else repr(key)
+            if not error.path and error.found == show(key):  # the key itself is the wrong value
+                with_quote(f"{name}: found", "(a key): found", error)
+            error.add_path(name)
             raise
         return done
 

@@ -16,16 +16,19 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from swimring._internal.quoted_values import with_quote
 from swimring.errors import SwimringError, is_exit
 
+E = TypeVar("E", bound=Exception)
 Convert: TypeAlias = Callable[[Any], Any]
 Compile: TypeAlias = Callable[[object, str], "Validator"]
 
 DECLARE_A_UNION: Final = "declare a union of all classes that may occur, such as LangChain's AnyMessage"
 """The advice for an object that would come back as one of another class."""
 _SHOWN: Final = 40
+_QUOTED: Final = (int, float, str, bytes, Decimal)
 
 
 class ShapeError(SwimringError, ValueError):
@@ -217,8 +220,14 @@ def mismatch(value: object, allowed: str, *kinds: type) -> ShapeError:
     for kind in kinds:
         if kind is not found and kind.__name__ == found.__name__:
             ours, theirs = distinct_names(kind, found)
-            return Namesake(show(value), f"{allowed} of another module ({ours}, not {theirs})")
-    return ShapeError(show(value), allowed)
+            return quoting(value, Namesake(show(value), f"{allowed} of another module ({ours}, not {theirs})"))
+    return quoting(value, ShapeError(show(value), allowed))
+
+
+def quoting(value: object, error: E) -> E:
+    """Return ``error``, with the note that its text or its cause shows ``value``, which the log must not get."""
+    kind = type(value).__name__
+    return with_quote(show(value) if isinstance(value, _QUOTED) else kind, kind, error)
 
 
 def distinct_names(one: type, other: type) -> list[str]:
@@ -259,7 +268,7 @@ def check_exit(error: BaseException, value: object, allowed: str) -> None:
 
 
 def show(value: object) -> str:
-    """Return the type of ``value``, followed by the value if it is a short scalar."""
+    """Return the type of ``value``, followed by the value if it is a short scalar. Pass its error to `quoting`."""
     kind = type(value).__name__
     if value is None:
         return "None"

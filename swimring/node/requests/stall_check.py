@@ -48,10 +48,8 @@ class StallCheck:
         if not blocked or call.cmd.startswith(REMINDER_COMMAND):  # a deadly reminder is parked instead
             return
         names = ", ".join(blocked[:_NAMED_NODES])
-        reason = (
-            f"{call.ns}:{call.cmd} is refused while it blocks {len(blocked)} nodes, whose logs name the line: {names}"
-        )
+        reason = f"{call.ns}:{call.cmd} is refused while it blocks {len(blocked)} nodes, whose logs name the line"
         if self._log_limit.admit(call.ns, now=now) is not None:
-            _log.error("%s", reason, extra={"event": "call.deadly", "peer": blocked[0]})
+            _log.error("%s: %s", reason, names, extra={"event": "call.deadly", "peer": blocked[0]})
         # The cause may pass, as a slow database does. Callers of all releases repeat this error until their deadline.
         raise Overloaded(reason, key=call.key, owner=self._me, retry_after=_RETRY_AFTER)

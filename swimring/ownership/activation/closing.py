@@ -52,5 +52,5 @@ def hand_off(kept: KeptState) -> None:
     try:
         hand_off_changes(kept)
     except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
-        text = "the state of %s was not handed off after its last checkpoint: %s"
-        _log.warning(text, kept.lease, repr(error), extra={"event": "handoff.failed"})
+        text = "the state of %s was not handed off after its last checkpoint: %r"
+        _log.warning(text, kept.lease, error, extra={"event": "handoff.failed"})

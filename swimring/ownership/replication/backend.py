@@ -259,7 +259,7 @@ class ReplicatedBackend(StateBackend):
             return copy
         result = self._store.put(copy, share=memory_share)
         if result is PutResult.FULL:
-            raise Overloaded(f"{self._context.me} has no room for this state", owner=self._context.me)
+            raise Overloaded("the owner has no room for this state", owner=self._context.me)
         if result is PutResult.FENCED:  # this node has promised a later fence to another claimer
             self._leases.supersede(lease.state_key, self._store.promised(lease.state_key))
             raise lease.lost(self._context.me)

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.codec import JsonSchema, ShapeError, json_form, show
+from swimring.codec.values.validator import quoting
 from swimring.errors import ConfigError, MissingExtra
 
 if TYPE_CHECKING:
@@ -78,7 +79,8 @@ class MessageSchema:
         error = next(self._errors(json_form(dict(message))), None)
         if error is not None:
             rule = f"{error.validator} {error.validator_value}"[:_SHOWN]
-            raise ShapeError(show(error.instance), f"what the schema says: {rule}", tuple(error.absolute_path))
+            misfit = ShapeError(show(error.instance), f"what the schema says: {rule}", tuple(error.absolute_path))
+            raise quoting(error.instance, misfit)
 
 
 def _references(schema: object) -> Iterator[object]:

@@ -49,6 +49,7 @@ from swimring.recipes.workflows.replay.invocation import Invocation
 from swimring.recipes.workflows.replay.journal_replay import Replay, bind_run, replay_in_fitting_order
 from swimring.recipes.workflows.replay.task_order import FIXED_ORDERS
 from swimring.recipes.workflows.run_state import MAX_ENTRIES
+from swimring.service.recipe_interface import text_for_log
 
 from .journal import Journal
 from .late_signals import LateSignals
@@ -410,7 +411,7 @@ class Execution:
         if state.status == "running":
             state.mark_stuck(problem)
             text = "run %r of %s is stuck: %s"
-            _log.error(text, self._run.id, state.workflow, problem, extra={"event": "run.stuck"})
+            _log.error(text, self._run.id, state.workflow, text_for_log(problem), extra={"event": "run.stuck"})
 
     async def _finish_tries(self) -> None:
         """Store the outcomes of the tries in flight, although the run is stuck. Otherwise `retry` would repeat them."""

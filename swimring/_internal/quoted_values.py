@@ -1,0 +1,118 @@
+"""Keeps the values that errors quote out of the log.
+
+The error for a wrong argument, result or state quotes the value, which helps the caller who has supplied it. But a log
+has other readers, and the value may be a card number. So the place that builds such an error also gives the wording
+without the value:
+
+    raise with_quote("str '4111'", "str", ShapeError(...))
+
+A filter on swimring's loggers applies that wording. So pass them an error as it is, never its text.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from swimring.errors import CallError
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+E = TypeVar("E", bound=BaseException)
+
+_ATTRIBUTE: Final = "_swimring_quotes"
+_LOGGERS: Final = "asgi", "asyncio", "client", "codec", "node", "ownership", "recipes", "rpc", "service", "storage"
+"""Those that log errors of the program. A filter on their parent would not see their records."""
+_QUOTE: Final = re.compile(r"(found [\w.]+) (?:b?['\"]|[-<\d]|True|False).{0,40}(?=, (?:allowed is|which) )")
+"""A quote in an error of which only the text is left, since another node has sent it or a workflow has stored it."""
+
+
+def with_quote(quote: str, instead: str, error: E) -> E:
+    """Note that the log gets ``instead`` where the text of ``error`` has ``quote``, and return the error."""
+    vars(error).setdefault(_ATTRIBUTE, {})[quote] = instead
+    return error
+
+
+def text_for_log(stored: str) -> str:
+    """Return the stored text of an error without the values that it quotes."""
+    return _QUOTE.sub(r"\1", stored)
+
+
+def _without_values(error: BaseException) -> BaseException:
+    """Return ``error``, or if it quotes values, a stand-in with the same name, frames and causes, and without them."""
+    errors = list(linked_errors(error))
+    copies: dict[int, BaseException] = {}
+    quoting = [one for one in errors if _quotes_of(one)]
+    if not quoting:
+        return error
+    # An error that wraps another one repeats its text.
+    quotes = {quote: instead for one in quoting for quote, instead in _quotes_of(one).items()}
+    # The library that has refused the value, such as pydantic, quotes it in a way of its own.
+    refusals = {id(one.__cause__) for one in quoting if one.__cause__ and not _quotes_of(one.__cause__)}
+
+    def reword(text: str) -> str:
+        for quote in sorted(quotes, key=len, reverse=True):  # one may be the beginning of another
+            text = text.replace(quote, quotes[quote])
+        return text
+
+    def copy(one: BaseException) -> BaseException:
+        if id(one) in copies:
+            return copies[id(one)]
+        if isinstance(one, BaseExceptionGroup):
+            made: BaseException = BaseExceptionGroup(one.message, [copy(member) for member in one.exceptions])
+        else:
+            namesake = type(type(one).__name__, (Exception,), {"__module__": type(one).__module__})
+            made = namesake("" if id(one) in refusals else reword(_text_of(one)))
+        made.__notes__ = [reword(str(note)) for note in getattr(one, "__notes__", ())]
+        copies[id(one)] = made
+        return made.with_traceback(one.__traceback__)
+
+    for one in errors:
+        if one.__cause__ is not None:
+            copy(one).__cause__ = copy(one.__cause__)
+        elif one.__context__ is not None and not one.__suppress_context__:
+            copy(one).__context__ = copy(one.__context__)
+    return copy(error)
+
+
+def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield ``error``, and then its causes, contexts and group members, which are printed with it."""
+    seen: set[int] = set()
+    left = [error]
+    while left:
+        current = left.pop()
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        yield current
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        left += [current.__cause__, current.__context__, *members]
+
+
+def _quotes_of(error: BaseException) -> dict[str, str]:
+    noted: dict[str, str] = vars(error).get(_ATTRIBUTE, {})
+    if isinstance(error, CallError):
+        return noted | {found[0]: found[1] for found in _QUOTE.finditer(_text_of(error))}
+    return noted
+
+
+def _text_of(error: BaseException) -> str:
+    try:
+        return str(error)
+    except Exception:  # noqa: BLE001 - a broken ``__str__`` of the program must not cost the line
+        return ""
+
+
+def _reword_record(record: logging.LogRecord) -> bool:
+    if isinstance(record.args, tuple):
+        record.args = tuple(_without_values(one) if isinstance(one, BaseException) else one for one in record.args)
+    if record.exc_info and record.exc_info[1] is not None:
+        error = _without_values(record.exc_info[1])
+        record.exc_info = type(error), error, record.exc_info[2]
+    return True
+
+
+for _name in _LOGGERS:
+    logging.getLogger(f"swimring.{_name}").addFilter(_reword_record)
