@@ -5,14 +5,15 @@ from __future__ import annotations
 from types import FrameType, SimpleNamespace
 from typing import Any, Final
 
-_DRIVERS: Final = {"run_in_steps": "running", "_releasing": "program"}
-"""Such generators of swimring, each with the variable that holds its coroutine."""
+_DRIVERS: Final = {"run_in_steps", "_releasing"}
+"""Such methods of swimring. Each takes its coroutine as the first argument after ``self``."""
 
 
 def await_frames(task: Any) -> list[tuple[FrameType, int]]:
     """Return the frames in which a task of Trio waits, the outermost first, each with its line."""
     frames = list(task.iter_await_frames())  # unlike `cr_await`, this leads through async generators
-    while frames and (variable := _DRIVERS.get(frames[-1][0].f_code.co_name)):
+    while frames and frames[-1][0].f_code.co_name in _DRIVERS:
         driver, _ = frames.pop()
-        frames += type(task).iter_await_frames(SimpleNamespace(coro=driver.f_locals.get(variable)))
+        coroutine = driver.f_locals.get(driver.f_code.co_varnames[1])
+        frames += type(task).iter_await_frames(SimpleNamespace(coro=coroutine))
     return frames
