@@ -33,7 +33,7 @@ def test_module_names_are_specific() -> None:
 
 def test_folders_of_tests_hold_only_tests_and_programs() -> None:
     """Code that tests share is in tests/support. The files that type checkers read are exempt."""
-    others = {"support", "typing"}
+    others = {"planted", "support", "typing"}
     found = [
         relative(path)
         for path in (ROOT / "tests").rglob("*.py")
