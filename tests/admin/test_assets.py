@@ -62,7 +62,7 @@ def test_every_file_that_the_page_names_is_there() -> None:
 
 def test_the_page_styles_only_existing_kinds_of_events() -> None:
     assert Entry.__doc__ is not None
-    kinds = set(re.split(r",\s+", Entry.__doc__.partition("kind: ")[2].partition(".")[0]))
+    kinds = set(re.findall(r"\w+", re.search(r"(?s)kind: (.*?)\n +\w+: ", Entry.__doc__)[1]))
     drawn = set(re.findall(r"\.kind\.([a-z]+)", (FOLDER / "dashboard.css").read_text()))
     listed = re.search(r"OF_KEYS = new Set\(\[([^\]]*)\]", (FOLDER / "panels.js").read_text())
     assert listed is not None

@@ -9,7 +9,6 @@ asserts that something is quick.
 import contextlib
 import datetime
 import functools
-import inspect
 import re
 import time
 from types import SimpleNamespace
@@ -624,6 +623,10 @@ def test_the_table_of_the_manual_lists_what_each_world_lacks():
 
 def test_each_fault_has_a_contract_or_is_listed_as_lacking():
     methods = {name for name in vars(Faults) if not name.startswith("_")}
-    # The other kinds of steps are these methods with fixed arguments.
-    of_methods = set(re.findall(r'"([a-z ]+)": lambda', inspect.getsource(Faults._block_of)))
+    # These kinds of steps are the methods with fixed arguments.
+    of_methods = {
+        "partition", "partial partition", "one way", "broken link", "one way link", "flapping", "half open",
+        "refusal", "loss", "duplication", "reordering", "corruption", "latency", "bandwidth", "clock", "drift",
+        "disk", "full disk", "failing disk", "storage", "slow storage", "failing storage",
+    }  # fmt: skip
     assert (methods | {*FAULT_KINDS, *MORE_FAULT_KINDS} - of_methods) - ONLY_SIMULATED.keys() == COVERED

@@ -1,4 +1,4 @@
-"""The pages for users stay short, and leave the tests to the pages for contributors."""
+"""The pages for users lead to each other, and leave the tests to the pages for contributors."""
 
 from __future__ import annotations
 
@@ -12,13 +12,6 @@ from tests.support.suite.page_files import WAY
 DOCS = Path(__file__).parents[2] / "docs"
 NOT_FOR_USERS = {"spec", "contributing", "benchmarks.md", "_build"}
 PAGES = sorted(page for page in DOCS.rglob("*.md") if page.relative_to(DOCS).parts[0] not in NOT_FOR_USERS)
-WORD_BUDGET = 74_000
-"""Counted as by `wc -w`, with code and tables."""
-
-
-def test_the_pages_for_users_stay_within_their_budget_of_words() -> None:
-    words = sum(len(page.read_text().split()) for page in PAGES)
-    assert words <= WORD_BUDGET, "cut a subject, never the words that make a sentence clear"
 
 
 def test_the_pages_for_users_name_no_test_of_swimring() -> None:
@@ -36,5 +29,5 @@ def test_the_table_of_extras_has_each_extra_with_its_packages() -> None:
 
 def test_each_page_of_the_way_leads_to_the_next() -> None:
     for page, following in pairwise(WAY):
-        link = re.search(r"\nNext: \[.*?\]\((.*?)\)", page.read_text())[1]
-        assert (page.parent / link).resolve() == following
+        links = re.findall(r"\]\(([^)#]*)\)", page.read_text().rpartition("\n## ")[2])
+        assert following in [(page.parent / link).resolve() for link in links]

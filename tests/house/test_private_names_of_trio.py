@@ -15,7 +15,9 @@ pytestmark = pytest.mark.slow
 SOURCE = Path(__file__).parents[2] / "swimring"
 INSIDE_OF_SWIMRING = {"resource_report.py", "killed_node.py"}
 """These use private names of the parts of a node, some of which Trio has, too."""
-NOT_OF_TRIO = {"self", "cls", "super()", "sys", "os", "accepted"}
+NOT_OF_TRIO = {"self", "cls", "super()", "sys", "os"}
+OWN_FIELDS = {"trio_sockets.py": {"_stream", "_local", "_remote"}}
+"""A simulated socket sets these in the socket that it accepts."""
 PRIVATE_OBJECT = re.compile(r"(.*\.)?(scheduler|threads|thread_cache|sockets|_?runner)")
 """Modules of Trio and its runner, all of whose members are private."""
 LISTED = {name for paths in trio_internals._USED.values() for path in paths for name in path.split(".")}
@@ -42,7 +44,8 @@ def private_names_in(source):
 def test_the_list_has_each_private_name_that_the_source_uses():
     files = [file for file in SOURCE.rglob("*.py") if file.name not in INSIDE_OF_SWIMRING]
     sources = {file.name: text for file in files if re.search("trio", text := file.read_text())}
-    assert {name: lacking for name, text in sources.items() if (lacking := private_names_in(text) - LISTED)} == {}
+    for name, text in sources.items():
+        assert private_names_in(text) - OWN_FIELDS.get(name, set()) <= LISTED, name
 
 
 def test_the_source_uses_each_name_of_the_list():

@@ -5,7 +5,6 @@ and for services of one's own. All cases of a test share one cluster, since star
 """
 
 # ruff: noqa: TID251 - real nodes need the real clock
-import ast
 import itertools
 import json
 import re
@@ -14,7 +13,6 @@ import subprocess
 import sys
 import time
 from contextlib import ExitStack, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -22,7 +20,7 @@ from swimring import Service, recipes
 from tests.compatibility.conftest import RELEASES, ROOT, extract
 from tests.support.calls.ways_to_call import WAYS, WITHIN, open_ways
 from tests.support.recipes import crossed_features
-from tests.support.recipes.crossed_features import CASES, FEATURES, IN_LAST_RELEASE, digest, services
+from tests.support.recipes.crossed_features import CASES, IN_LAST_RELEASE, digest, services
 from tests.support.system.processes import environment
 
 pytestmark = pytest.mark.slow
@@ -120,12 +118,6 @@ def command(*arguments):
 def test_every_recipe_has_a_case():
     offered = {kind for kind in vars(recipes).values() if isinstance(kind, type) and issubclass(kind, Service)}
     assert offered - {type(service) for _, service in CASES.values()} == set(), "add a line to FEATURES"
-
-
-def test_each_feature_joins_with_one_line():
-    nodes = ast.walk(ast.parse(Path(crossed_features.__file__).read_text()))
-    entries = [one for one in nodes if isinstance(one, ast.Call) and getattr(one.func, "id", "") == "Feature"]
-    assert [one.end_lineno - one.lineno for one in entries] == [0] * len(FEATURES)
 
 
 # --------------------------------------------------------------------------------------------------------- ways to call

@@ -158,7 +158,7 @@ class Site:
     async def start_uvicorn(self, addresses):
         line = with_addresses(quote(r"(web = .*client_lifespan.*)"), addresses)
         (self._folder / "front.py").write_text(re.sub(r"web = FastAPI.*", line, self._program))
-        return await self._start_unit(f"uvicorn front:web --port 800%i {quote('Give uvicorn `(.*?)`')}")
+        return await self._start_unit(f"uvicorn front:web --port 800%i {quote('`(--timeout-graceful-shutdown .*?)`')}")
 
     async def start_django(self, addresses):
         line = with_addresses(quote(r"`(mesh = connect_blocking.*?)`"), addresses)

@@ -219,7 +219,8 @@ async def test_a_mistake_on_the_first_node_of_a_deploy(cluster, caplog, program_
 def test_the_guarantees_name_the_signs_and_commands_of_each_place(place):
     page = (Path(__file__).parents[3] / "docs/howto/when-something-is-stuck.md").read_text()
     section = page.partition("## How far a bug reaches")[2].partition("\n## ")[0]
-    [row] = [line for line in section.splitlines() if line.startswith(f"| {place} |")]
+    _head, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
+    row = dict(zip(OF_A_KEY | OF_A_NODE, rows, strict=True))[place]
     text = row + "".join(line for line in section.splitlines() if not line.startswith("|"))
     for cell in (OF_A_KEY | OF_A_NODE)[place][1:]:
         assert (cell.sign or "").partition("{")[0] in text

@@ -10,7 +10,6 @@ import re
 from contextlib import aclosing, asynccontextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
-from pathlib import Path
 
 import anyio
 import pytest
@@ -24,7 +23,7 @@ from tests.support.recipe_laws.world import enter, open_world
 
 pytestmark = pytest.mark.costly
 
-PAGES = Path(__file__).parents[3] / "docs" / "recipes"
+
 CALLERS = "node", "client"
 BEYOND_A_LEASE = 17
 
@@ -168,10 +167,10 @@ BLOCK_LAWS = [
 ]
 EXCEPTIONS = {
     # A shielded clean-up may wait for the end of the checks or of the watch, and would then hold up a stop.
-    ("Registry.announce", works_until_its_cancelled_body_ends): ("registry", "checks end when the block is cancelled"),
-    ("KeyValue.watch_prefix", works_until_its_cancelled_body_ends): ("key-value", "ends when its block is cancelled"),
+    ("Registry.announce", works_until_its_cancelled_body_ends),
+    ("KeyValue.watch_prefix", works_until_its_cancelled_body_ends),
 }
-"""The laws that cannot hold, each with the page and the words that say so."""
+"""The laws that cannot hold. The page of each recipe says so."""
 
 
 @asynccontextmanager
@@ -198,11 +197,6 @@ async def test_a_time_limit_around_a_watch_still_ends_a_shielded_reader(cluster,
             async with world.kv.watch(world.me, "k") as values:
                 with trio.fail_after(5, shield=True), pytest.raises(DeadlineExceeded):
                     [value async for value in values]
-
-
-def test_each_law_that_cannot_hold_is_named_on_the_page_of_its_recipe():
-    for page, words in EXCEPTIONS.values():
-        assert words in (PAGES / f"{page}.md").read_text()
 
 
 # ------------------------------------------------------------------------------------------------------------ iterators

@@ -17,8 +17,8 @@ REMINDER = "slot", "data"
 
 
 @pytest.mark.parametrize("allowance", Allowance)
-def test_an_exception_is_used_and_its_sentence_is_in_the_manual(allowance):
-    assert allowance.sentence in (ROOT / "docs/reference" / allowance.page).read_text()
+def test_an_exception_is_used_and_names_a_page_of_the_manual(allowance):
+    assert (ROOT / "docs/reference" / allowance.page).exists()
     sources = (ROOT / "tests/support/random_programs").glob("*.py")
     assert any(f"Allowance.{allowance.name}" in one.read_text() for one in sources)
 

@@ -4,7 +4,7 @@ from enum import Enum
 
 
 class Allowance(Enum):
-    """Each has a page in docs/reference, and the sentence that allows it. Add no exception without one."""
+    """Each has a page in docs/reference, and the rule there that allows it. Add no exception without one."""
 
     UNANSWERED = (
         "guarantees.md",
@@ -65,9 +65,9 @@ class Allowance(Enum):
         "After that minute, the call runs again",
     )
 
-    def __init__(self, page, sentence):
+    def __init__(self, page, rule):
         self.page = page
-        self.sentence = sentence
+        self.rule = rule
 
 
 ALL = frozenset(Allowance)

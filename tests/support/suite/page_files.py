@@ -10,7 +10,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 def way_in(docs: Path) -> list[Path]:
     """Return the pages that take one project to production, in their order."""
-    return [docs / link for link in re.findall(r"(?m)^\d\. \[.*?\]\((.*?)\)", (docs / "index.md").read_text())]
+    return [docs / link for link in re.findall(r"(?m)^\d\. .*?\[.*?\]\((.*?)\)", (docs / "index.md").read_text())]
 
 
 WAY = way_in(DOCS)
