@@ -103,3 +103,8 @@ class TimedCall:
     has_streams: bool
     is_saved_answer: bool
     """Whether it repeats a call that takes effect once, and got the stored error of that call."""
+
+    @property
+    def is_unhandled(self) -> bool:
+        """Whether no handler has run for it: not here, not where it was forwarded to, and not in an earlier attempt."""
+        return not (self.has_begun or self.has_span or self.is_saved_answer)

@@ -5,12 +5,29 @@ An observer takes one by defining a method of the function's name. A node passes
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Concatenate, Final, ParamSpec
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import ExitStack
 
     from .call_timing import TimedCall
+
+P = ParamSpec("P")
+
+CONTINUED: Final = "swimring=c"
+"""The entry of ``tracestate`` by which the stored start of a workflow run marks the trace that it has continued."""
+
+current_notify: Final[ContextVar[Callable[..., None] | None]] = ContextVar("swimring_notify", default=None)
+"""In a handler, `Instruments.notify` of its node, if an observer there needs spans."""
+
+
+def notify_from_handler(hook: Callable[Concatenate[object, P], None], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    """Call ``hook`` on the observers of the handler that runs in this context."""
+    notify = current_notify.get()
+    if notify is not None:
+        notify(hook, *args, **kwargs)
 
 
 def _call_timed(
@@ -26,5 +43,15 @@ def _middleware_started(observer: object) -> None:
     """The middleware of a timed call begins in this context, before the span of its handler."""
 
 
+def _reminder_started(observer: object, origin: str, block: ExitStack) -> None:
+    """A reminder runs in this context until ``block`` is closed. ``origin`` is the ``traceparent`` that has set it."""
+
+
+def _run_failed(observer: object, service: str, workflow: str, run_id: str, outcome: str, kind: str) -> None:
+    """A workflow run has failed or become stuck, in the current trace. The last two are as in ``error_classified``."""
+
+
 CALL_TIMED: Final = _call_timed
 MIDDLEWARE_STARTED: Final = _middleware_started
+REMINDER_STARTED: Final = _reminder_started
+RUN_FAILED: Final = _run_failed

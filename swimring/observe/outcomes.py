@@ -4,7 +4,9 @@ from typing import Final
 
 from swimring.errors import NoSuchHandler, ServiceDown
 
-_WITHOUT_HANDLER: Final = frozenset({NoSuchHandler.__name__, ServiceDown.__name__})
+UNKNOWN_COMMAND: Final = NoSuchHandler.__name__
+"""A caller makes no new label for a call with this outcome. A service that is down keeps its name there."""
+_WITHOUT_HANDLER: Final = frozenset({UNKNOWN_COMMAND, ServiceDown.__name__})
 
 
 def is_without_handler(ns: str, outcome: str) -> bool:

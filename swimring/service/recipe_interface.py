@@ -16,6 +16,7 @@ from swimring._internal.blocking_thread import BLOCKING_THREAD as BLOCKING_THREA
 from swimring._internal.call_id import IdKind, is_of_attempt, kind_of, number_without_generation
 from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
+from swimring._internal.private_hooks import RUN_FAILED, notify_from_handler
 from swimring._internal.quoted_values import text_for_log as text_for_log
 from swimring.calls import FollowedStream
 from swimring.calls.fair_queue import FairLock as FairLock
@@ -23,6 +24,7 @@ from swimring.calls.isolation import run_apart as run_apart
 from swimring.calls.task_beside import TaskBeside as TaskBeside
 from swimring.calls.task_beside import run_beside as run_beside
 from swimring.errors import CallError, StorageError
+from swimring.tracing import Trace, current_trace, use_trace
 
 from .callers.paged_items import PagedItems as PagedItems
 from .callers.typed_caller import TypedCaller
@@ -31,7 +33,7 @@ from .keys.isolation import fields_of
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
-    from contextlib import AbstractAsyncContextManager
+    from contextlib import AbstractAsyncContextManager, AbstractContextManager
 
     from swimring.identity import CallId, Key
 
@@ -44,12 +46,14 @@ __all__ = [
     "failover_within",
     "fields_of",
     "gaps_of",
+    "in_trace",
     "is_deadlock",
     "is_lasting_refusal",
     "lasting_call_id",
     "maybe_executed",
     "new_turn",
     "origin_of",
+    "report_failed_run",
     "rights_in",
     "watch_assignments",
 ]
@@ -153,6 +157,16 @@ async def lasting_as_its_block(following: AbstractAsyncContextManager[T]) -> Asy
         if isinstance(items, FollowedStream):
             items._scopes.bind_to_task(items._event_loop)  # noqa: SLF001 - `FollowedStream` is public
         yield items
+
+
+def in_trace(context: str) -> AbstractContextManager[object]:
+    """Return a block that runs in the trace with this `Trace.context`, or in the current one if that is empty."""
+    return use_trace(Trace.read(context) or current_trace())
+
+
+def report_failed_run(service: str, workflow: str, run_id: str, outcome: str, *, is_declared: bool = False) -> None:
+    """Show in the current trace that a workflow run has stopped with an error of the class ``outcome``."""
+    notify_from_handler(RUN_FAILED, service, workflow, run_id, outcome, "declared" if is_declared else "fault")
 
 
 def gaps_of(items: AsyncIterator[object]) -> int:

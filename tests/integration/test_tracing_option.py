@@ -152,3 +152,13 @@ def test_the_exit_does_not_wait_for_each_batch_that_a_silent_collector_leaves_un
 def test_a_time_limit_that_the_sdk_tolerates_does_not_keep_a_node_from_starting(monkeypatch, text):
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", text)
     assert _time_limit() == 10
+
+
+@pytest.mark.parametrize(("flags", "shown"), [([], "None"), (["--tracing-keys"], "ada")])
+async def test_spans_have_keys_only_on_request(tmp_path, flags, shown):
+    (tmp_path / "traced.py").write_text(PROGRAM.replace("{span.name}", "{span.attributes.get('swimring.key')}"))
+    options = "--listen", "127.0.0.1:0", "--join", "127.0.0.1:1", "--admin", "off", "--tracing", *flags
+    with trio.fail_after(HANGS):
+        async with started("run", "traced:app", *options, cwd=tmp_path) as node:
+            await swimring_json("call", "shop", "buy", "--key", "ada", "--join", await node.wait_address())
+            await node.wait_said(f"span {shown}")

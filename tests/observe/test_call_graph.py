@@ -1,5 +1,6 @@
 """Calls by the service that made them: in `Traffic`, in Prometheus, and as the arrows of the dashboard."""
 
+import re
 from contextlib import suppress
 from dataclasses import asdict
 
@@ -84,7 +85,7 @@ async def test_calls_are_counted_by_the_calling_service_and_the_rest_comes_from_
         ("flows", "inventory", "reserve"): (1, 0),
     }
     counts = calls_in(metrics)
-    assert (counts["orders", "inventory", "reserve", "false"], counts["orders", "search", "find", "true"]) == (6, 1)
+    assert (counts["orders", "inventory", "reserve", "false"], counts["orders", "other", "other", "true"]) == (6, 1)
     assert "swimring" not in {service for _, service, _, _ in counts}
     report = await ReportCollector(back.node).cluster_report()
     assert {(one["from"], one["to"]): (one["calls"], one["failed"]) for one in report["arrows"]} == {
@@ -156,3 +157,12 @@ def test_handled_calls_that_no_service_has_reported_come_from_outside(reported, 
     arrows = arrows_of([{} if reported is None else {"callers": [row, 7]}, {"callers": 7}], [handled])
     assert [one["from"] for one in arrows] == callers
     assert sum(one["calls"] for one in arrows) == (93 if reported == 93 else 100)
+
+
+def test_a_caller_counts_unknown_commands_as_other_unless_they_have_answered_before():
+    metrics = Metrics()
+    calls = [("add", "ok"), ("add", "NoSuchHandler"), ("pay", "ServiceDown"), ("misspelt", "NoSuchHandler")]
+    for cmd, outcome in calls:
+        metrics.call_finished("shop", cmd, None, outcome, 0.1)
+    failed = re.findall(r'call_seconds_count\{.*failed="true",method="(\w+)"', metrics.text().decode())
+    assert failed == ["add", "pay", "other"]

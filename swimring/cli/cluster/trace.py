@@ -6,6 +6,7 @@ the key that ends. After the given time it prints a summary. If the key moves me
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -81,18 +82,30 @@ async def _print_calls(
                 if as_json:
                     print_json(call)
                 else:
-                    text = f"{call['outcome']:<12} {call['service']}:{call['cmd']} from {call['peer']}"
-                    print_text(f"{call['seconds'] * 1000:8.2f} ms  {escape_line(text)}")
+                    print_text(_line(call))
     return ended
+
+
+def _duration(call: dict[str, Any]) -> float:
+    """Return the seconds since the call arrived. A node up to 0.10 sends only those since its handler began."""
+    return float(sum(call.get("phases", {}).values()) or call["seconds"])
+
+
+def _line(call: dict[str, Any]) -> str:
+    text = f"{call['outcome']:<12} {call['service']}:{call['cmd']} from {call['peer']}"
+    phases = [f"{name} {seconds * 1000:.2f}" for name, seconds in call.get("phases", {}).items() if seconds]
+    if phases:
+        text += f"  ({_duration(call) * 1000:.2f} ms in all: {', '.join(phases)})"
+    return f"{call['seconds'] * 1000:8.2f} ms  {escape_line(text)}"
 
 
 def _summary(calls: Sequence[dict[str, Any]], owner: Member, seconds: float) -> str:
     if not calls:
         return f"none on {owner.name} in {seconds:g} s"
-    durations = sorted(call["seconds"] for call in calls)
+    durations = sorted(map(_duration, calls))
     # Each item has the number of calls that the node has left out so far.
     missed = calls[-1]["missed"]
     succeeded = sum(call["outcome"] == "ok" for call in calls)
-    median, p99 = (1000 * durations[int(share * (len(durations) - 1))] for share in (0.5, 0.99))
+    median, p99 = (1000 * durations[math.ceil(share * len(durations)) - 1] for share in (0.5, 0.99))
     more = f"; {missed} more were too many to print" if missed else ""
     return f"{len(calls)} calls, {succeeded} ok; half within {median:.2f} ms, 99 in 100 within {p99:.2f} ms{more}"

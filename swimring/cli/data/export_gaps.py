@@ -119,7 +119,8 @@ def to_first_version(line: Line) -> Line | None:
             if line.answers is None and not any(reminder.began is not None or reminder.notes for reminder in stored):
                 return line
             plain = [
-                replace(reminder, began=None, notes=b"", has_changed=False).to_wire(now=0.0) for reminder in stored
+                replace(reminder, began=None, notes=b"", has_changed=False, origin=b"").to_wire(now=0.0)
+                for reminder in stored
             ]
             return replace(line, reminders=plain, receipts=0, answers=None)
     return line

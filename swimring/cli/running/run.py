@@ -165,7 +165,7 @@ async def _serve_until_signal(
     # admin port opens before the node, too, and reports that the node is starting.
     files = settings.get("secret_file") is not None or settings.get("tls") is not None  # which a SIGHUP reads again
     routes = create_routes(write=admin.admin_write, token_file=admin.admin_token_file, hosts=admin.admin_host)
-    tracing = [tracing_for(services)] if admin.tracing else []
+    tracing = [tracing_for(services, keys=admin.tracing_keys)] if admin.tracing else []
     with (
         open_shutdown_signals(supervised=supervised) as shutdown,
         shutdown.starting,

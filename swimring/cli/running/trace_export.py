@@ -33,7 +33,7 @@ _FLUSH_WITHIN: Final = 10.0
 _log = logging.getLogger("swimring.tracing")
 
 
-def tracing_for(services: Sequence[Service]) -> Instrument:
+def tracing_for(services: Sequence[Service], *, keys: bool = False) -> Instrument:
     """Return the observer of a node with these ``services``. Call it after the program was imported.
 
     Raises:
@@ -49,7 +49,7 @@ def tracing_for(services: Sequence[Service]) -> Instrument:
     is_off = os.getenv("OTEL_TRACES_EXPORTER", "").strip().lower() == "none"
     if isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider) and not is_off:
         _set_provider("+".join(service.name for service in services) or "swimring")
-    return Tracing()
+    return Tracing(keys=keys)
 
 
 def _set_provider(default_name: str) -> None:

@@ -10,7 +10,6 @@ With ``timed = False`` it does not make the node measure their durations.
 
 from __future__ import annotations
 
-import math
 import sys
 from collections import OrderedDict, deque
 from collections.abc import AsyncIterator  # noqa: TC003 - annotations of handlers are evaluated
@@ -19,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 from trio_util import RepeatedEvent
 
+from swimring._internal.call_timing import current_timing
 from swimring._internal.key_lines import to_key
 from swimring.builtin import MONITORING, NAMESPACE
 from swimring.errors import Overloaded
@@ -26,6 +26,9 @@ from swimring.instrument import Instrument, SpanKind
 from swimring.service import InternalService, Request, Service
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from swimring._internal.call_timing import CallTiming, TimedCall
     from swimring.identity import Key
     from swimring.instrument import Span
     from swimring.node.node import Node
@@ -126,7 +129,10 @@ class _Keys(Instrument):
 
 
 class _Samples(Instrument):
-    """The finished calls for one key, as an async iterator."""
+    """The finished calls for one key, as an async iterator.
+
+    An item's ``seconds`` count from the start of the handler. Its ``phases`` divide all the time since the arrival.
+    """
 
     timed = False
     traced = True
@@ -136,7 +142,7 @@ class _Samples(Instrument):
         self._spellings = {text, text.encode(errors="surrogatepass")} if isinstance(text, str) else {text}
         """A text and its UTF-8 are the same key, and a caller may use either."""
         self._service = service
-        self._began: dict[Span, float] = {}
+        self._began: dict[Span, tuple[float, CallTiming | None]] = {}
         self._ended: deque[dict[str, Any]] = deque()
         self._missed = 0
         self._news = RepeatedEvent()
@@ -144,16 +150,30 @@ class _Samples(Instrument):
     def span_started(self, span: Span) -> bool:
         wanted = span.kind is SpanKind.HANDLER and span.key in self._spellings and self._service in {"", span.ns}
         if wanted:
-            self._began[span] = trio.current_time()
+            self._began[span] = trio.current_time(), current_timing.get()
         return wanted
 
     def span_ended(self, span: Span, outcome: str) -> None:
-        began = self._began.pop(span, math.nan)
-        if math.isnan(began):
+        if span not in self._began:
             return
+        began, timing = self._began.pop(span)
         seconds = trio.current_time() - began
         sample = {"service": span.ns, "cmd": span.cmd, "peer": span.peer, "outcome": outcome, "seconds": seconds}
-        self._ended.append({**sample, "attempt": span.attempt})
+        self._add({**sample, "attempt": span.attempt, "phases": {} if timing is None else timing.phases()})
+
+    def _call_timed(
+        self, ns: str, cmd: str, kind: str | None, _seconds: float, describe: Callable[[], TimedCall]
+    ) -> None:
+        """Add a call that has failed before its handler began, and so has no span."""
+        if kind is None or not ns or self._service not in {"", ns}:
+            return
+        call = describe()
+        if call.key in self._spellings and call.is_unhandled:
+            sample = {"service": ns, "cmd": cmd, "peer": call.peer, "outcome": call.outcome, "seconds": 0.0}
+            self._add({**sample, "attempt": call.attempt, "phases": call.phases})
+
+    def _add(self, sample: dict[str, Any]) -> None:
+        self._ended.append(sample)
         if len(self._ended) > MAX_SAMPLES:
             self._ended.popleft()
             self._missed += 1

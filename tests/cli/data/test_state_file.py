@@ -41,7 +41,7 @@ def test_any_key_and_state_come_back_byte_for_byte(key, value):
 
 
 @pytest.mark.parametrize("due", [1_750_000_000.25, 1e13])
-def test_a_reminder_comes_back_with_all_its_fields(due):
+def test_a_reminder_comes_back_with_all_its_fields_but_its_trace(due):
     reminder = StoredReminder(
         name="ship",
         id="7",
@@ -56,9 +56,11 @@ def test_a_reminder_comes_back_with_all_its_fields(due):
         notes=b"\xff",
         has_changed=True,
     )
-    assert [one.name for one in fields(reminder) if getattr(reminder, one.name) == one.default] == []
+    assert [one.name for one in fields(reminder) if getattr(reminder, one.name) == one.default] == ["origin"]
     entry = Entry(key=b"k", state=encode(1), reminders=[reminder.to_wire(now=0)])
     assert through_json(entry) == entry
+    traced = replace(reminder, origin=bytes(range(26)))
+    assert through_json(replace(entry, reminders=[traced.to_wire(now=0)])) == entry
 
 
 def test_a_deleted_key_has_a_line_for_its_starts_which_version_1_leaves_out():

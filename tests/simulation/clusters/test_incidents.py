@@ -543,3 +543,11 @@ def test_a_service_monitor_hides_a_lost_service_unless_it_honors_labels(tmp_path
     spec = {"endpoints": [{"port": "admin", "honorLabels": honors}]}
     monitor = POD_MONITOR | {"kind": "ServiceMonitor", "spec": spec}
     assert scraped("one of two services is gone", monitor).fired(tmp_path) == alerts
+
+
+@pytest.mark.parametrize(("count", "alerts"), [(0, set()), (2, {"StatesOverwritten"})])
+def test_a_loss_before_the_first_scrape_of_its_node_is_an_alert(tmp_path, count, alerts):
+    prometheus = Prometheus(cluster=None)
+    prometheus._series['swimring_states_overwritten_total{instance="n1"}'] = dict.fromkeys(range(3, 6), count)
+    prometheus._minute = 6
+    assert prometheus.fired(tmp_path) == alerts

@@ -49,7 +49,7 @@ from swimring.recipes.workflows.replay.invocation import Invocation
 from swimring.recipes.workflows.replay.journal_replay import Replay, bind_run, replay_in_fitting_order
 from swimring.recipes.workflows.replay.task_order import FIXED_ORDERS
 from swimring.recipes.workflows.run_state import MAX_ENTRIES
-from swimring.service.recipe_interface import text_for_log
+from swimring.service.recipe_interface import report_failed_run, text_for_log
 
 from .journal import Journal
 from .late_signals import LateSignals
@@ -401,6 +401,11 @@ class Execution:
         problem = describe_error(error, module=self._function.__module__)
         status: RunStatusName = "cancelled" if isinstance(error, RunCancelled) else "failed"
         state.end(status, outcome, now=self._run.now(), problem=problem)
+        if status == "failed":
+            service = self._rules.service.name
+            report_failed_run(
+                service, state.workflow, self._run.id, type(error).__name__, is_declared=outcome is not None
+            )
         if self._invocation.compensations.were_made_for(raised):
             state.note_compensation()
 
@@ -410,6 +415,7 @@ class Execution:
         state = self._run.state
         if state.status == "running":
             state.mark_stuck(problem)
+            report_failed_run(self._rules.service.name, state.workflow, self._run.id, Stuck.__name__)
             text = "run %r of %s is stuck: %s"
             _log.error(text, self._run.id, state.workflow, text_for_log(problem), extra={"event": "run.stuck"})
 
