@@ -60,6 +60,51 @@ async def test_a_load_that_a_fault_fails_throughout_passes(cluster):
     assert (load.acknowledged, load.failed) == (0, 1)
 
 
+async def is_never_kept(node, number, value):
+    return False
+
+
+@pytest.mark.parametrize("mistake", [{"has_typo": "yes"}, {"cmd": "ad"}, {"ns": "count"}], ids=str)
+async def test_a_load_with_a_check_fails_if_no_call_fits_a_handler(cluster, mistake):
+    async def action(node, number):
+        await node.request({"ns": "counter", "cmd": "add", "key": "a", **mistake})
+
+    await cluster.start(1, app)
+    async with cluster.load(action, rate=10):  # a test of refusals
+        await trio.sleep(2)
+    with raises(AssertionError, "checked nothing.*(InvalidRequest|NoSuchHandler)"):
+        async with cluster.load(action, rate=10, check=is_never_kept):
+            await trio.sleep(2)
+
+
+async def test_a_load_with_a_check_passes_while_its_service_is_down(cluster):
+    [only] = await cluster.start(1, app)
+    await cluster.start(1)
+    await cluster.settled()
+    await only.drain()
+    await cluster.settled()
+    async with cluster.load(lambda node, _: node.call(add, "a"), rate=10, check=is_never_kept, only=[0]) as load:
+        await trio.sleep(2)
+    assert [type(record.error).__name__ for record in load.records] == ["ServiceDown"]
+
+
+@pytest.mark.parametrize("durable", ["never", "from the start", "added"])
+def test_the_default_faults_break_the_database_only_if_a_node_has_durable_keys(durable):
+    def draws_storage(seed):
+        return plan_faults(["n1"], 1, kinds=FAULT_KINDS, at_most=1, seed=(seed, 1))[0].fault == "storage"
+
+    async def scenario():
+        async with open_sim_cluster() as cluster:
+            [one] = await cluster.start(1, app if durable == "from the start" else Service("plain"))
+            if durable == "added":
+                await one.node.add_service(app)
+            return await cluster.random_faults(1), await cluster.random_fault(kinds=[("storage", 1, 1)])
+
+    plan, named = run_simulation(scenario, seed=next(filter(draws_storage, range(100))))
+    assert any(step.fault == "storage" for step in plan) is (durable != "never")
+    assert named.fault == "storage"
+
+
 async def test_a_lost_call_counts_once(cluster):
     async def is_kept(node, number, value):
         return False

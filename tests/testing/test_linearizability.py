@@ -72,14 +72,15 @@ def has_an_order(calls, model):
     return any(fits(order, model) for some in subsets for order in itertools.permutations([*known, *some]))
 
 
+@pytest.mark.parametrize("unknown", [0.3, 0.6])
 @pytest.mark.parametrize("model", OPERATIONS)
-def test_the_verdict_is_that_of_trying_all_orders(model):
+def test_the_verdict_is_that_of_trying_all_orders(model, unknown):
     rng, verdicts = random.Random(0), []
     for _ in range(300):
         moments, calls = rng.sample(range(10), 10), []
         for at in range(5):
             (name, arguments), (began, ended) = rng.choice(OPERATIONS[model]), sorted(moments[2 * at : 2 * at + 2])
-            ended = math.inf if at and rng.random() < 0.3 else ended
+            ended = math.inf if at and rng.random() < unknown else ended
             calls.append(call(name, *arguments, result=rng.choice([None, 0, 1, 2]), began=began, ended=ended))
         verdicts.append(has_an_order(calls, model()))
         if verdicts[-1]:
@@ -114,6 +115,17 @@ def test_many_equal_calls_with_unknown_outcomes_are_decided():
     check_linearizable([*unknown, call("read", result=60, began=1, ended=2)], CounterModel, steps=20_000)
     with pytest.raises(NotLinearizable):
         check_linearizable([*unknown, call("read", result=101, began=1, ended=2)], CounterModel, steps=20_000)
+
+
+@pytest.mark.parametrize("apart", [0, 1], ids=["in one outage", "between the others"])
+@pytest.mark.parametrize(("model", "write", "read"), [(RegisterModel, "write", "read"), (KeyValueModel, "put", "get")])
+def test_a_stale_read_is_found_after_many_writes_that_timed_out(model, write, read, apart):
+    calls = [call(write, 1_000 + number, began=apart * number) for number in range(40)]
+    for at in range(0, 40, 4):
+        calls += call(write, at, began=at, ended=at + 1), call(read, result=at, began=at + 2, ended=at + 3)
+    check_linearizable([*calls, call(read, result=1_007, began=50, ended=51)], model, steps=60_000)
+    with pytest.raises(NotLinearizable):
+        check_linearizable([*calls, call(read, result=0, began=50, ended=51)], model, steps=60_000)
 
 
 def test_no_verdict_is_a_failure():

@@ -469,3 +469,69 @@ def test_a_mark_gives_a_test_its_seed_unless_the_command_gives_one(project: Proj
     source = "@pytest.mark.swimring_seed(7)\nasync def test_it(cluster):\n    assert cluster.seed != 7\n"
     assert "seed 7; to see it again" in project.run(source)
     assert "1 passed" in project.run(source, "--swimring-seed=0")
+
+
+HIDDEN_ERRORS = """
+async def test_it(cluster, swimring_seed):
+    election = Service("election")
+
+    @election.task
+    async def campaign(node) -> None:
+        assert swimring_seed != 1, f"{1 + 1} leaders"
+
+    @election.on("vote")
+    async def vote(request: Request) -> None:
+        assert swimring_seed != 1, f"{1 + 1} votes"
+
+    [one] = await cluster.start(1, election)
+    await one.node.cast({"ns": "election", "cmd": "vote"})
+    await trio.sleep(5)
+"""
+
+
+@pytest.mark.parametrize("options", ["--swimring-seed=1", "--swimring-seeds=4 --swimring-processes=2"])
+def test_the_summary_has_each_assertion_that_has_failed_in_a_node_under_any_seed(project: Project, options) -> None:
+    output = project.run(HIDDEN_ERRORS, "-q", *options.split())
+    assert (output.count("AssertionError: 2 leaders"), output.count("AssertionError: 2 votes")) == (1, 1)
+    assert "1 passed" in output
+
+
+OUTBOX = """
+from swimring import Reminder
+
+mirror = Service("mirror")
+prices, copies = app.own_keys(int, durable=True), mirror.own_keys(int, durable=True)
+
+@app.on("raise_to", once=True)
+async def raise_to(request: Request, price: int) -> None:
+    await prices.of(request).remind("send", after=0, data=price)
+
+@prices.on_reminder("send", shared=True)
+async def send(request: Request, reminder: Reminder[int]) -> None:
+    await request.node.call(receive, request.key, reminder.data)
+
+@mirror.on("receive", once=True)
+async def receive(request: Request, price: int) -> None:
+    copies.of(request).state = MERGED
+
+@mirror.on("read", idempotent=True)
+async def read(request: Request) -> int:
+    return copies.of(request).state
+
+async def test_it(cluster):
+    node = (await cluster.start(3, app, mirror))[0].node
+    await node.call(raise_to, "ada", 1)
+    await node.call(raise_to, "ada", 2)
+    await trio.sleep(5)
+    assert await node.call(read, "ada") == 2
+"""
+
+
+@pytest.mark.parametrize(
+    ("merged", "fails"),
+    [("price", True), pytest.param("max(price, copies.of(request).state)", False, marks=pytest.mark.release)],
+)
+def test_a_strict_exploration_fails_only_an_outbox_that_depends_on_order(project: Project, merged, fails) -> None:
+    options = "--swimring-explore-strict", "--swimring-explore-faults=25", "--swimring-no-shrink"
+    output = project.run(OUTBOX.replace("MERGED", merged), *options, "--swimring-processes=1")
+    assert ("'outage at" in output, "1 passed" in output) == (fails, not fails)

@@ -238,7 +238,8 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
     # Each position of the search has the set of placed calls, the model's state after them, and their order as a linked
     # list: (last call, earlier ones).
     stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
-    visited = dict[tuple[int, Any], list[int]]()
+    visited = _Visited(known)
+    visited.add(0, model.initial)
     # For the error: the highest `first` that was reached, followed by that position.
     furthest = (-1, 0, None, None)
     steps = 0
@@ -247,13 +248,6 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
         first = ((placed + 1) & ~placed).bit_length() - 1  # the lowest 0 bit: the first call not yet placed
         if first >= known:
             return
-        # `spent` is the set of the unknown calls that are placed. Skip this position if an earlier one had the same
-        # known calls and state, and had spent only a subset of these: it could do all that this one can.
-        spent = placed >> known
-        earlier = visited.setdefault((placed & ((1 << known) - 1), state), [])
-        if any(not other & ~spent for other in earlier):
-            continue
-        earlier.append(spent)
         if first > furthest[0]:
             furthest = first, placed, state, path
         # The next call must have begun before `first` ended. It must not be placed yet, and an equal unknown call that
@@ -270,10 +264,30 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
                 if call.operation.name in model.reads:  # a read that fits loses nothing by being placed at once
                     del following[:-1]
                     break
-        stack.extend(reversed(following))
+        # Positions are marked when they are pushed. If they were marked when they are popped, the search would reach a
+        # state by many unknown writes before it knew that the last alone leads there, and would try all their subsets.
+        stack.extend(position for position in reversed(following) if visited.add(*position[:2]))
     first, placed, state, path = furthest
     left = [calls[i] for i in running[first] if not placed >> i & 1]
     raise _violation(calls[first], path, left, f"After that order, {type(model).__name__} has the state {state!r:.200}")
+
+
+class _Visited:
+    """The positions that a search has reached, for a history whose first ``known`` calls have returned."""
+
+    def __init__(self, known: int) -> None:
+        self._known = known
+        self._spent: dict[tuple[int, Any], list[int]] = {}
+        """By the placed known calls and the state, each set of unknown calls that was placed to get there."""
+
+    def add(self, placed: int, state: Any) -> bool:
+        """Mark a position. Return False if another has spent only a subset of its unknown calls, and so can do more."""
+        spent = placed >> self._known
+        others = self._spent.setdefault((placed & ((1 << self._known) - 1), state), [])
+        if any(not other & ~spent for other in others):
+            return False
+        others.append(spent)
+        return True
 
 
 def _step(model: Model, state: Any, call: RecordedCall) -> Any:

@@ -60,9 +60,11 @@ class Outage(TrialKind):
         if not _can_disturb(passage, Place.CALL):
             return
         overtaker = script.overtaker(passage)
-        may_be_retried = catches_errors(passage.site) or _is_in_background(passage)
-        if overtaker and may_be_retried:
-            yield self._trial(passage, Tier.LIKELY, until=overtaker)
+        if not overtaker:
+            return
+        # Any other call may be retried as well: the reminder of an outbox can begin before the test has its answer.
+        looks_retried = catches_errors(passage.site) or _is_in_background(passage)
+        yield self._trial(passage, Tier.LIKELY if looks_retried else Tier.POSSIBLE, until=overtaker)
 
 
 class Lose(TrialKind):
