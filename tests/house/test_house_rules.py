@@ -32,8 +32,8 @@ def test_module_names_are_specific() -> None:
 
 
 def test_folders_of_tests_hold_only_tests_and_programs() -> None:
-    """Code that tests share is in tests/support. The files that type checkers read are exempt."""
-    others = {"planted", "support", "typing"}
+    """Code that tests share is in tests/support. Tools and the files that type checkers read are exempt."""
+    others = {"planted", "support", "tools", "typing"}
     found = [
         relative(path)
         for path in (ROOT / "tests").rglob("*.py")
