@@ -20,7 +20,8 @@ each ``dump``.
 than the fields, such as swimring's own ``$zones``.
 
 Invariant: no field is converted twice. So the choice of ``general`` is made before the first conversion. Falling back
-to it after an error would run constructors twice, and 2 ** n times for a wrong value at depth n.
+to it after an error would run constructors twice, and 2 ** n times for a wrong value at depth n. Only the
+check that follows the conversions, `Rebuild`, is repeated after an error, to explain or tolerate it.
 
 The only text of the program that enters the source is the names of fields, quoted or checked to be identifiers. Every
 other object is passed as a global variable of the generated function.
@@ -41,6 +42,7 @@ from swimring.codec.values.validator import ShapeError
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from swimring.codec.values.shortcuts import Shortcut
     from swimring.codec.values.validator import Convert
 
     from .struct_types import Field
@@ -115,9 +117,13 @@ class _Source:
             with self.block("except ShapeError as error:"):
                 self.add(on_error or f"error.add_path({slot.quoted}); raise")
 
+    def all_variables(self) -> str:
+        """Return the source of a map from the name of each field to its variable."""
+        return "{" + ", ".join(f"{slot.quoted}: {slot.variable}" for slot in self.slots) + "}"
+
     def collect(self, *, optional: Collection[str] = ()) -> None:
         """Make the map ``done`` of all variables, without those of ``optional`` that are missing."""
-        self.add("done = {" + ", ".join(f"{slot.quoted}: {slot.variable}" for slot in self.slots) + "}")
+        self.add(f"done = {self.all_variables()}")
         for slot in self.slots:
             if slot.field.name in optional:
                 self.add(f"if {slot.variable} is MISSING: del done[{slot.quoted}]")
@@ -157,7 +163,32 @@ def _is_identifier(name: str) -> bool:
     return type(name) is str and name.isascii() and name.isidentifier() and not iskeyword(name)
 
 
-def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omissible: Collection[str] = ()) -> Convert:
+class Rebuild(NamedTuple):
+    """How a writer makes a pydantic model from the map that it has written, so that the validators see its values."""
+
+    validate: Convert
+    loads: Mapping[str, Convert]
+    """The fields whose wire value is not their value, each with its ``load``."""
+    copies: Mapping[str, Convert]
+    """The fields that a validator could change in place, each with the function that copies it."""
+    unchecked_defaults: Collection[str]
+    """The fields that pydantic does not get if they have their default."""
+    note_changes: Callable[[dict[str, Any], object, dict[str, Any]], None]
+    """Gets the map, the new model and the loaded fields, unless the model holds those very objects."""
+    on_error: Convert
+    """Gets a map that was refused. It raises, or tolerates the error."""
+    check_exit: Callable[[BaseException, object], None]
+
+
+def writer(
+    kind: type,
+    fields: _Fields,
+    *,
+    general: Convert | None = None,
+    omissible: Collection[str] = (),
+    bounds: Mapping[str, Shortcut] | None = None,
+    rebuild: Rebuild | None = None,
+) -> Convert:
     """Return the function from an object to the map of its fields.
 
     Args:
@@ -165,6 +196,8 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
         fields: its fields, each with its ``dump``.
         general: gets the values of other classes, and the objects that were read with unknown fields.
         omissible: the fields of a model that are left out if they were not given and have their default.
+        bounds: tests of fields. ``general`` gets an object that fails one.
+        rebuild: checks a model that has validators.
     """
 
     def write(source: _Source) -> None:
@@ -179,6 +212,11 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
                 source.add("held = value.__dict__", *(f"{one.variable} = held[{one.quoted}]" for one in source.slots))
             source.add(f"except KeyError: return {source.name(general)}(value)")
         for slot in source.slots:
+            if bounds and (bound := bounds.get(slot.field.name)):
+                item = slot.variable if from_dict else f"getattr(value, {slot.quoted})"
+                test = bound.test.format(*map(source.name, bound.constants), item=item)
+                source.add(f"if not ({test}): return {source.name(general)}(value)")
+        for slot in source.slots:
             name = slot.field.name
             if not from_dict:
                 attribute = f"value.{name}" if _is_identifier(name) else f"getattr(value, {slot.quoted})"
@@ -191,9 +229,32 @@ def writer(kind: type, fields: _Fields, *, general: Convert | None = None, omiss
             with source.block("else:") if name in omissible else nullcontext():
                 source.convert(slot)
         source.collect(optional=omissible)
+        if rebuild is not None:
+            _rebuild(source, rebuild)
         source.add("return done")
 
     return _generated(kind, fields, write)
+
+
+def _rebuild(source: _Source, rebuild: Rebuild) -> None:
+    """Write the lines that validate the map ``done``, and return it at once if no field has changed."""
+    with source.block("try:"):
+        source.add("given = done.copy()")
+        for slot in source.slots:
+            if load := rebuild.loads.get(slot.field.name):
+                source.convert(slot._replace(convert=load))
+                source.add(f"given[{slot.quoted}] = {slot.variable}")
+            if copy := rebuild.copies.get(slot.field.name):
+                source.add(f"given[{slot.quoted}] = {source.name(copy)}({slot.variable})")
+            if slot.field.name in rebuild.unchecked_defaults:
+                source.add(f"if {source.is_default(slot, slot.convert)}: del given[{slot.quoted}]")
+        source.add(f"made = {source.name(rebuild.validate)}(given)", "held = made.__dict__")
+        is_same = " and ".join(f"held[{slot.quoted}] is {slot.variable}" for slot in source.slots)
+        source.add(f"if {is_same or True}: return done")
+    source.add("except Exception: made = MISSING")
+    source.add(f"except BaseException as error: {source.name(rebuild.check_exit)}(error, done); raise")
+    source.add(f"if made is MISSING: {source.name(rebuild.on_error)}(done)")
+    source.add(f"else: {source.name(rebuild.note_changes)}(done, made, {source.all_variables()})")
 
 
 def _is_quicker_by_dict(kind: type, names: list[str]) -> bool:

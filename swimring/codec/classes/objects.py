@@ -82,7 +82,7 @@ from swimring.codec.values.validator import (
 )
 from swimring.errors import LocalProtocolError
 
-from .field_code import PlainModel, object_reader, writer
+from .field_code import PlainModel, Rebuild, object_reader, writer
 from .field_warnings import log_unstable, warn_of_kept, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
 from .lost_attributes import LostAttributes, may_compare_attributes
 from .upgrades import UpgradedMap, newer_version, version_of
@@ -188,6 +188,12 @@ class ObjectValidator:
         readable = fields if has_notes else self._visible
         # Tuples, because the loops over the fields run in every call.
         self._loads = [(field.name, part.load, field.hidden, field.required) for field, part in readable]
+        self._writer = partial(
+            writer,
+            found.kind,
+            [(field, part.dump) for field, part in self._visible],
+            omissible=found.omissible if self._is_argument else (),
+        )
         self._dump_fields = self._writer()
         self._containers = [field.name for field, part in self._visible if part.kinds & (ARRAY | MAP | ANYTHING)]
         # A model with `use_enum_values` turns members of enums into their values, but not in defaults or assignments.
@@ -207,7 +213,7 @@ class ObjectValidator:
         """Whether the value is input that no constructor has converted yet."""
         self._is_built_without_note = not self._is_raw and (found.is_dataclass or found.is_root)
         """Whether the constructor has run at the writer, which had no place for the note `AS_IS`."""
-        has_rules = found.has_checks or bool(self._hidden and not form.complete)
+        has_rules = (found.has_checks and not form.for_comparison) or bool(self._hidden and not form.complete)
         self._rebuilds = has_rules and (form.stored or (self._is_argument and not found.is_dataclass))
         """Whether `dump` runs the constructor on what it has written, as rule 2 says."""
         self._lost = LostAttributes(found, self.load) if form.stored and may_compare_attributes(found) else None
@@ -215,11 +221,7 @@ class ObjectValidator:
     def validator(self) -> Validator:
         """Return the validator."""
         if not self._type.is_root:
-            has_only_fields = not (
-                self._type.takes_extra or self._enums or self._rebuilds or self._hidden or self._lost
-            )
-            write = self._writer(general=self.dump) if has_only_fields else self.dump
-            return Validator(allowed=self._type.name, load=self._reader(), dump=write, kinds=MAP)
+            return Validator(allowed=self._type.name, load=self._reader(), dump=self._generated_dump(), kinds=MAP)
         ((_field, root),) = self._visible
 
         def load(wire: object) -> object:
@@ -379,8 +381,8 @@ class ObjectValidator:
         found = self._type
         given = values.copy()
         for name in self._containers if found.has_checks else ():
-            if type(given.get(name)) in _MUTABLE:
-                given[name] = given[name].copy()
+            if name in given:
+                given[name] = _copied(given[name])
         if not found.parses:
             return self._construct(parts, given, parts.unknown)
         unknown = parts.unknown if parts.unknown and not self._is_whole(values) else {}
@@ -552,10 +554,32 @@ class ObjectValidator:
 
     # ---------------------------------------------------------------------------------------------------------- writing
 
-    def _writer(self, general: Convert | None = None) -> Convert:
-        dumps = [(field, part.dump) for field, part in self._visible]
-        omissible = self._type.omissible if self._is_argument else ()
-        return writer(self._type.kind, dumps, general=general, omissible=omissible)
+    def _generated_dump(self) -> Convert:
+        """Return `dump`, generated for the objects that have nothing but fields, if its checks allow that."""
+        found = self._type
+        if found.takes_extra or self._enums or self._hidden or self._lost:
+            return self.dump
+        if not self._rebuilds:
+            return self._writer(general=self.dump)
+        # In an argument, only the surrounding model's rebuild runs the code of a dataclass.
+        is_state = self._form.trusted and self._form.complete
+        if self._converted or (found.runs_code and not is_state):
+            return self.dump
+        if (bounds := found.tests_of_bounds()) is not None:
+            return self._writer(general=self.dump, bounds=bounds)
+        validate = found.direct_validation()
+        if validate is None or not found.runs_code:  # without code, `surely_keeps` spares the loads of the fields
+            return self.dump
+        rebuild = Rebuild(
+            validate=validate,
+            loads={field.name: part.load for field, part in self._visible if not part.transparent},
+            copies=dict.fromkeys(self._containers, _copied),
+            unchecked_defaults={field.name for field, _dump in self._optional},
+            note_changes=self._note_changes,
+            on_error=self._rebuild,
+            check_exit=found.check_exit,
+        )
+        return self._writer(general=self.dump, rebuild=rebuild)
 
     def dump(self, value: object) -> dict[str, Any]:
         """Return the wire value of an object."""
@@ -617,18 +641,25 @@ class ObjectValidator:
                     violation.allowed += "; if a validator has made this value, mark the field with swimring.Converted"
                 report(violation)
             return None
-        changed = self._changed(made, parts.values)
-        if takes_note and self._form.trusted:
-            changed += self._rewritten(made, parts.values, changed)
-            # Release 0.6 also leaves out a field that merely equals its default, so its aliases find other values.
-            if found.crossed and self._equal_to_defaults(self._without_defaults(parts.values)):
-                changed += found.crossed
-        if changed and takes_note:
-            done[AS_IS] = list(dict.fromkeys([*changed, *self._converted]))
+        if takes_note:
+            self._note_changes(done, made, parts.values)
+            return made
         # Without a note, the reader sets back only what a second run changes again. Any other change would stay.
-        elif lost := set(changed).difference(self._changed_again(made, parts, changed)):
+        changed = self._changed(made, parts.values)
+        if lost := set(changed).difference(self._changed_again(made, parts, changed)):
             raise Violation(f"a value that {found.name} changes when it is read", "one that it keeps", (min(lost),))
         return made
+
+    def _note_changes(self, done: dict[str, Any], made: object, values: dict[str, Any]) -> None:
+        """Note in ``done`` those of ``values`` that the constructor of ``made`` has changed."""
+        changed = self._changed(made, values)
+        if self._form.trusted:
+            changed += self._rewritten(made, values, changed)
+            # Release 0.6 also leaves out a field that merely equals its default, so its aliases find other values.
+            if self._type.crossed and self._equal_to_defaults(self._without_defaults(values)):
+                changed += self._type.crossed
+        if changed:
+            done[AS_IS] = list(dict.fromkeys([*changed, *self._converted]))
 
     def _dump_hidden(self, value: object, done: dict[str, Any], rebuilt: object | None) -> None:
         """Add the hidden fields of ``value`` to its map ``done``.
@@ -661,6 +692,10 @@ class ObjectValidator:
                     raise refusal from None
                 if form.stored:
                     warn_of_skipped(self._type.kind, name, error)
+
+
+def _copied(value: Any) -> object:
+    return value.copy() if type(value) in _MUTABLE else value
 
 
 def _enum_of(hint: object) -> type[Enum] | None:

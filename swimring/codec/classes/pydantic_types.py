@@ -47,11 +47,14 @@ from swimring.codec.values.validator import (
 )
 from swimring.errors import ConfigError
 
+from .model_bounds import tests_of_bounds
 from .struct_types import NO_DEFAULT, ClassType, Field, dataclass_fields
 from .upgrades import writes_older_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping
+
+    from swimring.codec.values.shortcuts import Shortcut
 
 _CHECKING_OPTIONS: Final = ("str_", "allow_inf_nan", "validate_default")
 """The beginnings of the options in a model's config with which pydantic may refuse or change a value."""
@@ -96,18 +99,22 @@ class _PydanticType(ClassType):
         ]
         # Whether pydantic checks the items of a container, so that untrusted input needs `build_bounded`.
         self.checks_items = any(_checks_items(info.annotation) for info in infos.values())
-        # Whether the validation may refuse or change a value that has the right type.
-        self.has_checks = bool(
+        self._has_class_checks: Final = bool(
             model_validators
             or self.revalidated
             or (self.takes_extra and any("extras_schema" in part for part in _parts(kind.__pydantic_core_schema__)))
             or decorators.field_validators
             or decorators.validators
-            or any(info.metadata or _has_checks(info.annotation) for info in infos.values())
             or any(option.startswith(_CHECKING_OPTIONS) for option in config)
             or any(getattr(kind, hook, None) for hook in ("__pydantic_post_init__", "__pydantic_custom_init__"))
             or hasattr(kind, "__post_init__")
         )
+        # Whether the validation may refuse or change a value that has the right type.
+        self.has_checks = self._has_class_checks or any(
+            info.metadata or _has_checks(info.annotation) for info in infos.values()
+        )
+        if not self.has_checks:
+            self.has_checks_in_aliases = any(_has_metadata(info.annotation) for info in infos.values())
 
     def _input(self, values: Mapping[str, Any], unknown: Mapping[str, Any]) -> dict[str, Any]:
         """Return the map that pydantic validates: ``values`` under the keys at which it looks for them.
@@ -191,6 +198,12 @@ def _has_checks(hint: object) -> bool:
     # Models and dataclasses check themselves; TypedDicts and NamedTuples leave it to the surrounding model.
     is_plain_struct = hasattr(hint, "__required_keys__") or hasattr(hint, "_fields")
     return is_plain_struct or plain_type(hint) is not None
+
+
+def _has_metadata(hint: object) -> bool:
+    """Return whether a part of an annotation is `Annotated`, also behind a ``type`` alias or a NewType."""
+    bare, metadata = split(hint)
+    return bool(metadata) or any(map(_has_metadata, get_args(bare)))
 
 
 def _checks_items(hint: object) -> bool:
@@ -349,6 +362,12 @@ class ModelType(_PydanticType):
         except (ValueError, TypeError):
             return False
 
+    def tests_of_bounds(self) -> Mapping[str, Shortcut] | None:
+        """See `ClassType.tests_of_bounds`."""
+        if self._has_class_checks or self.crossed or self.kind.model_config.get("strict"):
+            return None
+        return tests_of_bounds(self.kind.__pydantic_core_schema__)
+
     def given(self, made: Any) -> Collection[str]:
         """Return the fields that the model was given, also by a validator."""
         return set(made.__pydantic_fields_set__)
@@ -408,9 +427,9 @@ class ModelType(_PydanticType):
         """Return the fields that ``extra="allow"`` has let in."""
         return value.__pydantic_extra__ or {}
 
-    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
-        """Return the function with which `build` begins, if that runs no code of the program."""
-        if self.runs_code or self.reads_input or self.crossed:
+    def direct_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the function with which `build` begins, unless an alias needs more than another key."""
+        if self._by_name or self.crossed:
             return None
         validate: Callable[[object], object] = self.kind.__pydantic_validator__.validate_python
         return (lambda values: validate(self._input(values, {}))) if self._is_aliased else validate

@@ -27,6 +27,8 @@ from swimring.codec.values.validator import Convert, ShapeError, Violation, chec
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
 
+    from swimring.codec.values.shortcuts import Shortcut
+
 NO_DEFAULT: Final[Any] = dataclasses.MISSING
 
 
@@ -126,6 +128,8 @@ class ClassType(StructType):
 
     has_checks = False
     """Whether its constructor runs code that may refuse or change values."""
+    has_checks_in_aliases = False
+    """Whether its only checks stand behind a ``type`` alias or a NewType. They count for stored values alone."""
     has_only_setter = False
     """Whether the only code that its constructor runs is a ``__setattr__`` of the program."""
     may_drop_fields = False
@@ -162,6 +166,10 @@ class ClassType(StructType):
         """Return whether a quick test shows that the constructor neither refuses nor changes a field of ``value``."""
         return False
 
+    def tests_of_bounds(self) -> Mapping[str, Shortcut] | None:
+        """If its only checks are bounds such as ``ge``, return by field the tests that show that they hold."""
+        return None
+
     def misread(self, given: Mapping[str, Any]) -> dict[str, Any]:  # noqa: ARG002 - the same
         """Return the fields that the constructor takes from another field of ``given``, each with that value."""
         return {}
@@ -195,9 +203,13 @@ class ClassType(StructType):
         names = set(self.omissible).difference(self.given(value))
         return [one.name for one in self.fields if one.name in names and one.is_default(getattr(value, one.name))]
 
-    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
-        """Return the function from its fields to a model, if that runs no code of the program."""
+    def direct_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the function from its fields to a model, for generated code; None if only `build` can make one."""
         return None
+
+    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the `direct_validation`, if that runs no code of the program."""
+        return None if self.runs_code else self.direct_validation()
 
     def check_exit(self, error: BaseException, wire: object) -> None:
         """Raise a `ShapeError` if the constructor has tried to end the process with ``error``."""

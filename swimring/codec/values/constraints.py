@@ -168,8 +168,9 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
     # A `trusted` value is a stored one, or the result of a handler. Neither is checked when it is read, and a result is
     # not checked when it is written either.
     is_result = form.trusted and not form.stored
+    is_unchecked = is_result or form.for_comparison
     return replace(
-        plain, allowed=allowed, load=plain.load if form.trusted else load, dump=plain.dump if is_result else dump
+        plain, allowed=allowed, load=plain.load if form.trusted else load, dump=plain.dump if is_unchecked else dump
     )
 
 

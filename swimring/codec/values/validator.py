@@ -101,6 +101,8 @@ class Form:
     # The state of a key that is not durable may never be loaded again, so some obstacles to a load are only logged.
     may_stay_unread: bool = False
     """Whether it is a state in memory. One that a setter would change or refuse is logged, and written all the same."""
+    for_comparison: bool = False
+    """Whether `dump` runs no constraint or constructor, because its result only shows whether a value has changed."""
     trusted: bool = False
     """Whether `load` takes a value that breaks a constraint: one that was stored, or that a handler returned."""
     in_model: bool = False
@@ -203,6 +205,8 @@ class Validator:
     """Whether pydantic reads its values: see `delegation`."""
     has_checks: bool = False
     """Whether `dump` can raise a `Violation`. Only `compile_validator` sets it, for the whole annotation."""
+    runs_code: bool = False
+    """Whether those checks include validators or hooks of the program. It is set with `has_checks`."""
 
 
 ANYTHING: Final[frozenset[type[object]]] = frozenset({object})

@@ -72,7 +72,7 @@ class _RowReader:
         if type(self._state) is Unreadable:
             return self._state.raw
         try:
-            return self._owned.form.dump(self._state, self._unknown_fields)
+            return self._owned.form.fingerprint(self._state, self._unknown_fields)
         except Exception:  # noqa: BLE001 - code of the application encodes the state; under a lease the call gets the error
             return None
 

@@ -113,10 +113,10 @@ class KeptState(SharedState):
         copy = self.lease.restored
         if copy is None or copy.is_deleted:
             return NO_STATE
-        self.restore(copy.state)
+        raw = self.restore(copy.state)
         # A newer program adds the defaults of new fields. These would look like a change that needs a commit.
         with suppress(LocalProtocolError):
-            return self.encode_or_reject()
+            return raw or self.encode_or_reject()
         return copy.state
 
     def use_answers(self, answers: StoredAnswers) -> None:

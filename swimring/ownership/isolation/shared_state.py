@@ -22,7 +22,7 @@ These are the ways in which ``own.state`` stops being what a reader took it for:
     either    a backend without capacity refuses writes   `roll_back_refused_writes`   UNDELETE, and a rollback
 
 No method here checks whether the current call may make its change: `operations.py` does that first. The properties
-change nothing, and neither do `get_state`, `encoded`, `differs_from` and `has_readers`.
+change nothing, and neither do `get_state` and `has_readers`. `encoded` and `differs_from` only cache a validation.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring.codec import BrokenRules
 from swimring.errors import LocalProtocolError, NoSuchKey
 from swimring.state import MAX_STATE_BYTES, NO_STATE, size_of_reminders
 
@@ -66,8 +67,8 @@ class SharedState:
     """
 
     __slots__ = (
-        "_unknown_fields", "has_followers", "key", "lease", "lifetime", "log", "may_be_invalid", "needs_validation",
-        "owned", "readers", "state_object", "times_deleted", "transaction",
+        "_unknown_fields", "_valid", "has_followers", "key", "lease", "lifetime", "log", "may_be_invalid",
+        "needs_validation", "owned", "readers", "state_object", "times_deleted", "transaction",
     )  # fmt: skip
 
     log: Writes
@@ -85,6 +86,8 @@ class SharedState:
         """The object in ``own.state``, which may have changes that no write has; or `Unreadable`."""
         self._unknown_fields: UnknownFields = ()
         """Fields that a newer version of the program has stored. They are written back with the same state."""
+        self._valid: tuple[bytes, bytes] | None = None
+        """If the type has checks: the fingerprint and the bytes of the last state that has passed them."""
         self.may_be_invalid = False
         """Makes the next call begin with `roll_back_if_invalid`, which clears it."""
 
@@ -115,12 +118,55 @@ class SharedState:
             raise LocalProtocolError(state.reason)
         return state
 
-    def encoded(self) -> bytes:
-        """Return the object as bytes; raises `LocalProtocolError` if it does not fit its type."""
+    def encoded(self, *, expects_change: bool = False) -> bytes:
+        """Return the object as bytes; raises `LocalProtocolError` if it does not fit its type.
+
+        A state that equals the last valid one is not validated again. ``expects_change`` spares that comparison.
+        """
         state = self.state_object
         if type(state) is Unreadable:
             return state.raw
-        return self.owned.form.dump(state, self._unknown_fields)
+        form = self.owned.form
+        if not form.has_checks:
+            return form.dump(state, self._unknown_fields)
+        if self._valid is not None and not expects_change:
+            fingerprint, raw = self._valid
+            with suppress(Exception):  # `dump` reports it
+                if form.fingerprint(state, self._unknown_fields) == fingerprint:
+                    return raw
+        try:
+            raw = form.dump(state, self._unknown_fields)
+        except LocalProtocolError:
+            if not self._tolerate_expired_values():
+                raise
+            raw = form.dump(state, self._unknown_fields)
+        self._note_valid(state, raw)
+        return raw
+
+    def _note_valid(self, state: Any, raw: bytes) -> None:
+        form = self.owned.form
+        if form.has_checks:
+            try:
+                self._valid = form.fingerprint(state, self._unknown_fields, dumped=raw), raw
+            except Exception:  # noqa: BLE001 - a part is read back, and needs its note; so each encoding validates it
+                self._valid = NO_STATE, raw
+
+    def _tolerate_expired_values(self) -> bool:
+        """Tolerate the rules that the last valid state breaks by now, as when a key opens. Return whether it has any.
+
+        A rule can depend on the time: the day on which an offer ends has to be in the future. Once that day has passed,
+        the other fields of the offer must still take changes.
+        """
+        if self._valid is None:
+            return False
+        _, raw = self._valid
+        _, found = decode_state(self.owned, raw)
+        if not isinstance(found, BrokenRules):
+            return False
+        if isinstance(self._unknown_fields, BrokenRules):
+            found = BrokenRules(found.marks | self._unknown_fields.marks, found.fields)
+        self._unknown_fields = found
+        return True
 
     def differs_from(self, raw: bytes) -> bool:
         """Return whether the object is valid, and encodes to other bytes than ``raw``."""
@@ -159,9 +205,18 @@ class SharedState:
         """Put an assigned object in place. In a deleted key, `assign_in_deleted_key` has to come first."""
         self.state_object = state
 
-    def restore(self, raw: bytes) -> None:
-        """Put a decoded object in place, without regard to readers."""
+    def restore(self, raw: bytes) -> bytes:
+        """Put a decoded object in place, without regard to readers.
+
+        Return it as this program encodes it, if its checks have needed that; else `NO_STATE`.
+        """
+        if self.owned.form.has_checks:
+            self._valid = None
+            with suppress(Exception):  # nearly every state breaks no rule, and one encoding shows that
+                self.state_object, self._unknown_fields = self.owned.form.restore(raw, checks=False)
+                return self.encoded()
         self.state_object, self._unknown_fields = decode_state(self.owned, raw)
+        return NO_STATE
 
     # ---------------------------------------------------------------------------------------------------------- readers
 
@@ -246,6 +301,7 @@ class SharedState:
         self.log.begin_with(raw)
         self.state_object = state
         self._unknown_fields = ()
+        self._note_valid(state, raw)
         self.lease.undo_record_edits()  # the deleter may have made some after its deletion; they are not of this state
 
     def assign_in_deleted_key(self, state: Any, deleted: StaleObject, call: RunningCall | None) -> None:
@@ -266,6 +322,7 @@ class SharedState:
             self.lease.undo_record_edits()
         self.log.write(raw)  # without a write, the next call would find no state, and begin with the initial one
         self._unknown_fields = ()
+        self._note_valid(state, raw)
         if is_deleter and state is deleted.state:
             self.undelete()
         else:
@@ -363,7 +420,7 @@ class SharedState:
             self.may_be_invalid = True
             return NO_STATE
 
-    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
+    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE, *, expects_change: bool = True) -> bytes:
         """As `encode_or_reject`, but also reject a state that no write can store with ``reminders``.
 
         If ``raw`` is given, these bytes are checked and returned in place of the object's.
@@ -373,7 +430,7 @@ class SharedState:
             NoSuchKey: the key `is_missing`, but has new reminders or records.
         """
         try:
-            raw = raw or self.encoded()
+            raw = raw or self.encoded(expects_change=expects_change)
         except Exception:  # `encode_or_reject`, without the cost of a call in each write
             self.may_be_invalid = True
             raise
@@ -403,7 +460,7 @@ class SharedState:
     def roll_back_if_invalid(self) -> bytes:
         """If the state is invalid, drop all changes since the last write. Return the state as bytes."""
         try:
-            raw = self.encode_for_write(self.log.reminders)
+            raw = self.encode_for_write(self.log.reminders, expects_change=False)
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
             raw = self._roll_back_to_last_write(error)
         self.may_be_invalid = False

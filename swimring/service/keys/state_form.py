@@ -18,6 +18,7 @@ from functools import cached_property, partial
 from typing import Any, Final, Generic, TypeVar, get_origin
 
 from swimring.codec import (
+    AS_IS,
     RESULT,
     STORED,
     BrokenRules,
@@ -25,6 +26,7 @@ from swimring.codec import (
     UnknownFields,
     Validator,
     broken_rules,
+    collecting_warnings,
     compile_validator,
     field_names,
     like_default,
@@ -36,6 +38,8 @@ from swimring.errors import ConfigError, LocalProtocolError, RemoteProtocolError
 from swimring.mux import decode, encode
 
 S = TypeVar("S")
+
+_NOTE_OF_CHECKS: Final = encode(AS_IS)
 
 
 class StateForm(Generic[S]):
@@ -63,7 +67,12 @@ class StateForm(Generic[S]):
         Raises:
             ConfigError: a part of it is not supported.
         """
-        validator = compile_validator(kind, setting=setting, form=replace(STORED, may_stay_unread=in_memory))
+        self._form: Final = replace(STORED, may_stay_unread=in_memory)
+        validator = compile_validator(kind, setting=setting, form=self._form)
+        self.has_checks: Final = validator.has_checks
+        """Whether the type has constraints or validators, so that a `fingerprint` costs less than a `dump`."""
+        self.runs_code: Final = validator.runs_code
+        """Whether `dump` runs validators or hooks of the program."""
         origin = get_origin(kind) or kind
         if initial is not None and isinstance(origin, type) and issubclass(origin, Mapping):
             validator = like_default(validator, kind, partial(_make_sample, initial))
@@ -92,6 +101,26 @@ class StateForm(Generic[S]):
             raise LocalProtocolError(f"{self._setting}: {error}") from error
         return encode(self._fields.add_unknown(value, unknown) if unknown and value is not None else value)
 
+    def fingerprint(self, state: S, unknown: UnknownFields, *, dumped: bytes = b"") -> bytes:
+        """Return the bytes of `dump` without its checks, and so without the note that they may add.
+
+        Unlike `snapshot`, it raises `ShapeError` for a change that no bytes show, such as an object of a subclass.
+        ``dumped`` is the result of `dump` for the same state, which usually spares the work.
+        """
+        if dumped and _NOTE_OF_CHECKS not in dumped:
+            return dumped
+        if state is None and self.missing:
+            return self.missing
+        if isinstance(unknown, BrokenRules):
+            unknown = unknown.fields
+        with collecting_warnings():  # some unions read their value back, and would warn of the missing note
+            value = self._dump_for_comparison(state)
+        return encode(self._fields.add_unknown(value, unknown) if unknown and value is not None else value)
+
+    @cached_property
+    def _dump_for_comparison(self) -> Callable[[S], object]:
+        return compile_validator(self._kind, setting=self._setting, form=replace(self._form, for_comparison=True)).dump
+
     def snapshot(self, state: S) -> bytes:
         """Return bytes that show a change of ``state``. As for a result, no constraint runs. Raises `ShapeError`."""
         return encode(None if state is None else self._dump_unchecked(state))
@@ -100,17 +129,17 @@ class StateForm(Generic[S]):
     def _dump_unchecked(self) -> Callable[[S], object]:
         return compile_validator(self._kind, setting=self._setting, form=RESULT).dump
 
-    def restore(self, raw: bytes) -> tuple[S, UnknownFields]:
+    def restore(self, raw: bytes, *, checks: bool = True) -> tuple[S, UnknownFields]:
         """Return the state that `dump` encoded, and the fields that its type does not have.
 
-        A state opens even if it breaks constraints of its type. The second result has those, too, for `dump`.
+        A state opens even if it breaks constraints of its type. With ``checks``, the second result has those too.
 
         Raises:
             LocalProtocolError: the bytes do not fit the type. An incompatible version of the program wrote them.
         """
         state, value = self._read(raw)
         unknown = () if value is None else self._fields.find_unknown(value)
-        marks = broken_rules(self._validator, state) if self._validator.has_checks else None
+        marks = broken_rules(self._validator, state) if checks and self.has_checks else None
         if marks:
             return state, BrokenRules(marks, unknown)
         return state, unknown
