@@ -96,6 +96,8 @@ class KeyCall(Generic[T]):
     """The name of the handler."""
     call: IncomingCall | None
     """The call as it has arrived, which may be sent to another owner, or refused if it has waited too long."""
+    returns_copy: bool
+    """Whether `handle` returns no part of the state, as most typed handlers do. Any other result is copied here."""
     _since: int = field(init=False)
     """The number of the last database statement before the call entered its key. Only a later one confirms it."""
 
@@ -196,7 +198,14 @@ class KeyCall(Generic[T]):
         if self.call_id is not None:
             once = Delivery(self.call_id, self.errors, self.call)
         passed_turn = turn if self.access == "pure" else NO_TURN
-        return run_once(activation, once, self.handle, passed_turn=passed_turn, abandoned=self.table.abandoned)
+        return run_once(
+            activation,
+            once,
+            self.handle,
+            passed_turn=passed_turn,
+            abandoned=self.table.abandoned,
+            returns_copy=self.returns_copy,
+        )
 
     def _start_plain_handler(self, activation: Activation, turn: int) -> Awaitable[T]:
         """Return the awaitable of a handler that changes the working state directly, and makes its own checkpoints."""
@@ -217,7 +226,7 @@ class KeyCall(Generic[T]):
             if check is not None and kept.feed is not None and turn != NO_TURN:  # a key with followers has a feed
                 handling = check.after_writer(activation, handling)
         if self.owned._starts:  # noqa: SLF001 - its handlers can start workflow runs
-            return commit_starts_after(activation, handling)
+            return commit_starts_after(activation, handling, returns_copy=self.returns_copy)
         return handling
 
     async def _run_confirmed(self, activation: Activation, turn: int) -> T:
@@ -240,7 +249,7 @@ class KeyCall(Generic[T]):
             raise
         # The result may be a part of the state, which the next call can change while this answer waits. So it is
         # copied. Other kinds of calls have a copy already.
-        if self.access == "turn":
+        if self.access == "turn" and not self.returns_copy:
             value = detached(value)
         await self._commit_and_confirm(activation, turn, has_raised=False)
         return value

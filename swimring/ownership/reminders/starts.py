@@ -69,12 +69,13 @@ class KeyStarts:
         log.add_start(start)
         self._added += 1
 
-    async def commit_after(self, handling: Awaitable[T]) -> T:
+    async def commit_after(self, handling: Awaitable[T], *, returns_copy: bool) -> T:
         """Await a handler without ``once=True``, and commit the starts that it has made; raises as a checkpoint."""
         added_before = self._added
         try:
-            # Copy the result: it may be part of the state, which other calls change during `wait_runs_exist`.
-            result = detached(await handling)
+            result = await handling
+            if not returns_copy:  # it may be part of the state, which other calls change during `wait_runs_exist`
+                result = detached(result)
         except Exception:
             if self._added != added_before:
                 await self._commit()

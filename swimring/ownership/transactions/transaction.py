@@ -98,7 +98,7 @@ _RELEASED: Final = b""
 _log = logging.getLogger("swimring.ownership")
 
 
-async def run_transaction(key: TransactionHost, handle: Handler, *, passed_turn: int) -> Any:
+async def run_transaction(key: TransactionHost, handle: Handler, *, passed_turn: int, returns_copy: bool) -> Any:
     """Run a handler as a transaction, and return its result when its change is committed.
 
     This is the whole path of a call whose caller has sent no id, so that a repetition cannot be recognized. With an
@@ -115,7 +115,7 @@ async def run_transaction(key: TransactionHost, handle: Handler, *, passed_turn:
     """
     transaction = CallTransaction(key, None)
     try:
-        value = await transaction.run(handle, store_answer=None)
+        value = await transaction.run(handle, store_answer=None, returns_copy=returns_copy)
     except Exception as error:
         needs_commit = transaction.confirm_error(error)
         if needs_commit:
@@ -258,18 +258,20 @@ class CallTransaction(HandlerTransaction):
         HandlerTransaction.__init__(self, key, DeferringKeeper(key, call))  # `super` is slow in Python 3.11
         self._call = call
 
-    async def run(self, handle: Handler, *, store_answer: Callable[[bytes, bool], None] | None) -> Any:
+    async def run(
+        self, handle: Handler, *, store_answer: Callable[[bytes, bool], None] | None, returns_copy: bool
+    ) -> Any:
         """Run the handler, and begin the write of its change; return its result.
 
         ``store_answer`` is called together with the write, so that one commit has both. It gets the encoded result, and
-        whether the handler has left the key as it was.
+        whether the handler has left the key as it was. ``returns_copy`` says that its result is no part of the state.
         """
         value, answer, state, reminders = await self._execute(handle)
         is_read_only = state == self.before and self._has_same_reminders_and_records()
         self._write(state, reminders)
         if store_answer is not None:
             store_answer(answer, is_read_only)
-        if type(value) in _SCALARS:
+        if returns_copy or type(value) in _SCALARS:
             return value
         # The result may contain a part of the state, which later calls change before this one is answered.
         return decode(answer)
