@@ -34,7 +34,9 @@ if TYPE_CHECKING:
     from swimring.swim import Member
 
 LAST_CALLS_WITHIN: Final = 1.0
-"""Seconds for which a leaving relay keeps its tunnels. They end before the node's own limit, ``drain_within``."""
+"""Seconds for which a leaving relay keeps its tunnels at least."""
+LAST_CALLS_AT_MOST: Final = 30.0
+"""The same at most. A relay cannot tell a call from a subscription that never ends."""
 _TLS_HANDSHAKE: Final = 0x16
 _FIRST_BYTES: Final = frozenset({MAGIC, _TLS_HANDSHAKE})
 """A connection for calls begins with one of these: swimring's own first byte, or that of a TLS handshake."""
@@ -70,11 +72,13 @@ class Relay:
         """Take no more tunnels, and end the open ones soon. Most diallers end theirs earlier, at this node's GOAWAY.
 
         The node calls this only after it has handed its keys over. To receive those keys, the two ends of a tunnel may
-        need to reach each other.
+        need to reach each other. The surrounding scope has the deadline of ``drain_within``, and the tunnels end before.
         """
         self._is_draining = True
+        left = trio.current_effective_deadline() - trio.current_time() - CLOSES_WITHIN
+        grace = min(max(left, LAST_CALLS_WITHIN), LAST_CALLS_AT_MOST)
         for scope in self._tunnels:
-            _end_within(scope, LAST_CALLS_WITHIN)
+            _end_within(scope, grace)
 
     async def serve(self, carrier: Connection | None, stream: SessionStream, name: str, generation: int) -> None:
         """Connect ``stream`` to the port of that member, until either side ends. A node's own call has no ``carrier``.

@@ -512,3 +512,40 @@ def test_the_access_file_sees_the_ends_of_a_tunnel_and_a_guest_gets_none(teams):
                 await pool_of(relay)._relay.serve(carrier, None, *life_of(inventory))
 
     run_simulation(scenario, seed=0)
+
+
+@pytest.mark.parametrize(("drain_within", "grace"), [(2, 1), (20, 19), (math.inf, 30)])
+async def test_a_leaving_relay_waits_by_its_drain_within_but_not_for_an_endless_call(cluster, drain_within, grace):
+    async def call_without_end():
+        with pytest.raises(CallError):
+            await call(a, b, 1000)
+
+    a, _, b, _ = await started(cluster, 4, drain_within=drain_within)
+    with cluster.break_link(a, b):
+        *_, relay = await tunnel_between(cluster, a, b)
+        with trio.fail_after(grace + 3):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(call, a, b, grace)
+                nursery.start_soon(call_without_end)
+                await trio.sleep(0.1)
+                await relay.drain()
+
+
+async def test_a_short_loss_of_packets_ties_no_call_to_a_relay(cluster):
+    _, a, _, b = nodes = await started(cluster, 4)
+    await trio.sleep(5)
+    assert pool_of(a).current(b.name) is None
+    with trio.fail_after(4 + 10):
+        async with trio.open_nursery() as nursery:
+            with cluster.loss(1.0, b):
+                nursery.start_soon(call, a, b, 10)
+                await trio.sleep(1.6)
+            await trio.sleep(5)
+            assert not any(map(relaying, nodes))
+
+
+async def test_a_second_try_of_the_direct_link_delays_no_tunnel(cluster):
+    _, a, _, b = await started(cluster, 4)
+    await trio.sleep(5)
+    with cluster.break_link(a, b), trio.fail_after(1.5):
+        await call(a, b)
