@@ -44,3 +44,8 @@ def test_more_streams_do_not_mean_fewer_connections():
 def test_a_bad_number_names_the_option():
     with pytest.raises(ConfigError, match="max-streams: found 0; from 1 to"):
         limits_of(0)
+
+
+def test_the_option_for_tunnels_changes_no_other_limit():
+    limits = _scale_limits(NodeOptions(max_streams=34_000, tunnels=0).settings()["limits"], 65_536)
+    assert (limits.tunnels, limits.streams, limits.connections) == (0, 34_000, 32_768)

@@ -72,7 +72,7 @@ class Relay:
         """Take no more tunnels, and end the open ones soon. Most diallers end theirs earlier, at this node's GOAWAY.
 
         The node calls this only after it has handed its keys over. To receive those keys, the two ends of a tunnel may
-        need to reach each other. The surrounding scope has the deadline of ``drain_within``, and the tunnels end before.
+        need to reach each other. The tunnels end before the surrounding scope, which ``drain_within`` bounds.
         """
         self._is_draining = True
         left = trio.current_effective_deadline() - trio.current_time() - CLOSES_WITHIN

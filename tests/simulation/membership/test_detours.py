@@ -549,3 +549,12 @@ async def test_a_second_try_of_the_direct_link_delays_no_tunnel(cluster):
     await trio.sleep(5)
     with cluster.break_link(a, b), trio.fail_after(1.5):
         await call(a, b)
+
+
+async def test_a_node_without_tunnels_is_not_reached_through_one_but_again_when_its_link_heals(cluster):
+    _, a, _ = await cluster.start(3, app)
+    (b,) = await cluster.start(1, app, limits=Limits(tunnels=0))
+    await cluster.settled()
+    with cluster.break_link(a, b), pytest.raises(trio.TooSlowError):
+        await reach(a, b, within=25)
+    await reach(a, b, within=6)
