@@ -24,8 +24,11 @@ if TYPE_CHECKING:
 
     from swimring.calls import SessionStream
 
-IDLE_AFTER: Final = 10.0
-"""Seconds without a read after which a function without a connection counts as a subscription."""
+IDLE_AFTER: Final = 60.0
+"""Seconds without a read after which a function without a connection counts as a subscription.
+
+One read may return many rows. This is also the longest time for which a surplus connection stays open without calls.
+"""
 _CHECK_INTERVAL: Final = 1.0
 """Seconds between two looks at a function's progress. An event for each read would cost every stream time."""
 
