@@ -177,3 +177,17 @@ def test_quick_readers_that_stop_hold_one_quarter_together_and_leave_another_str
 
     assert run_simulation(scenario, seed=1) > 0.9 * USUAL / MIB / 0.08
     assert 3 * MIB < sum(upload.unread[-1] for upload in stopping) <= 4 * MIB + 2 * USUAL
+
+
+def test_a_paused_stream_with_a_loan_does_not_make_credit_scarce():
+    async def rate_beside_paused_streams(first_reads):
+        async with open_link(0.04) as link, trio.open_nursery() as nursery:
+            for reads in [first_reads, *[0] * 11]:
+                nursery.start_soon(link.send, Upload(64 * MIB, slow_from=reads, pause=1000))
+                await trio.sleep(1)
+            rate = await link.send(Upload(2 * MIB))
+            nursery.cancel_scope.cancel()
+        return rate
+
+    with_loan, without = (run_simulation(rate_beside_paused_streams, reads, seed=1) for reads in (16 * MIB, 0))
+    assert with_loan > 0.9 * without

@@ -1,0 +1,298 @@
+"""A connection that ends in good order loses nothing, and keeps nothing waiting without need."""
+
+import math
+
+import pytest
+import trio
+
+from swimring import Reply, Request, Service
+from swimring.client import connect
+from swimring.mux import Limits
+from swimring.rpc.reply_functions import IDLE_AFTER
+from swimring.testing import Latency, open_sim_cluster, run_simulation
+from swimring.testing.clusters.resource_report import connections_of
+from tests.support.calls.stream_pairs import logged, read_all
+
+SECRET = [b"1" * 32, b"2" * 32]
+LIFETIME = 100
+
+
+class Site:
+    """A server whose reply runs `function`, a second node, and scripts that connect to that one."""
+
+    def __init__(self):
+        self.app = app = Service("site")
+        app.own_keys(int)
+        self.function = wait_for_news
+        self.function_ended = trio.Event()
+        self.begun = []
+
+        @app.on("open")
+        async def open_pipe(request: Request) -> Reply[None]:
+            async def run(stream):
+                try:
+                    await self.function(stream)
+                finally:
+                    self.function_ended.set()
+
+            return Reply(None, {"pipe": run})
+
+        @app.on("work")
+        async def work(request: Request, number: int = 0, seconds: float = 0) -> None:
+            self.begun.append(number)
+            await trio.sleep(seconds)
+
+        self.open_pipe, self.work = open_pipe, work
+
+    async def script(self, function, **options):
+        async def main():
+            async with connect(f"{self.other.name}:7979", secret=SECRET, encrypt="off", **options) as mesh:
+                return await function(mesh)
+
+        return await self.cluster.run("script", main)
+
+    async def send(self, data, *, key="k", stays=0.0):
+        async def send_and_leave(mesh):
+            async with mesh.open(self.open_pipe, key) as call:
+                pipe = (await call.result()).streams["pipe"]
+                if data:
+                    await pipe.send(data)
+                await pipe.send_eof()
+                await trio.sleep(stays)
+
+        return await self.script(send_and_leave)
+
+    async def pause_a_client(self):
+        async def call_and_stay(mesh):
+            await mesh.call(self.work, "k")
+            await trio.sleep_forever()
+
+        process = await self.script(call_and_stay)
+        await trio.sleep(0.5)
+        process.pause()
+
+    async def rotate(self):
+        identities = await self.server.node.request({"ns": "swimring", "cmd": "keys"})
+        for cmd in ("use key", "remove key"):
+            message = {"ns": "swimring", "cmd": cmd, "identity": identities.pop()}
+            for one in (self.server, self.other):
+                await one.node.request(message)
+        await trio.sleep(0.01)
+
+    def clients(self):
+        return [one for one in connections_of(self.server.node)[0].connections if one.peer_name != self.other.name]
+
+
+@pytest.fixture
+def play(seed):
+    async def main(scenario):
+        site = Site()
+        async with open_sim_cluster(secret=SECRET, latency=Latency(low=0.001, high=0.002)) as site.cluster:
+            site.cluster.network.stream_buffer = 1 << 20
+            limits = Limits(call_lifetime=LIFETIME)
+            [site.server] = await site.cluster.start(1, site.app, drain_within=30, limits=limits)
+            [site.other] = await site.cluster.start(1)
+            await site.cluster.settled()
+            await scenario(site)
+
+    return lambda scenario: run_simulation(main, scenario, seed=seed, time_limit=300)
+
+
+def cast_of(**fields):
+    return {"ns": "site", "cmd": "work", "key": "cast", **fields}
+
+
+async def wait_for_news(stream):
+    await stream.receive()
+    await trio.sleep_forever()
+
+
+async def send_news(stream):
+    await stream.receive()
+    while True:
+        await trio.sleep(5)
+        await stream.send(b"news")
+
+
+async def never_read(_stream):
+    await trio.sleep_forever()
+
+
+async def commit_slowly(stream):
+    await read_all(stream)
+    await trio.sleep(80)
+
+
+@pytest.mark.parametrize(
+    ("function", "data", "stays", "outlives_by"),
+    [
+        (wait_for_news, b"", 0, 0),
+        (wait_for_news, b"topic", 0, IDLE_AFTER),
+        (wait_for_news, b"topic", IDLE_AFTER, 0),
+        (send_news, b"topic", 0, 5),
+        (never_read, b"row", 0, LIFETIME),
+        (commit_slowly, b"row", 0, 80),
+    ],
+)
+def test_a_function_outlives_its_client_by_how_it_reads(play, caplog, function, data, stays, outlives_by):
+    @play
+    async def scenario(site):
+        site.function = function
+        await (await site.send(data, stays=stays)).wait()
+        closed_at = trio.current_time()
+        await site.function_ended.wait()
+        assert trio.current_time() - closed_at == pytest.approx(outlives_by, abs=0.1)
+
+    assert bool(logged(caplog, "reply.unread")) == (function is never_read)
+
+
+@pytest.mark.parametrize("ending", ["crash", "drain", "remove_service"])
+def test_a_subscription_of_a_former_client_delays_nothing(play, ending):
+    @play
+    async def scenario(site):
+        process = await site.send(b"topic", stays=math.inf if ending == "crash" else 0)
+        await trio.sleep(0.5)
+        with trio.fail_after(3):
+            if ending == "crash":
+                process.crash()
+            elif ending == "drain":
+                await site.server.drain()
+            else:
+                await site.server.node.remove_service(site.app)
+            await site.function_ended.wait()
+
+
+@pytest.mark.parametrize("key", [None, "k"])
+def test_a_drain_waits_for_the_slow_upload_of_a_closed_client_or_warns_if_its_key_moves(play, caplog, key):
+    stored = []
+
+    async def store_late(stream):
+        await trio.sleep(20)
+        stored.append(len(await read_all(stream)))
+
+    @play
+    async def scenario(site):
+        site.function = store_late
+        site.cluster.network.stream_buffer = 16_000
+        with site.cluster.bandwidth(40_000):
+            await (await site.send(bytes(400_000), key=key)).wait()
+        await site.server.drain()
+
+    assert stored == ([] if key else [400_000])
+    assert bool(logged(caplog, "reply.unread")) == bool(key)
+
+
+def test_a_drain_keeps_its_connection_until_the_last_answer_has_crossed_a_slow_link(play):
+    @play
+    async def scenario(site):
+        async def fetch(mesh):
+            await mesh.wait_ring("files", nodes=1)
+            await mesh.call(answer_late)
+            assert site.clients(), "a closed socket would answer any frame with a reset, and drop the answer"
+
+        files = Service("files")
+
+        @files.on("answer_late")
+        async def answer_late(request: Request) -> bytes:
+            await trio.sleep(5)
+            return bytes(30_000)
+
+        await site.server.node.add_service(files)
+        await site.cluster.settled()
+        with site.cluster.bandwidth(100_000):
+            process = await site.script(fetch)
+            await trio.sleep(1)
+            await site.server.drain()
+            await process.wait()
+
+
+def test_a_rotation_fails_no_call_of_a_busy_client(play):
+    @play
+    async def scenario(site):
+        async def keep_calling(mesh):
+            for number in range(100):
+                await mesh.call(site.work, "k", number)
+
+        process = await site.script(keep_calling)
+        await trio.sleep(0.1)
+        await site.rotate()
+        await process.wait()
+        assert site.begun == [*range(100)]
+
+
+def test_casts_do_not_overtake_those_that_are_delayed_in_the_earlier_connection(play):
+    @play
+    async def scenario(site):
+        async def cast_around_a_rotation(mesh):
+            await mesh.call(site.work, "cast", 0)
+            with site.cluster.latency(0.5, 0.5):
+                await mesh.cast(cast_of(number=1))
+                await trio.sleep(0.001)
+            await site.rotate()
+            await mesh.cast(cast_of(number=2))
+
+        await (await site.script(cast_around_a_rotation)).wait()
+        await trio.sleep(1)
+        assert site.begun == [0, 1, 2]
+
+
+def test_forwarded_casts_and_a_later_call_keep_their_order_while_the_node_dials(play):
+    @play
+    async def scenario(site):
+        async def cast_and_call(mesh):
+            for connection in connections_of(site.other.node)[0].connections:
+                if connection.peer_name == site.server.name:
+                    connection.end_idle()
+            for number in range(10):
+                await mesh.cast(cast_of(number=number))
+            await mesh.call(site.work, "cast", 10)
+
+        await (await site.script(cast_and_call, forward=True)).wait()
+        assert site.begun == [*range(11)]
+
+
+def test_a_paused_client_hardly_delays_a_drain(play):
+    @play
+    async def scenario(site):
+        await site.pause_a_client()
+        with trio.fail_after(2):
+            await site.server.drain()
+
+
+def test_a_paused_client_loses_its_connection_with_its_key(play):
+    @play
+    async def scenario(site):
+        await site.pause_a_client()
+        await site.rotate()
+        await trio.sleep(10)
+        assert not site.clients()
+
+
+def test_a_client_whose_calls_are_answered_does_not_wait_for_a_paused_node(play):
+    @play
+    async def scenario(site):
+        async def call_and_pause(mesh):
+            await mesh.call(site.work.with_streams(file=b"data"), "k")
+            site.server.pause()
+
+        with trio.fail_after(0.2):
+            await (await site.script(call_and_pause)).wait()
+
+
+def test_the_next_connection_does_not_wait_for_the_handler_of_a_cast(play):
+    @play
+    async def scenario(site):
+        await site.other.node.cast(cast_of(seconds=30))
+        await site.rotate()
+        with trio.fail_after(0.1):
+            await site.other.node.call(site.work, "k")
+
+
+def test_the_next_connection_waits_only_a_second_for_a_cast_in_a_dead_one(play):
+    @play
+    async def scenario(site):
+        await site.other.node.call(site.work, "k")
+        with site.cluster.half_open(site.server, site.other), trio.fail_after(1.1):
+            await site.other.node.cast(cast_of())
+            await site.rotate()
+            await site.other.node.call(site.work, "k")
