@@ -2,10 +2,10 @@
 
 | event | sent | content |
 |---|---|---|
-| ``hello`` | first | name and version of the node, and whether it accepts actions |
+| ``hello`` | first | name and version of the node, whether it accepts actions, and who may see users' data |
 | ``members`` | after a change | all members, with the lag of their timers |
 | ``ring`` | after a change | the ring that the page selected, for drawing |
-| ``cluster`` | every 2 s | the reports of all nodes, and the traffic of each handler |
+| ``cluster`` | every 2 s | the reports of all nodes, the traffic of each handler, and the findings |
 | ``timeline`` | after a change | the new entries of the time-line |
 
 No events are queued for a page. Each event is created after the previous one was sent, from the state at that moment.
@@ -60,6 +60,7 @@ class PageEvents:
         reports: ReportCollector,
         service: str | None,
         writable: bool,
+        inspection: str,
         since: int | None,
     ) -> None:
         """Stream the state of `node` and the ring of `service`.
@@ -71,6 +72,7 @@ class PageEvents:
         self._reports = reports
         self._service = service
         self._writable = writable
+        self._inspection = inspection
         # A number beyond the last entry comes from before a restart of this node, so that page begins anew.
         self._last = max(0, timeline.last - FIRST_ENTRIES) if since is None or since > timeline.last else since
         self._sent: dict[str, object] = {}
@@ -87,7 +89,7 @@ class PageEvents:
         node = self._node
         # `life` changes when the node restarts, by which the page knows that its entries are from an earlier process.
         hello = {"name": node.name, "cluster": node.cluster, "life": node.me.generation, "writable": self._writable}
-        await send_event("hello", {**hello, "version": node.statistics().version})
+        await send_event("hello", {**hello, "version": node.statistics().version, "inspection": self._inspection})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._send_reports, send_event)
             await self._send_changes(send_event)

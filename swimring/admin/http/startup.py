@@ -19,6 +19,7 @@ from swimring.identity import Address, is_loopback
 from swimring.net import ports_to_try
 
 from .actions import AdminActions, read_token
+from .inspection_right import InspectionRight
 from .routes import AdminRoutes
 
 if TYPE_CHECKING:
@@ -32,20 +33,30 @@ _HOST_NAME: Final = re.compile(r"[A-Za-z0-9.-]+(:\d+)?")
 _log = logging.getLogger("swimring.http")
 
 
-def create_routes(*, write: bool = False, token_file: str | None = None, hosts: Collection[str] = ()) -> AdminRoutes:
+def create_routes(
+    *,
+    write: bool = False,
+    token_file: str | None = None,
+    hosts: Collection[str] = (),
+    inspect: bool = False,
+    shows_all: bool = False,
+) -> AdminRoutes:
     """Create the routes, with metrics if the extra ``metrics`` is installed, and with actions if `write` is true.
 
-    `hosts` are the names under which proxies serve the admin port.
+    `hosts` are the names under which proxies serve the admin port. With `inspect`, holders of the token see users'
+    data. With `shows_all`, which is for ``swimring dev``, every visitor does.
 
     Raises:
-        ConfigError: `write` is true, and the token file is missing or invalid.
+        ConfigError: `write` or `inspect` is true, and the token file is missing or invalid.
     """
     actions = AdminActions(read_token(token_file), hosts=hosts) if write else None
+    token = read_token(token_file, needed_by="--admin-inspect") if inspect else None
+    inspection = InspectionRight(token=token, is_open=shows_all)
     try:
         from swimring.observe.metrics import Metrics  # noqa: PLC0415 - optional
     except MissingExtra:
-        return AdminRoutes(actions=actions)
-    return AdminRoutes(Metrics(), actions=actions)
+        return AdminRoutes(actions=actions, inspection=inspection)
+    return AdminRoutes(Metrics(), actions=actions, inspection=inspection)
 
 
 @asynccontextmanager
@@ -116,4 +127,6 @@ def check_host_name(text: str) -> str:
 def _exposure(routes: AdminRoutes) -> str:
     if routes.actions.writable:
         return "the token of actions can be read on the way; put TLS in front of it"
+    if routes.inspection.mode == "token":
+        return "the token and users' data can be read on the way; put TLS in front of it"
     return "any client that reaches it can read names, addresses and keys; it takes no orders"

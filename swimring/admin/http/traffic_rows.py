@@ -7,7 +7,7 @@ a row for each job.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from swimring.observe import Traffic
 from swimring.service import REMINDER_COMMAND, Endpoint
@@ -23,6 +23,14 @@ _RUN: Final = f"{REMINDER_COMMAND}run"
 """The reminder that runs a job. Its key is the name of the job."""
 
 
+class JobRun(NamedTuple):
+    """A run of a job that has just ended."""
+
+    row: str
+    has_failed: bool
+    """The reminder catches the error of its job, and ends as ok. Only the `Schedule` knows that the job has failed."""
+
+
 class TrafficRows(Traffic):
     """Statistics of the handlers of `node`, with the runs of a job under its name."""
 
@@ -31,13 +39,9 @@ class TrafficRows(Traffic):
 
     def handler_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
         """Count a call that this node handled. A job that raises has failed, although its reminder has not."""
-        # A refused call is counted, too, and can have any key. So check that the key is a job of this program, or a
-        # stranger could create rows.
-        if cmd == _RUN and (schedule := self._schedule(ns)) is not None and key in schedule._jobs:  # noqa: SLF001
-            cmd = f"{JOB}{key!s}"
-            # The reminder catches the error of its job, and ends as ok. Only the `Schedule` knows that the job has
-            # failed.
-            if outcome == "ok" and key in schedule.failing:
+        if cmd == _RUN and (job := self.job_of(ns, cmd, key)) is not None:
+            cmd = job.row
+            if outcome == "ok" and job.has_failed:
                 outcome = "HandlerFailed"
                 self.error_classified("server", ns, cmd, outcome, "fault")
         super().handler_finished(ns, cmd, key, outcome, seconds)
@@ -67,6 +71,14 @@ class TrafficRows(Traffic):
         if service is None:
             return True
         return all(isinstance(endpoint, Endpoint) for endpoint in service.endpoints if endpoint.cmd == cmd)
+
+    def job_of(self, ns: str, cmd: str, key: Key | None) -> JobRun | None:
+        """Return the job that a call has run; None for any other call."""
+        # A refused call is counted, too, and can have any key. So check that the key is a job of this program, or a
+        # stranger could create rows.
+        if cmd == _RUN and (schedule := self._schedule(ns)) is not None and key in schedule._jobs:  # noqa: SLF001
+            return JobRun(f"{JOB}{key!s}", key in schedule.failing)
+        return None
 
     def _schedule(self, ns: str) -> Schedule | None:
         from swimring.recipes import Schedule  # noqa: PLC0415 - a program without recipes does not load them

@@ -158,9 +158,11 @@ def storage_findings(
             if theirs["id"] != own["id"] and not set(services[name]).isdisjoint(services[other])
         ]
         if own["failure"]:
+            means = "calls for the durable keys of this node wait, and then fail with StateUnavailable"
+            if own["kind"] == "mongodb":
+                means += "; if only one shard is missing, the keys of the others are served"
             finding = Finding(
-                check="storage", subject=name, verdict=BAD, found=own["failure"],
-                means="calls for the durable keys of this node wait, and then fail with StateUnavailable",
+                check="storage", subject=name, verdict=BAD, found=own["failure"], means=means,
                 do="check that the database runs, that this node reaches it, and that its disk has room",
             )  # fmt: skip
         elif others:

@@ -84,7 +84,7 @@ def check(
     sources.warn_of_relative_storage()
     check_workers(node.workers)
     check_logging(admin.log_level, admin.log_format)
-    create_routes(write=admin.admin_write, token_file=admin.admin_token_file)
+    create_routes(write=admin.admin_write, inspect=admin.admin_inspect, token_file=admin.admin_token_file)
     for host in admin.admin_host:
         check_host_name(host)
     if admin.admin not in {AUTO, OFF}:

@@ -27,6 +27,7 @@ from rich.text import Text
 from swimring._internal.durations import to_seconds
 from swimring._internal.platforms import Feature, has, require_unix
 from swimring._internal.signals import handle_signal
+from swimring.admin.config import AUTO
 from swimring.admin.http import Stage, create_routes, open_admin
 from swimring.admin.options.client_options import AsJson, Target
 from swimring.admin.options.config_sources import sources
@@ -37,7 +38,7 @@ from swimring.cli.common.output import print_json
 from swimring.cli.entrypoint import FAILED
 from swimring.cli.standard_streams import drop_unwritable_output
 from swimring.errors import ConfigError
-from swimring.net import SocketNetwork, raise_descriptor_limit
+from swimring.net import DEVELOPMENT_VARIABLE, SocketNetwork, raise_descriptor_limit
 from swimring.node import BindFailures, ServingInfo, open_node, open_parent_channel, wiring_of
 from swimring.observe import HumanFormatter, set_up_logging
 from swimring.observe.log_setup import LogRepair
@@ -164,7 +165,13 @@ async def _serve_until_signal(
     # Signals are handled before the node opens, so that Ctrl-C also works while it joins or waits for other nodes. The
     # admin port opens before the node, too, and reports that the node is starting.
     files = settings.get("secret_file") is not None or settings.get("tls") is not None  # which a SIGHUP reads again
-    routes = create_routes(write=admin.admin_write, token_file=admin.admin_token_file, hosts=admin.admin_host)
+    routes = create_routes(
+        write=admin.admin_write,
+        inspect=admin.admin_inspect,
+        token_file=admin.admin_token_file,
+        hosts=admin.admin_host,
+        shows_all=is_local_development(admin, settings),
+    )
     tracing = [tracing_for(services, keys=admin.tracing_keys)] if admin.tracing else []
     with (
         open_shutdown_signals(supervised=supervised) as shutdown,
@@ -201,6 +208,13 @@ async def _serve_until_signal(
                 print_json({"event": "leaves", "name": node.name})
             nursery.cancel_scope.cancel()
     return INTERRUPTED if shutdown.forced else 0
+
+
+def is_local_development(admin: AdminOptions, settings: NodeSettings) -> bool:
+    """Return whether ``swimring dev`` runs this node, on loopback and without a secret, so that it hides no data."""
+    is_on_loopback = admin.admin == AUTO and not admin.admin_host and settings.get("listen") is None
+    is_secured = any(settings.get(name) is not None for name in ("secret", "secret_file", "tls"))
+    return DEVELOPMENT_VARIABLE in os.environ and is_on_loopback and not is_secured
 
 
 async def _leave_when_drained(node: Node, shutdown: ShutdownSignals) -> None:

@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 async def try_start(services: tuple[Service, ...], settings: NodeSettings, admin: AdminOptions) -> int:
     """Return the exit status 0, or raise what a start would raise. ``settings`` are those of the first worker."""
     checked = check_settings(services, **settings)
-    create_routes(write=admin.admin_write, token_file=admin.admin_token_file, hosts=admin.admin_host)
+    create_routes(
+        write=admin.admin_write, inspect=admin.admin_inspect, token_file=admin.admin_token_file, hosts=admin.admin_host
+    )
     if admin.tracing:
         tracing_for(services)
     if admin.web is not None:

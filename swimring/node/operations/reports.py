@@ -12,6 +12,7 @@ An *open* key is one that this node serves at the moment. A *tracked* key is one
 
 from __future__ import annotations
 
+import heapq
 import math
 from dataclasses import asdict
 from itertools import islice
@@ -20,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 import trio
 
 from swimring._internal.commands import MOST_REPORTED, NAMESPACE
+from swimring._internal.key_lines import key_to_json
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -27,7 +29,7 @@ if TYPE_CHECKING:
     from swimring.identity import Key
     from swimring.ownership import HandOff, Ownership
     from swimring.placement import Tracking
-    from swimring.rpc import RunningCall
+    from swimring.rpc import Pool, RunningCall
     from swimring.service import builtin_api
     from swimring.swim import Suspicion
 
@@ -38,6 +40,12 @@ Report: TypeAlias = "Callable[[Mapping[str, Any]], object]"
 
 MOST_KEYS: Final = 50
 """The most open keys in one report, and the most tracked keys."""
+MOST_TURNS: Final = 10
+
+# Names of parts. Their prefix keeps them apart from those that programs add.
+TURNS: Final = "swimring.turns"
+COPY: Final = "swimring.copy"
+CONNECTIONS: Final = "swimring.connections"
 
 
 def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, wall_ms: int) -> builtin_api.NodeReport:
@@ -80,6 +88,7 @@ def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str
 def describe_running(calls: Iterable[RunningCall], of: Mapping[str, Any]) -> list[builtin_api.CallRow]:
     """Return the first running calls that ``of`` selects. Internal calls are left out."""
     chosen = (call for call in calls if call.ns != NAMESPACE and _selects(of, call.ns, call.key))
+    chosen = (call for call in chosen if of.get("cmd") in (None, call.cmd))
     now = trio.current_time()
     return [_describe_call(call, now) for call in islice(chosen, MOST_REPORTED)]
 
@@ -100,6 +109,54 @@ def describe_parked(ownership: Ownership, of: Mapping[str, Any], *, now: float) 
         }
         for (service, key), reminder in islice(chosen, MOST_REPORTED)
     ]
+
+
+def describe_turns(ownership: Ownership, of: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the turns with the longest queues among those that ``of`` selects."""
+    chosen = (turn for turn in ownership.held_turns() if _selects(of, turn.service, turn.key))
+    return [
+        {
+            "ns": turn.service,
+            "key": key_to_json(turn.key),
+            "holder": turn.holder,
+            "held": turn.seconds,
+            "waiting": turn.waiting,
+        }
+        for turn in heapq.nlargest(MOST_TURNS, chosen, key=lambda turn: (turn.waiting, turn.seconds))
+    ]
+
+
+def describe_copy(ownership: Ownership, of: Mapping[str, Any]) -> dict[str, Any] | None:
+    """Return the copy of one key in the memory of this node, without its content; None if there is none."""
+    key = _as_bytes(of.get("key"))
+    copy = ownership.store.get((str(of.get("ns")), key)) if isinstance(key, bytes) else None
+    if copy is None:
+        return None
+    fence, sequence = copy.last_write
+    return {
+        "write": f"{fence.number}.{sequence}",
+        "bytes": len(copy.state),
+        "replicas": copy.replicas,
+        "is_deleted": copy.is_deleted,
+    }
+
+
+def describe_connections(pool: Pool, _of: Mapping[str, Any]) -> dict[str, Any]:
+    """Count the connections and the tunnels for others. List some connections: tunnels first, then busy ones."""
+    connections = pool.connections
+    rows = []
+    for connection in heapq.nlargest(
+        MOST_REPORTED, connections, key=lambda each: (each.is_tunnelled, len(each.inbound) + len(each.outbound))
+    ):
+        statistics = connection.statistics()
+        row = {
+            "peer": connection.peer_name,
+            "dialled": connection.dialled,
+            "is_tunnelled": connection.is_tunnelled,
+            "relay": connection.relay,
+        }
+        rows.append(row | {name: getattr(statistics, name) for name in ("calling", "handling", "streams", "blocked")})
+    return {"count": len(connections), "relaying": pool.statistics().relaying, "rows": rows}
 
 
 def _selects(of: Mapping[str, Any], service: str, key: Key | None) -> bool:

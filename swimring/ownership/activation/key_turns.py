@@ -51,7 +51,7 @@ class TurnTable:
         """
         self.next_number: Final = itertools.count(first_turn(context.me, rng)).__next__
         self.deadlocks: Final = DeadlockDetector(context, crowding_turns)
-        self._slow_turns = TurnWatch(context.nursery)
+        self.slow_turns: Final = TurnWatch(context.nursery)
         self.locks: Final[dict[AwaitedKey, Turns]] = {}
         """Of each key whose turn is taken, the lock with its queue."""
         self.pipelined: Final[dict[AwaitedKey, int]] = {}
@@ -96,7 +96,7 @@ class TurnTable:
         lock = self.locks[key]
         take: Callable[[], Awaitable[int]] = partial(lock.take, name)
         if is_call and not lock.is_free:
-            self._slow_turns.watch(lock, key.owned.service, key.key)
+            self.slow_turns.watch(lock, key.owned.service, key.key)
             # The turns of the handlers that wait for this call, on any node. Without any, it can be in no cycle.
             outer_turns = held_turns() if call is None else call.turns
             if outer_turns:

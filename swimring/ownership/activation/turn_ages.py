@@ -48,6 +48,10 @@ class TurnAges:
                 self._seen[activation.current_turn] = before.get(activation.current_turn, (activation, at))
         self._sampled_at = at
 
+    def age_of(self, turn: int) -> float:
+        """Return the seconds since the first sample with ``turn``; 0 if none has it."""
+        return self._now() - self._seen[turn][1] if turn in self._seen else 0.0
+
     def oldest(self, services: Iterable[str]) -> dict[str, float]:
         """Return the seconds for each service; 0 if none of its sampled turns still lasts."""
         ages = dict.fromkeys(services, 0.0)

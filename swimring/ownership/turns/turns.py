@@ -170,6 +170,13 @@ class TurnWatch:
                 start_clean(self._nursery, self._run, name="swimring slow turns")
             self._watched[turns] = service, key, turns.number, trio.current_time()
 
+    def held_for(self, turns: Turns) -> float:
+        """Return for how many seconds the current turn has kept others waiting at least."""
+        if turns not in self._watched:
+            return 0.0
+        _, _, number, since = self._watched[turns]
+        return trio.current_time() - since if number == turns.number else 0.0
+
     async def _run(self) -> None:
         while self._watched:
             await trio.sleep(_LOOK_EVERY)

@@ -645,18 +645,21 @@ class Workflows(Service):
                 raise ConfigError("status", status, f"one of {', '.join(STATUSES)}")
             if not statuses:
                 return None
-            runs, after = await within_rights(
-                caller,
-                self,
-                wide=partial(self._find_runs, caller, statuses[0], after),
-                needs=[FIND],
-                narrow=partial(caller.call, self._page_of_runs, None, statuses[0], after),
-            )
+            runs, after = await self._read_page(caller, statuses[0], after)
             if after is None:
                 del statuses[0]
             return runs
 
         return PagedItems(read_page, lambda: caller.event_loop)
+
+    async def _read_page(self, caller: Caller, status: RunStatusName, after: Any) -> _Page:
+        return await within_rights(
+            caller,
+            self,
+            wide=partial(self._find_runs, caller, status, after),
+            needs=[FIND],
+            narrow=partial(caller.call, self._page_of_runs, None, status, after),
+        )
 
     async def _find_runs(self, caller: Caller, status: RunStatusName, after: Any) -> _Page:
         found = await caller.find(self._keys.states, {"status": status}, order="-started", limit=_PAGE, after=after)

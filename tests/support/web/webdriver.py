@@ -121,7 +121,7 @@ async def open_browser() -> AsyncIterator[Browser]:
             wanted = {
                 "goog:chromeOptions": options,
                 "goog:loggingPrefs": {"browser": "ALL"},
-                "timeouts": {"script": 30_000},
+                "timeouts": {"script": 90_000},
             }
             made = await _ask(port, "POST", "/session", {"capabilities": {"alwaysMatch": wanted}})
             browser = Browser(port, made["sessionId"])

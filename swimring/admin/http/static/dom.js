@@ -78,9 +78,9 @@ export const clock = (at) => {
   return h("time", { datetime: date.toISOString(), title: date.toLocaleString() }, date.toLocaleTimeString([], { hour12: false }));
 };
 
-export async function ask(path, query) {
-  const response = await fetch(`${path}?${new URLSearchParams(query || {})}`);
+export async function ask(path, query, headers = {}) {
+  const response = await fetch(`${path}?${new URLSearchParams(query || {})}`, { headers });
   const data = await response.json();
-  if (!response.ok) throw new Error(data.error || response.statusText);
+  if (!response.ok) throw Object.assign(new Error(data.error || response.statusText), { status: response.status });
   return data;
 }

@@ -1,6 +1,7 @@
 // Draw the ring. The outer band has the ranges of the circle, the inner one the total share of each node.
 
 import { ask, colour, find, h, keyed, number, percent, s, swatch, text } from "./dom.js";
+import { keyLink, link } from "./parts.js";
 
 const OUTER = 100, INNER = 77, SHARE_OUTER = 72, SHARE_INNER = 65;
 const SLOW = matchMedia("(prefers-reduced-motion: reduce)");
@@ -205,7 +206,7 @@ async function showKeys(list, name, range) {
     const reply = await ask("/api/keys", { node: name, service: ring.service, start: range ? range.start : 0, end: range ? range.end : 1 });
     if (reply.error) throw new Error(reply.error);
     lines = [h("li", {}, h("span", {}, `${number(reply.keys)} ${reply.keys === 1 ? "key" : "keys"} called in a minute`), h("span", { class: "num" }, `${number(reply.rate)}/s`))];
-    for (const [key, rate] of reply.busiest.slice(0, 5)) lines.push(h("li", {}, h("span", {}, key), h("span", { class: "num" }, `${number(rate)}/s`)));
+    for (const [key, rate] of reply.busiest.slice(0, 5)) lines.push(h("li", {}, keyLink(ring.service, key), h("span", { class: "num" }, `${number(rate)}/s`)));
   } catch (error) {
     lines = [h("li", { class: "bad" }, error.message)];
   }
@@ -246,7 +247,8 @@ async function pin(key) {
   }
   layers.marks.append(s("g", { class: "pin" }, ...marks));
   found.replaceChildren(swatch(reply.owner), " ", h("b", {}, reply.owner), " owns it",
-    reply.replicas.length ? `, then ${reply.replicas.join(" and ")}` : ", no other node could");
+    reply.replicas.length ? `, then ${reply.replicas.join(" and ")}` : ", no other node could",
+    ". ", link("key", { service: ring.service, key }, "Open the key"));
   showLegend();
 }
 

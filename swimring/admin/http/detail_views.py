@@ -1,0 +1,276 @@
+"""The JSON of the dashboard's views of one handler, key, node or run, and of a page of runs.
+
+Each view sends the commands that the command line sends, as the serving node, and so has that node's rights under the
+access file. None writes. Reading a state can open its key for a moment, so a page asks only when its user does.
+
+Users' data needs the `InspectionRight`. Without it, a view does not even read a state, so that neither its answer nor
+its duration shows whether one exists. The answer then has ``locked``.
+
+A node that is silent, runs an earlier release or belongs to another team leaves a *gap*: its name and the reason.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections import Counter
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import trio
+
+from swimring._internal.commands import is_before
+from swimring._internal.key_lines import shell_words, to_key, unquote
+from swimring.admin.inspection.doctor_checks import grant_findings, reader_findings, schema_findings
+from swimring.admin.inspection.documents import call_document, read_key_document
+from swimring.codec import json_form
+from swimring.errors import CallError, SwimringError
+from swimring.identity import key_bytes
+from swimring.node.operations.reports import CONNECTIONS, COPY, TURNS
+from swimring.swim import may_hold_states
+
+from .findings import group_findings
+from .http_types import error_response, json_response
+from .recent_calls import LONG, MINUTE, RECENT_CALLS, SLOWEST_OF_A_MINUTE
+from .workflow_report import is_of_workflows
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterable, Mapping
+
+    from swimring.node import Node
+
+    from .cluster_report import ReportCollector
+    from .http_types import HttpRequest, HttpResponse
+    from .inspection_right import InspectionRight
+
+    Document: TypeAlias = dict[str, Any]
+
+PATHS: Final = ("/api/inspect", "/api/handler", "/api/key", "/api/member", "/api/runs", "/api/run")
+READ_WITHIN: Final = 5.0
+"""Seconds for the reading of a state or of runs."""
+MOST_ROWS: Final = 20
+"""Faults, and running calls, of one handler on all nodes together."""
+LONGEST_VALUE: Final = 100_000
+"""Characters that are shown of a state, or of its records."""
+
+_ALL_PRIVATE: Final = frozenset({"/api/inspect", "/api/runs", "/api/run"})
+_NO_ANSWER: Final = f"no answer within {READ_WITHIN:g} s"
+_NEXT_OWNERS: Final = 2
+_log = logging.getLogger("swimring.http")
+
+
+class DetailView:
+    """Answers one request for one of `PATHS`."""
+
+    def __init__(self, node: Node, reports: ReportCollector, right: InspectionRight, request: HttpRequest) -> None:
+        """Read the cluster through `node`."""
+        self._node = node
+        self._reports = reports
+        self._right = right
+        self._request = request
+        self._is_locked = not right.is_held_by(request)
+
+    async def respond(self) -> HttpResponse:
+        """Return the view.
+
+        Raises:
+            ValueError: a parameter is missing or wrong.
+            SwimringError: the same, or this node has left.
+        """
+        path = self._request.path
+        if self._is_locked and "authorization" in self._request.headers and self._right.mode == "token":
+            _log.warning("a view without the right token was refused", extra={"event": "admin.refused"})
+        if self._is_locked and path in _ALL_PRIVATE:
+            return self._right.refusal()
+        views: dict[str, Callable[[], Awaitable[Document]]] = {
+            "/api/handler": self._handler,
+            "/api/key": self._key,
+            "/api/member": self._member,
+            "/api/runs": self._runs,
+            "/api/run": self._run,
+        }
+        try:
+            document = await views[path]() if path in views else {}
+        except trio.TooSlowError:
+            return error_response(504, _NO_ANSWER)
+        except PermissionError as error:
+            return error_response(403, str(error))
+        except CallError as error:
+            return error_response(502, str(error))
+        return json_response(json_form({**document, "locked": self._is_locked, "now": self._node.host.wall_ms()}))
+
+    async def _handler(self) -> Document:
+        service = self._parameter("service")
+        handler = self._parameter("handler")
+        of = {"ns": service, "cmd": handler}
+        reports = await self._reports.query([RECENT_CALLS, "running"], of, self._nodes_of(service))
+        faults = sorted(_samples(reports, "faults"), key=lambda call: call["age"])[:MOST_ROWS]
+        slowest = _slowest_of_each_minute(_samples(reports, "slowest"))
+        running = [call for call in _running(reports, service) if call["handler"] == handler][:MOST_ROWS]
+        has_runs = _has_runs(reports, service)
+        if self._is_locked:
+            for call in [*faults, *slowest, *running]:
+                call.pop("text", None)
+                if has_runs:  # its keys would be a list of runs
+                    call["key"] = None
+        gaps = _gaps(reports, RECENT_CALLS)
+        return {"faults": faults, "slowest": slowest, "running": running, "has_runs": has_runs, "gaps": gaps}
+
+    async def _key(self) -> Document:
+        service = self._parameter("service")
+        raw = key_bytes(unquote(self._parameter("key")))
+        key = to_key(raw)
+        owner = self._node.lookup(key, service).name
+        next_owners = [member.name for member in self._node.replicas(key, _NEXT_OWNERS, service)]
+        # All nodes of the service are asked: after a move, calls and copies can be where the ring does not expect them.
+        nodes = dict.fromkeys([owner, *next_owners, *self._nodes_of(service)])
+        parts = [TURNS, "running"] if self._is_locked else [TURNS, "running", COPY]
+        reports = await self._reports.query(parts, {"ns": service, "key": raw}, nodes)
+        document = {
+            "owner": owner,
+            "next_owners": next_owners,
+            "turns": [{**turn, "node": report["name"]} for report in reports for turn in report.get(TURNS, ())],
+            "running": _running(reports, service),
+            "has_runs": _has_runs(reports, service),
+            "words": shell_words(service, key),
+            "gaps": _gaps(reports, TURNS),
+        }
+        if self._is_locked:
+            return document
+        copies = [{**report[COPY], "node": report["name"]} for report in reports if report.get(COPY)]
+        return {**document, "copies": copies, **await self._read_state(owner, service, raw)}
+
+    async def _read_state(self, owner: str, service: str, key: bytes) -> Document:
+        """Return what is stored in a key, or ``unread`` with the reason. The rest of the view is of use without it."""
+        ask = partial(self._node.peer(owner).request, idempotent=True)
+        try:
+            with trio.fail_after(READ_WITHIN):
+                stored = await read_key_document(ask, service, key) or {}
+        except (SwimringError, PermissionError, trio.TooSlowError) as error:
+            return {"unread": str(error) or _NO_ANSWER}
+        reminders = stored.get("reminders") or stored.get("starts", [])
+        for reminder in reminders:
+            reminder["words"] = f"--drop {shell_words(reminder['name'])}"
+            if "id" in reminder:
+                reminder["words"] += f" --id {shell_words(reminder['id'])}"
+            if "data" in reminder:
+                reminder["data"] = _to_text(reminder["data"])
+        values: Document = {name: _to_text(stored[name]) for name in ("state", "records") if name in stored}
+        return {**values, "reminders": reminders}
+
+    async def _member(self) -> Document:
+        name = self._parameter("name")
+        # Finding the roles takes queries in the database, so a page asks for them once, and not with each new tree.
+        wants_roles = "roles" in self._request.query and not self._is_locked
+        parts = [CONNECTIONS]
+        if not self._is_locked:
+            parts.append("task_tree")
+        if wants_roles:
+            parts.append("ownership")
+        reports = await self._reports.query(parts, {"nurseries": True, "grants": wants_roles}, [name])
+        report = reports[0] if reports else {}
+        storage = (report.get("ownership") or {}).get("storage")
+        storages = {name: storage} if storage else {}
+        return {
+            "connections": report.get(CONNECTIONS),
+            "tasks": report.get("task_tree"),
+            "roles": group_findings(grant_findings(storages) + reader_findings(storages) + schema_findings(storages)),
+            "words": shell_words(name),
+            "gaps": _gaps(reports, CONNECTIONS),
+        }
+
+    async def _runs(self) -> Document:
+        from .run_pages import RunPages  # noqa: PLC0415 - most nodes need no recipe
+
+        service = self._parameter("service")
+        status = self._parameter("status")
+        after = self._request.query.get("after") or None
+        with trio.fail_after(READ_WITHIN):
+            page = await RunPages(service).page_of_runs(self._node, status, after)
+        if status == "failed" and after is None:
+            page["faults"] = await self._reports.workflows.recent_faults(service, page)
+        return page
+
+    async def _run(self) -> Document:
+        from swimring.recipes import NoSuchRun  # noqa: PLC0415 - most nodes need no recipe
+
+        from .run_pages import RunPages  # noqa: PLC0415 - the same
+
+        service = self._parameter("service")
+        run_id = unquote(self._parameter("id")).decode()
+        after = int(self._request.query.get("after", "0"))
+        await self._check_has_runs(service, run_id)
+        try:
+            with trio.fail_after(READ_WITHIN):
+                run = await RunPages(service).page_of_steps(self._node, run_id, after)
+        except NoSuchRun:
+            raise ValueError(f"{service} has no such run; it may have been deleted") from None
+        return {**run, "words": shell_words(service, run_id)}
+
+    async def _check_has_runs(self, service: str, run_id: str) -> None:
+        """Raise for any other service, whose own handler named ``status`` might change a state."""
+        reports = await self._reports.query([], {}, [self._node.lookup(run_id, service).name])
+        for report in reports:
+            if "error" in report:
+                raise CallError(report["error"], owner=report["name"])
+        if not _has_runs(reports, service):
+            raise ValueError(f"{service} is no service of workflows")
+
+    def _parameter(self, name: str) -> str:
+        if name not in self._request.query:
+            raise ValueError(f"{self._request.path} needs the parameter {name}")
+        return self._request.query[name]
+
+    def _nodes_of(self, service: str) -> list[str]:
+        return [member.name for member in self._node.members if may_hold_states(member.metadata, service)]
+
+
+def _samples(reports: Iterable[Mapping[str, Any]], name: str) -> list[Document]:
+    answers = (report for report in reports if RECENT_CALLS in report)
+    return [{**call, "node": report["name"]} for report in answers for call in report[RECENT_CALLS][name]]
+
+
+def _slowest_of_each_minute(calls: list[Document]) -> list[Document]:
+    """Choose among the calls of all nodes as each node has among its own, and return them the slowest first."""
+    calls = sorted(calls, key=lambda call: -call["seconds"])
+    chosen = []
+    taken = Counter[tuple[int, tuple[str, ...]]]()
+    for call in calls:
+        # Calls with different delays do not compete, so each finding has its cases.
+        delays = tuple(phase for phase, long in LONG.items() if call["phases"][phase] >= long)
+        group = int(call["age"] // MINUTE), delays
+        taken[group] += 1
+        if taken[group] <= SLOWEST_OF_A_MINUTE:
+            chosen.append(call)
+    return chosen
+
+
+def _running(reports: Iterable[Mapping[str, Any]], service: str) -> list[Document]:
+    calls = [call_document(report["name"], call) for report in reports for call in report.get("running", ())]
+    return sorted((call for call in calls if call["service"] == service), key=lambda call: -call["age"])
+
+
+def _has_runs(reports: Iterable[Mapping[str, Any]], service: str) -> bool:
+    return any(is_of_workflows(report.get("gauges", {}).get(service, {})) for report in reports)
+
+
+def _gaps(reports: Iterable[Mapping[str, Any]], part: str) -> list[Document]:
+    return [{"node": report["name"], "reason": _why_missing(report)} for report in reports if part not in report]
+
+
+def _why_missing(report: Mapping[str, Any]) -> str:
+    if "error" in report:
+        return str(report["error"])
+    if is_before(report["version"], "0.11"):
+        return "its release does not report this"
+    if report.get("access", {}).get("enforced"):
+        return "the access file shows this only to operators and to the node's own team"
+    return "it was opened without the observers of the admin port"
+
+
+def _to_text(value: object) -> str:
+    """Return JSON as text. A browser that parsed it would round integers beyond 53 bits."""
+    text = json.dumps(value, indent=2, ensure_ascii=False)
+    if len(text) > LONGEST_VALUE:
+        return f"{text[:LONGEST_VALUE]}\n... and {len(text) - LONGEST_VALUE:,} more characters"
+    return text

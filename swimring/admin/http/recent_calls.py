@@ -1,0 +1,222 @@
+"""The latest faults and the slowest recent calls of each handler on one node, for the dashboard's view of a handler.
+
+Counts say that a handler is slow or fails. These two short lists say why: each *sample* of a call has its key, the line
+that has raised, its trace, and the seconds in each phase. The slowest calls are kept by the minute, so that an old
+incident does not hide a milder one that goes on now.
+
+Most calls are neither faults nor among the slowest, and cost one comparison. The lists name keys and texts of errors,
+so they are a part of the report of their own, which the access file closes to other teams.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections import deque
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+from itertools import chain
+from pathlib import PurePath
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from swimring._internal.commands import is_own_call
+from swimring._internal.key_lines import key_to_json
+from swimring.instrument import Instrument
+from swimring.node.failure_log import application_frames
+from swimring.observe.handler_stats import MAX_HANDLERS
+from swimring.observe.outcomes import is_without_handler
+from swimring.service import REMINDER_COMMAND
+from swimring.tracing import Trace
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Mapping
+    from types import FrameType
+
+    from swimring._internal.call_timing import TimedCall
+
+    from .traffic_rows import TrafficRows
+
+RECENT_CALLS: Final = "swimring.recent_calls"
+"""The part of a node's report with the two lists of one handler."""
+DELAYS: Final = "swimring.delays"
+"""The part that says which handlers had a long phase in the last minute. It names no key."""
+MOST_FAULTS: Final = 10
+SLOWEST_OF_A_MINUTE: Final = 5
+MINUTES: Final = 5
+LONG: Final = {"wait": 0.5, "load": 1.0, "commit": 0.25}
+"""Seconds from which a phase is a *delay*. A handler's own time may be long by design."""
+RECURRING: Final = 3
+"""Delays in a minute that are reported. Every system has a few, so fewer count only if one is twice as long."""
+MINUTE: Final = 60.0
+
+_SHORTEST_DELAY: Final = min(LONG.values())
+_LONGEST_TEXT: Final = 300
+_FAILURES: Final = frozenset({"fault", "unclear"})
+_ELSEWHERE: Final = frozenset({"relayed", "Moved", "NotOwner", "Draining"})
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Sample:
+    ended: float
+    seconds: float
+    phases: dict[str, float]
+    key: str | None
+    peer: str
+    outcome: str
+    kind: str | None
+    """The kind of its error, as in `Instrument.error_classified`."""
+    line: str | None
+    text: str | None
+    trace_id: str | None
+
+
+@dataclass(slots=True)
+class _Samples:
+    """The lists of one handler."""
+
+    faults: deque[_Sample] = field(default_factory=lambda: deque(maxlen=MOST_FAULTS))
+    minutes: deque[list[_Sample]] = field(default_factory=lambda: deque(maxlen=MINUTES))
+    """For each of the last minutes with calls, the slowest ones in order."""
+    delays: dict[str, deque[_Sample]] = field(default_factory=dict)
+    """By phase, the latest calls for which it was long."""
+    floor: float = -1.0
+    """Until `minute_ends`, a successful call of at most so many seconds changes nothing here."""
+    minute_ends: float = 0.0
+
+    def add(self, sample: _Sample, *, is_awaited: bool) -> None:
+        if sample.kind in _FAILURES:
+            self.faults.append(sample)
+        for phase, long in LONG.items():
+            if is_awaited and sample.phases[phase] >= long:
+                self.delays.setdefault(phase, deque(maxlen=RECURRING)).append(sample)
+        if not self.minutes or sample.ended >= self.minute_ends:
+            self.minutes.append([])
+            self.minute_ends = sample.ended + MINUTE
+            self.floor = -1.0
+        slowest = self.minutes[-1]
+        slowest.append(sample)
+        slowest.sort(key=lambda kept: -kept.seconds)
+        del slowest[SLOWEST_OF_A_MINUTE:]
+        if len(slowest) == SLOWEST_OF_A_MINUTE:
+            self.floor = min(slowest[-1].seconds, _SHORTEST_DELAY)
+
+
+class RecentCalls(Instrument):
+    """Keeps the samples of at most `MAX_HANDLERS` handlers. A further one replaces the one that is idle for longest."""
+
+    def __init__(self, traffic: TrafficRows) -> None:
+        """Name the handlers as the rows of `traffic` do."""
+        self._traffic = traffic
+        self._handlers: dict[tuple[str, str], _Samples] = {}
+        self._now: Callable[[], float] = trio.current_time
+
+    def _call_timed(
+        self, ns: str, cmd: str, kind: str | None, seconds: float, describe: Callable[[], TimedCall]
+    ) -> None:
+        kept = self._handlers.get((ns, cmd))
+        if kept is None or seconds > kept.floor or kind in _FAILURES or self._now() >= kept.minute_ends:
+            self._add(ns, cmd, kind, seconds, describe())
+
+    def _add(self, ns: str, cmd: str, kind: str | None, seconds: float, call: TimedCall) -> None:
+        outcome = call.outcome
+        if is_own_call(ns, cmd) or outcome in _ELSEWHERE or is_without_handler(ns, outcome):
+            return
+        # The phases of streams and reminders add up over a long life, and no caller waits for their end.
+        is_awaited = not (call.has_streams or cmd.startswith(REMINDER_COMMAND))
+        if (job := self._traffic.job_of(ns, cmd, call.key)) is not None:
+            cmd = job.row
+            if job.has_failed and outcome == "ok":
+                outcome = "HandlerFailed"
+                kind = "fault"
+        error = _first_of(call.error) if call.error is not None and kind in _FAILURES else None
+        trace = None if call.traceparent is None else Trace.read(call.traceparent)
+        sample = _Sample(
+            ended=self._now(),
+            seconds=seconds,
+            phases=call.phases,
+            key=None if call.key is None else key_to_json(call.key),
+            peer=call.peer.removesuffix(".here"),
+            outcome=outcome,
+            kind=kind,
+            line=None if error is None else _line_of(error),
+            text=None if error is None else _text_of(error),
+            trace_id=None if trace is None else trace.trace_id,
+        )
+        self._samples_of(ns, cmd).add(sample, is_awaited=is_awaited)
+
+    def _samples_of(self, ns: str, cmd: str) -> _Samples:
+        handlers = self._handlers
+        if (ns, cmd) not in handlers:
+            # `trio.current_time` looks for the clock each time, and every further call reads it.
+            self._now = trio.lowlevel.current_clock().current_time
+            if len(handlers) >= MAX_HANDLERS:
+                del handlers[min(handlers, key=lambda name: handlers[name].minute_ends)]
+            handlers[ns, cmd] = _Samples()
+        return handlers[ns, cmd]
+
+    def report_calls(self, of: Mapping[str, Any]) -> dict[str, list[dict[str, Any]]]:
+        """Return the lists of the handler ``cmd`` of ``ns``. Each sample has its ``age``, since clocks differ."""
+        kept = self._handlers.get((str(of.get("ns")), str(of.get("cmd"))), _Samples())
+        now = self._now()
+        slow = [sample for minute in kept.minutes for sample in minute]
+        # A finding leads here, so its calls are listed even if others were slower.
+        for sample in chain(*kept.delays.values()):
+            if sample not in slow:
+                slow.append(sample)
+        return {
+            "faults": [_describe(sample, now) for sample in kept.faults],
+            "slowest": [_describe(sample, now) for sample in slow if now - sample.ended < MINUTES * MINUTE],
+        }
+
+    def report_delays(self, _of: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return each phase of each handler that was long in the last minute, with the most seconds in a sample."""
+        since = self._now() - MINUTE
+        rows = []
+        for (ns, cmd), kept in self._handlers.items():
+            for phase, latest in kept.delays.items():
+                delays = [sample for sample in latest if sample.ended > since]
+                recent = (sample for sample in chain(delays, *kept.minutes) if sample.ended > since)
+                seconds = max((sample.phases[phase] for sample in recent), default=0.0)
+                if len(delays) == RECURRING or seconds >= 2 * LONG[phase]:
+                    rows.append({"ns": ns, "cmd": cmd, "phase": phase, "seconds": seconds})
+        return rows
+
+
+def _describe(sample: _Sample, now: float) -> dict[str, Any]:
+    fields = asdict(sample)
+    fields["age"] = now - fields.pop("ended")
+    return fields
+
+
+def _first_of(error: BaseException) -> BaseException:
+    """Return the first error of a group, whose own line would be only that of a nursery."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error
+
+
+def _line_of(error: BaseException) -> str | None:
+    """Return the innermost line of the program. That of an installed library says less, and counts only without one."""
+    frames = list(traceback.walk_tb(application_frames(error.__traceback__)))
+    if not frames:
+        return None
+    own = [(frame, line) for frame, line in frames if not _is_of_library(frame)]
+    frame, line = (own or frames)[-1]
+    return _sendable(f"{frame.f_code.co_qualname} ({PurePath(frame.f_code.co_filename).name}:{line})")
+
+
+def _is_of_library(frame: FrameType) -> bool:
+    package = str(frame.f_globals.get("__name__")).partition(".")[0]
+    return package in sys.stdlib_module_names or "site-packages" in frame.f_code.co_filename
+
+
+def _text_of(error: BaseException) -> str | None:
+    with suppress(Exception):  # `__str__` is code of the program
+        return _sendable(str(error))
+    return None
+
+
+def _sendable(text: str) -> str:
+    return text[:_LONGEST_TEXT].encode(errors="backslashreplace").decode()

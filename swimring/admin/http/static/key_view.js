@@ -1,0 +1,83 @@
+// One key: its owner and replicas, its turn and the calls that wait for it, its reminders and its state.
+
+import { bytes, find, h, keyed, number, seconds } from "./dom.js";
+import { runningCalls } from "./handler_view.js";
+import { locked, read } from "./inspection.js";
+import { address, badge, card, code, commands, facts, gaps, handlerLink, link, moment, nodeLink, note, table } from "./parts.js";
+
+const FIRST_CALLS = 8;
+
+export async function keyView({ service, key }) {
+  const data = await read("/api/key", { service, key });
+  const reminders = data.reminders || [];
+  return [
+    gaps(data.gaps),
+    card("place", "Owner and replicas", "", facts([
+      ["Owner", nodeLink(data.owner)],
+      ["Next on the ring", data.next_owners.length ? data.next_owners.map(nodeLink) : "no other node"],
+      data.has_runs && ["Workflow", link("run", { service, id: key }, "the steps of this run")],
+    ]), !data.locked && copies(data)),
+    card("turn", "Turn", "one call at a time holds it", turns(service, data), calls(data.running)),
+    stored(service, data),
+    commands([
+      ["Print the state", `swimring state show ${data.words}`],
+      ["Cancel the running calls; changes since the last checkpoint are lost", `swimring state restart ${data.words}`],
+      reminders.some((reminder) => reminder.parked) && ["Run the parked reminders", `swimring state restart ${data.words} --parked`],
+      ...reminders.filter(isTroubled).map((reminder) => [`Drop the reminder ${reminder.name}; its work is never done`, `swimring state restart ${data.words} ${reminder.words}`]),
+    ]),
+  ];
+}
+
+const isTroubled = (reminder) => reminder.parked || reminder.failures;
+
+function copies({ copies: found, owner, gaps: missing }) {
+  const own = found.find((copy) => copy.node === owner);
+  const write = (copy) => [code(copy.write), " ", own && own.write !== copy.write && badge("warn", "unlike the owner's")];
+  const lacksReplicas = own && !missing.length && found.length <= own.replicas;
+  return h("div", { id: "copies" }, table([
+    ["Copy on", (copy) => nodeLink(copy.node)],
+    ["Role", (copy) => (copy === own ? "owner" : "replica")],
+    ["Size", (copy) => (copy.is_deleted ? "deleted" : bytes(copy.bytes)), "num"],
+    ["Last write", write, "full"],
+  ], found, "No node reports a copy in memory. A durable key has none: its state is in the database."),
+  lacksReplicas && h("p", { class: "warn" }, `It has ${found.length - 1} of its ${own.replicas} replicas.`));
+}
+
+function turns(service, data) {
+  if (!data.turns.length) return note(data.gaps.some((gap) => gap.node === data.owner) ? "The owner does not report its turns." : "The turn is free.");
+  return data.turns.map((turn) => h("p", { class: "verdict", "data-phase": "wait" },
+    turn.holder ? handlerLink(service, turn.holder) : "swimring", ` holds the turn on ${turn.node}`,
+    turn.held >= 1 && `, for at least ${seconds(turn.held)}`, ". ", h("b", {}, number(turn.waiting)), turn.waiting === 1 ? " call waits." : " calls wait."));
+}
+
+function calls(running) {
+  const rest = running.slice(FIRST_CALLS);
+  return [runningCalls(running.slice(0, FIRST_CALLS)), rest.length > 0 && h("details", {}, h("summary", {}, `${rest.length} more`), runningCalls(rest))];
+}
+
+function stored(service, data) {
+  if (data.locked) return locked("The state, its copies and its reminders");
+  if (data.unread) return h("p", { class: "gap" }, `The state cannot be read: ${data.unread}`);
+  const value = (name, json) => h("pre", { class: "scroll tall", tabindex: 0, role: "region", "aria-label": `${name} as JSON` }, json);
+  return [
+    card("reminders", "Reminders", "", table([
+      ["Name", (reminder) => [link("handler", { service, handler: `reminder ${reminder.name}` }, reminder.name), " ", reminder.parked && badge("bad", "parked")]],
+      ["Id", (reminder) => reminder.id || "–"],
+      ["Due", (reminder) => (typeof reminder.due === "string" ? moment(reminder.due) : "never"), "full"],
+      ["Attempts", (reminder) => number(reminder.attempt || 0), "num"],
+      ["Failures", (reminder) => number(reminder.failures || 0), "num"],
+      ["Data", (reminder) => (reminder.data ? code(reminder.data) : "–"), "full"],
+    ], data.reminders, "It has no reminders.")),
+    card("state", "State", "as of its last checkpoint", data.state ? value("State", data.state) : note("It has no state.")),
+    data.records && card("records", "Last records", "", value("Records", data.records)),
+  ];
+}
+
+export function offerServices(services) {
+  keyed(find("open-service"), services, (name) => name, (name) => h("option", {}, name), () => {});
+}
+
+find("open-key").addEventListener("submit", (event) => {
+  event.preventDefault();
+  location.hash = address("key", { service: find("open-service").value, key: find("open-name").value });
+});
