@@ -6,6 +6,8 @@ from swimring.errors import NoSuchHandler, ServiceDown
 
 UNKNOWN_COMMAND: Final = NoSuchHandler.__name__
 """A caller makes no new label for a call with this outcome. A service that is down keeps its name there."""
+ELSEWHERE: Final = frozenset({"relayed", "Moved", "NotOwner", "Draining"})
+"""Outcomes of calls that another node handles."""
 _WITHOUT_HANDLER: Final = frozenset({UNKNOWN_COMMAND, ServiceDown.__name__})
 
 

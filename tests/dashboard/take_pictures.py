@@ -2,6 +2,7 @@
 
 import importlib
 import random
+import secrets
 import sys
 import tempfile
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -10,7 +11,9 @@ from pathlib import Path
 import trio
 
 from examples import counter
+from examples.shop import services as shop
 from swimring.client import connect
+from swimring.tracing import Trace, use_trace
 from tests.support.system.processes import running
 from tests.support.web.webdriver import open_browser
 
@@ -68,7 +71,7 @@ async def take_overview():
             40: lambda key: mesh.call(counter.read, key),
             12: lambda key: mesh.call(counter.add, key),
         }
-        await take("dashboard.png", url, calls, seconds=70, width=1200, area=("body", "section:has(#traffic)"))
+        await take("dashboard.png", url, calls, seconds=70, width=1200, area=("body", "#members-card"))
 
 
 async def take_graph():
@@ -86,6 +89,22 @@ async def take_graph():
         await take("call-graph.png", url, calls, seconds=65, width=960, area=("#graph-card", "#graph-card"))
 
 
+async def take_slow_call():
+    async with open_cluster({"amber": "tests.support.monitoring.troubled_shop:services"}) as (mesh, url):
+        await mesh.call(shop.create, "concert", cents=2_000, rows=6, columns=10)
+
+        async def call(cmd):
+            with use_trace(Trace.read(f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01")):
+                await mesh.request({"ns": "events", "cmd": cmd, "key": "concert"})
+
+        async with trio.open_nursery() as callers:
+            for _ in range(8):
+                callers.start_soon(call, "reprice")
+        url += "#/handler?service=events&handler=reprice"
+        await take("slow-call.png", url, {}, seconds=5, width=1200, area=("body", "#slowest"))
+
+
 if __name__ == "__main__":
     trio.run(take_overview)
     trio.run(take_graph)
+    trio.run(take_slow_call)

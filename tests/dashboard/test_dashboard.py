@@ -258,6 +258,8 @@ async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> Non
             assert await browser.run("return document.querySelector('#gauges td').textContent") == "1 open durable keys"
             assert "0 B" not in await browser.run("return document.getElementById('held').textContent")
             await browser.until("return document.getElementById('tile-rate-more').textContent === '0 in flight'")
+            await browser.until("return document.querySelector('#all-well.well')?.checkVisibility()")
+            await click(browser, "[data-tab=keys]")
             await browser.show(width=768)
             assert await browser.run(AUDIT) == []
             assert await browser.complaints() == []
@@ -320,6 +322,7 @@ return import("/panels.js").then((panels) => {
 
 async def test_the_table_of_keys_keeps_long_names_whole_and_its_columns_apart(tmp_path: Path) -> None:
     async with opened(tmp_path, "a") as (_, _, browser):
+        await click(browser, "[data-tab=keys]")
         for width in (400, 800, 1010, 1400):
             await browser.show(width=width)
             await browser.until(SETTLED, width, "light")

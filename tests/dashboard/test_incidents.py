@@ -28,8 +28,8 @@ AUDIT = (Path(__file__).parent / "auditing.js").read_text()
 AXE = """return axe.run({ resultTypes: ["violations"] }).then(({ violations }) => violations
   .filter((found) => ["serious", "critical"].includes(found.impact))
   .map((found) => `${found.id}: ${found.nodes[0].html}`))"""
-OVERFLOWING = """return [...document.querySelectorAll("section, .finding")]
-  .filter((each) => each.scrollWidth > each.clientWidth + 1).map((each) => `overflows: ${each.id}`)"""
+OVERFLOWING = """return [...document.querySelectorAll("section, .finding, td")]
+  .filter((each) => each.scrollWidth > each.clientWidth + 1).map((each) => `overflows: ${each.outerHTML}`)"""
 RESIZED = "return innerWidth === arguments[0] && matchMedia(`(prefers-color-scheme: ${arguments[1]})`).matches"
 FIND = """const found = [...document.querySelectorAll(arguments[0])]
   .find((each) => each.checkVisibility() && each.innerText.includes(arguments[1]));"""

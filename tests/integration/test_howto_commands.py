@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs" / "howto"
 RUN = {
-    "change-a-class", "compose-kubernetes-systemd", "secrets-and-tls",
+    "change-a-class", "compose-kubernetes-systemd", "find-a-slow-call", "secrets-and-tls",
     "watch-and-alert", "when-something-is-stuck",
 }  # fmt: skip
 WITH_OTHER_PROGRAMS = {
@@ -164,8 +164,7 @@ async def test_secrets_and_tls(machines: list[Machine], typed: list[str]) -> Non
 async def test_watch_and_alert(machines: list[Machine], typed: list[str]) -> None:
     machine, page = machines[0], "watch-and-alert"
     shutil.copy(machine.folder / "hello.py", machine.folder / "shop.py")
-    serve, *of_slow_handlers = commands_of(page)
-    assert of_slow_handlers == commands_of(f"{page}#Find a slow handler")
+    (serve,) = commands_of(page)
     with trio.fail_after(HANGS):
         async with machine.go_on(serve) as node:
             await node.wait_said("can be watched at http://127.0.0.1:8079")
@@ -178,7 +177,7 @@ async def test_watch_and_alert(machines: list[Machine], typed: list[str]) -> Non
 
 
 async def test_find_a_slow_handler(machines: list[Machine], typed: list[str]) -> None:
-    machine, page = machines[0], "watch-and-alert#Find a slow handler"
+    machine, page = machines[0], "find-a-slow-call"
     top, members, trace = commands_of(page)
     with trio.fail_after(HANGS):
         async with machine.go_on("swimring run hello:app") as node:

@@ -125,7 +125,7 @@ class DetailView:
         # All nodes of the service are asked: after a move, calls and copies can be where the ring does not expect them.
         nodes = dict.fromkeys([owner, *next_owners, *self._nodes_of(service)])
         parts = [TURNS, "running"] if self._is_locked else [TURNS, "running", COPY]
-        reports = await self._reports.query(parts, {"ns": service, "key": raw}, nodes)
+        reports = await self._reports.query(parts, {"ns": service, "key": raw, "of_each_handler": MOST_ROWS}, nodes)
         document = {
             "owner": owner,
             "next_owners": next_owners,

@@ -154,7 +154,7 @@ def findings_of(
         me: the node that has collected the reports.
         members: as `describe` returns them.
         reports: of each node, or its name and an ``error``.
-        sums: the ``handlers``, ``arrows`` and ``workflows`` of the cluster's report.
+        sums: the ``handlers``, ``arrows``, ``gauges`` and ``workflows`` of the cluster's report.
         troubles: those of the runs of each service.
     """
     answers = {report["name"]: report for report in reports if "error" not in report}
@@ -164,7 +164,7 @@ def findings_of(
         *_of_nodes(answers),
         *_of_delays(answers, hidden={row["service"] for row in sums["workflows"]}),
         *_of_errors(sums["handlers"], sums["arrows"]),
-        *_of_runs(sums["workflows"], troubles),
+        *_of_runs(sums["workflows"], sums["gauges"], troubles),
     ]
     return group_findings((finding for finding in findings if finding.verdict != GOOD), nodes=answers.keys())
 
@@ -184,7 +184,7 @@ def group_findings(findings: Iterable[Finding], *, nodes: Collection[str] = ()) 
         {
             "check": check,
             "verdict": verdict,
-            "title": _TITLES[check],
+            "title": _TITLES.get(check, check),
             "means": means,
             "do": do,
             "cases": [{"found": found, "subjects": subjects} for found, subjects in cases.items()][:MOST_CASES],
@@ -192,7 +192,8 @@ def group_findings(findings: Iterable[Finding], *, nodes: Collection[str] = ()) 
         }
         for (check, verdict, means, do), cases in groups.items()
     ]
-    return sorted(described, key=lambda group: (group["verdict"] != BAD, list(_TITLES).index(group["check"])))
+    places = {check: place for place, check in enumerate(_TITLES)}
+    return sorted(described, key=lambda group: (group["verdict"] != BAD, places.get(group["check"], 0)))
 
 
 def _finding(check: str, verdict: str, subject: str, found: str, /, **link: str) -> Finding:
@@ -301,11 +302,13 @@ def _of_errors(handlers: Rows, arrows: Rows) -> Iterator[Finding]:
                 yield _of_handler("unserved", BAD, arrow["to"], row["cmd"], found)
 
 
-def _of_runs(workflows: Rows, troubles: Mapping[str, Troubles]) -> Iterator[Finding]:
+def _of_runs(workflows: Rows, gauges: Mapping[str, Any], troubles: Mapping[str, Troubles]) -> Iterator[Finding]:
     for row in workflows:
         service = row["service"]
         link = {"view": "workflows", "service": service}
-        if stuck := row.get("counts", {}).get("stuck"):
+        # The gauge lags, but a node that may not search the runs has nothing else.
+        stuck = row["counts"]["stuck"] if "counts" in row else sum(gauges[service]["stuck_runs"].values())
+        if stuck:
             yield _finding("stuck", BAD, service, f"{stuck:,} stuck", **link, status="stuck")
         if service not in troubles:
             continue

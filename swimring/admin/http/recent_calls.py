@@ -26,7 +26,7 @@ from swimring._internal.key_lines import key_to_json
 from swimring.instrument import Instrument
 from swimring.node.failure_log import application_frames
 from swimring.observe.handler_stats import MAX_HANDLERS
-from swimring.observe.outcomes import is_without_handler
+from swimring.observe.outcomes import ELSEWHERE, is_without_handler
 from swimring.service import REMINDER_COMMAND
 from swimring.tracing import Trace
 
@@ -54,7 +54,6 @@ MINUTE: Final = 60.0
 _SHORTEST_DELAY: Final = min(LONG.values())
 _LONGEST_TEXT: Final = 300
 _FAILURES: Final = frozenset({"fault", "unclear"})
-_ELSEWHERE: Final = frozenset({"relayed", "Moved", "NotOwner", "Draining"})
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,7 +120,7 @@ class RecentCalls(Instrument):
 
     def _add(self, ns: str, cmd: str, kind: str | None, seconds: float, call: TimedCall) -> None:
         outcome = call.outcome
-        if is_own_call(ns, cmd) or outcome in _ELSEWHERE or is_without_handler(ns, outcome):
+        if is_own_call(ns, cmd) or outcome in ELSEWHERE or is_without_handler(ns, outcome):
             return
         # The phases of streams and reminders add up over a long life, and no caller waits for their end.
         is_awaited = not (call.has_streams or cmd.startswith(REMINDER_COMMAND))

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections import Counter
 from dataclasses import asdict
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
@@ -24,7 +25,7 @@ from swimring._internal.commands import MOST_REPORTED, NAMESPACE
 from swimring._internal.key_lines import key_to_json
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
 
     from swimring.identity import Key
     from swimring.ownership import HandOff, Ownership
@@ -87,10 +88,21 @@ def describe_ownership(ownership: Ownership, tracking: Tracking, *, service: str
 
 def describe_running(calls: Iterable[RunningCall], of: Mapping[str, Any]) -> list[builtin_api.CallRow]:
     """Return the first running calls that ``of`` selects. Internal calls are left out."""
-    chosen = (call for call in calls if call.ns != NAMESPACE and _selects(of, call.ns, call.key))
+    chosen: Iterable[RunningCall] = (call for call in calls if call.ns != NAMESPACE and _selects(of, call.ns, call.key))
     chosen = (call for call in chosen if of.get("cmd") in (None, call.cmd))
+    if isinstance(most := of.get("of_each_handler"), int):
+        chosen = _first_of_each_handler(chosen, most)
     now = trio.current_time()
     return [_describe_call(call, now) for call in islice(chosen, MOST_REPORTED)]
+
+
+def _first_of_each_handler(calls: Iterable[RunningCall], most: int) -> Iterator[RunningCall]:
+    """Keep the old streams of a key's many followers from hiding the call that holds its turn."""
+    counts = Counter[str]()
+    for call in calls:
+        counts[call.cmd] += 1
+        if counts[call.cmd] <= most:
+            yield call
 
 
 def describe_parked(ownership: Ownership, of: Mapping[str, Any], *, now: float) -> list[builtin_api.ParkedRow]:

@@ -15,7 +15,7 @@ from swimring.service import builtin_api
 from tests.support.access import access_teams
 from tests.support.access.access_teams import teams  # noqa: F401
 from tests.support.monitoring.admin_ports import TOKEN, WITH_TOKEN, start_ports
-from tests.support.monitoring.marked_shop import buy, fail, nap, orders, put, shop
+from tests.support.monitoring.marked_shop import buy, fail, follow, nap, orders, put, shop
 
 SHOWN_BY_0_10 = {"/api/running": {"task"}, "/api/keys": {"run"}}
 """The tasks below a running handler, and the recently called keys."""
@@ -104,6 +104,18 @@ async def test_a_view_shows_the_actual_copies_and_neither_makes_a_state_nor_prol
         await trio.sleep(20)
         view = await port.read("/api/key", service="shop", key=line)
     assert "state" not in view
+
+
+async def test_many_followers_of_a_key_do_not_hide_the_holder_of_its_turn(cluster):
+    (port,) = await start_ports(cluster, 1, shop)
+    async with trio.open_nursery() as nursery:
+        for _ in range(120):
+            nursery.start_soon(port.node.call, follow, "k")
+        await trio.sleep(1)
+        nursery.start_soon(port.node.call, nap, "k", 5)
+        await trio.sleep(1)
+        assert "nap" in [call["handler"] for call in (await port.read("/api/key", service="shop", key="k"))["running"]]
+        nursery.cancel_scope.cancel()
 
 
 async def test_the_steps_of_a_run_come_in_pages_and_looking_does_not_keep_the_run(cluster):

@@ -20,7 +20,7 @@ class Cart:
 
 shop = Service("shop", errors=[SoldOut])
 carts = shop.own_keys(Cart, replicas=1, forget_after=120)
-orders = Workflows("orders", errors=[SoldOut], keep=3600)
+orders = Workflows("orders", errors=[SoldOut], keep=3600, tries=8)
 
 
 @shop.on("put", once=True)
@@ -45,6 +45,11 @@ async def mail(request: Request, reminder: Reminder[str]) -> None:
 async def nap(request: Request, seconds: float, argument: str = "") -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(trio.sleep, seconds, name="MARK-task")
+
+
+@shop.on("follow", shared=True)
+async def follow(request: Request) -> None:
+    await trio.sleep_forever()
 
 
 @shop.on("fail")

@@ -7,10 +7,11 @@ const FIRST_CASES = 3, FIRST_SUBJECTS = 6;
 const LABELS = { bad: "fault", warn: "warning", good: "fine" };
 
 export function showFindings({ findings, nodes, unasked }) {
-  const silent = nodes.filter((node) => node.error).length, summary = find("all-well");
+  const summary = find("all-well"), closed = nodes.filter((node) => !("ownership" in node)).length;
+  const limits = [unasked && `${unasked} more were not asked.`, closed && `The access file hides the database and the keys of ${closed}.`];
   summary.hidden = findings.length > 0;
   summary.className = "well";
-  text(summary, `All is well on ${nodes.length - silent} ${nodes.length - silent === 1 ? "node" : "nodes"}${unasked ? `; ${unasked} more were not asked` : ""}.`);
+  text(summary, [`All is well on ${nodes.length} ${nodes.length === 1 ? "node" : "nodes"}.`, ...limits.filter(Boolean)].join(" "));
   drawFindings(find("findings"), findings);
   const count = find("finding-count");
   count.hidden = findings.length === 0;

@@ -5,6 +5,7 @@
 // crosses a box, and no two labels overlap. Places depend only on who calls whom, so changing rates move nothing.
 
 import { find, h, keyed, number, s, shareOf, text } from "./dom.js";
+import { address } from "./parts.js";
 
 const OUTSIDE = "", OTHER = "other";
 const BOX = { least: 112, most: 220, high: 62 }, GAP = { least: 84, most: 220 };
@@ -144,6 +145,8 @@ export function showGraph(cluster, members) {
     text(label, arrow.faults ? `${shareOf(arrow.faults, arrow.calls)}\n${rateOf(arrow.rate)}` : rateOf(arrow.rate));
     label.className = arrow.faults ? "bad" : "";
     label.title = label.ariaLabel = describe(arrow);
+    const [worst] = arrow.handlers.toSorted((a, b) => b.faults - a.faults || b.calls - a.calls);
+    label.onclick = () => { location.hash = address("handler", { service: arrow.to, handler: worst.cmd }); };
     place(label, { "--x": arrow.way.at(-1).at * (wide + gap), "--y": arrow.port });
   });
   choose(runBy.has(chosen) ? chosen : null);

@@ -80,7 +80,7 @@ function verdict(all) {
 }
 
 export function runningCalls(calls, first = ["Handler", (call) => handlerLink(call.service, call.handler)]) {
-  const place = (call) => (call.line ? call.stack.map((line) => h("div", {}, code(line))) : note("in swimring, as for the turn, the load or the commit"));
+  const place = (call) => (call.line ? call.stack.map((line) => h("div", {}, code(line))) : note("its turn, load or commit"));
   return table([
     first,
     ["Node", (call) => nodeLink(call.node)],

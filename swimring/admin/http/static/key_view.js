@@ -17,7 +17,7 @@ export async function keyView({ service, key }) {
       ["Next on the ring", data.next_owners.length ? data.next_owners.map(nodeLink) : "no other node"],
       data.has_runs && ["Workflow", link("run", { service, id: key }, "the steps of this run")],
     ]), !data.locked && copies(data)),
-    card("turn", "Turn", "one call at a time holds it", turns(service, data), calls(data.running)),
+    card("turn", "Turn", "one call at a time holds it", turns(service, data), calls(data)),
     stored(service, data),
     commands([
       ["Print the state", `swimring state show ${data.words}`],
@@ -50,7 +50,11 @@ function turns(service, data) {
     turn.held >= 1 && `, for at least ${seconds(turn.held)}`, ". ", h("b", {}, number(turn.waiting)), turn.waiting === 1 ? " call waits." : " calls wait."));
 }
 
-function calls(running) {
+// The holder comes first, then the queue, and then streams and shared calls, which run beside the turn.
+function calls(data) {
+  const holds = (call) => data.turns.some((turn) => turn.holder === call.handler);
+  const rank = (call) => (!call.line ? 1 : holds(call) ? 0 : 2);
+  const running = data.running.toSorted((a, b) => rank(a) - rank(b));
   const rest = running.slice(FIRST_CALLS);
   return [runningCalls(running.slice(0, FIRST_CALLS)), rest.length > 0 && h("details", {}, h("summary", {}, `${rest.length} more`), runningCalls(rest))];
 }
