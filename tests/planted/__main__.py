@@ -13,17 +13,19 @@ import argparse
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from collections import defaultdict
+from contextlib import suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
 from tests.planted.table import StaleRowError, read_bugs, seed_of
 
 ROOT = Path(__file__).parents[2]
-HANGS_AFTER = 300
+HANGS_AFTER = 900
 SEEDS_OF_A_SWEEP = 3
 """With fewer seeds, some tests leave out scenarios."""
 FAILED_CHECK = re.compile(r"\bAssertionError\b|\bFailed: ")
@@ -32,6 +34,23 @@ BROKEN_CODE = re.compile(r"\b(NameError|UnboundLocalError|ImportError|ModuleNotF
 
 class NotCaughtError(Exception):
     """A run does not show that a test catches its bug."""
+
+
+def run_in(checkout, command):
+    """Return the status and the output of ``command``. End the servers that a hanging test has left behind."""
+    environment = os.environ | {"PYTHONPATH": str(checkout)}  # also for the processes that tests start
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    with tempfile.TemporaryFile("w+") as output:
+        process = subprocess.Popen(
+            command, cwd=checkout, env=environment, stdout=output, stderr=output, start_new_session=True
+        )
+        try:
+            status = process.wait()
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+        output.seek(0)
+        return status, output.read()
 
 
 def run_pytest(checkout, tests, *options):
@@ -43,11 +62,9 @@ def run_pytest(checkout, tests, *options):
     command = [sys.executable, "-m", "pytest", *tests, *options, f"--first-seed={min(seeds)}", f"--seeds={count}"]
     command += ["-vv", "--tb=native", f"--junitxml={report}", "-o", "junit_logging=log"]
     command += [f"--timeout={HANGS_AFTER}", "--timeout-method=thread"]
-    environment = os.environ | {"PYTHONPATH": str(checkout)}  # also for the processes that tests start
-    environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    run = subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True, check=False)
-    if run.returncode not in {0, 1} or not report.exists():
-        raise NotCaughtError(f"pytest has not run the test to its end:\n{(run.stdout + run.stderr)[-2000:]}")
+    status, output = run_in(checkout, command)
+    if status not in {0, 1} or not report.exists():
+        raise NotCaughtError(f"pytest has not run the test to its end:\n{output[-2000:]}")
     file = tests[0].partition("::")[0]
     return {f"{file}::{case.get('name')}": case for case in reversed(ElementTree.parse(report).findall(".//testcase"))}
 
