@@ -51,10 +51,10 @@ if TYPE_CHECKING:
     from swimring.ownership.rollout.rollout import Rollout
     from swimring.service import OwnedKeys
     from swimring.state import Span
-    from swimring.storage import Item, Portion
+    from swimring.storage import Item
 
 _PAUSE: Final = 1.0
-"""Seconds before a pass or a request is repeated that has failed."""
+"""Seconds before a step of a pass, or a request, is repeated that has failed."""
 _SPREAD: Final = 2.0
 """Seconds between the reason for a pass and its start. Most members see that reason meanwhile, and share the pass."""
 _ASKED_FOR: Final = 10.0
@@ -214,8 +214,10 @@ class IndexPasses:
             for name, moment in asked.items():
                 self._indexes[name].asked_from = max(self._indexes[name].asked_from, moment)
             self._notify()
+            # No search needs `LIVES`, whose walk comes last. The member asks for that again.
+            awaited = asked.keys() - {LIVES} or set(asked)
             with trio.move_on_after(_ASKED_FOR):
-                while len(vouched()) < len(asked):
+                while not awaited.issubset(vouched()):
                     await self.wait_changed(self.changes)
         return vouched()
 
@@ -248,19 +250,8 @@ class IndexPasses:
                 if await self._ask(member, due, may_pass=False):
                     return True
         await trio.sleep_until(max(due.values()) + _SPREAD)
-        if not (due := self._due()):
-            return True
-        began = trio.current_time()
-        try:
+        if due := self._due():
             await self._pass(due)
-        except StorageError:  # it is logged
-            return False
-        for name in due:
-            index = self._indexes[name]
-            if index.passed_at is None:  # the nodes before this one may have ended a moment ago
-                index.again_from = max(index.again_from, began + GOSSIP_WITHIN)
-            index.note_pass(began)
-        self._notify()
         return True
 
     async def _ask(self, member: str, due: Mapping[str, float], *, may_pass: bool) -> bool:
@@ -279,36 +270,46 @@ class IndexPasses:
 
     async def _pass(self, names: Collection[str]) -> None:
         began = trio.current_time()
+        if indexes := [name for name in names if name != LIVES]:
+            await self._backfill(indexes)
+            self._note_pass(indexes, began)  # searches go on from here
+        if LIVES in names:
+            await _walk(self._queue_ended)
+            self._note_pass([LIVES], began)
+        self._client.passes += 1
+
+    def _note_pass(self, names: Collection[str], began: float) -> None:
+        for name in names:
+            index = self._indexes[name]
+            if index.passed_at is None:  # the nodes before this one may have ended a moment ago
+                index.again_from = max(index.again_from, began + GOSSIP_WITHIN)
+            index.note_pass(began)
+        self._notify()
+
+    async def _backfill(self, names: Collection[str]) -> None:
+        """Write the missing entries of some indexes, and delete the outdated ones."""
+        began = trio.current_time()
         indexed = 0
         storage = self._client.record_storage
         service = self.owned.service
-        run = partial(self._client.run, "pass")
         # The view has the empty name in the storage.
-        if indexes := ["" if name == view_of(self.owned) else name for name in names if name != LIVES]:
-            indexed = await self._walk(partial(storage.read_unindexed, service, indexes), self._write_entries)
-            # Then delete the outdated entries, portion by portion. The 0 is the number of keys, for the statistics.
-            after = await run(0, partial(storage.drop_entries, service, None))
-            while after is not None:
-                after = await run(0, partial(storage.drop_entries, service, after))
-        if LIVES in names:
-            await self._walk(partial(storage.read_lives, service), self._queue_ended)
-        self._client.passes += 1
+        indexes = ["" if name == view_of(self.owned) else name for name in names]
+
+        async def write_missing(after: bytes | None) -> bytes | None:
+            nonlocal indexed
+            rows, after = await self._client.read("pass", partial(storage.read_unindexed, service, indexes, after))
+            indexed += await self._write_entries(rows)
+            return after
+
+        async def drop_outdated(after: bytes | None) -> bytes | None:
+            return await self._client.run("pass", 0, partial(storage.drop_entries, service, after))
+
+        await _walk(write_missing)
+        await _walk(drop_outdated)
         if indexed:
             text = "indexed %d stored keys of %s in %.1f s"
             seconds = trio.current_time() - began
             _log.info(text, indexed, service, seconds, extra={"event": "find.indexed"})
-
-    async def _walk(
-        self, read: Callable[[bytes | None], Awaitable[Portion]], repair: Callable[[Sequence[Item]], Awaitable[int]]
-    ) -> int:
-        """Read all portions, and return how many of their items needed a repair."""
-        after = None
-        repaired = 0
-        while True:
-            items, after = await self._client.read("pass", partial(read, after))
-            repaired += await repair(items)
-            if after is None:
-                return repaired
 
     async def _write_entries(self, rows: Sequence[Item]) -> int:
         writes = []
@@ -325,13 +326,31 @@ class IndexPasses:
             await client.run("pass", len(writes), partial(client.record_storage.write_entries, writes))
         return len(writes)
 
-    async def _queue_ended(self, lives: Sequence[Item]) -> int:
-        """Queue the lives that no row names any more, so that the background sweep deletes their records."""
+    async def _queue_ended(self, after: bytes | None) -> bytes | None:
+        """Queue the next lives that no row names any more, so that the background sweep deletes their records."""
+        read = partial(self._client.record_storage.read_lives, self.owned.service, after)
+        lives, after = await self._client.read("pass", read)
         if ended := {life.place: life.key for life in lives if _has_ended(life)}:
             # A life is queued by giving it a head, a record with the time of its end: here, in 0 seconds.
             write = partial(self._client.record_storage.write_heads, self.owned.service, ended, 0.0)
             await self._client.run("pass", len(ended), write)
-        return len(ended)
+        return after
+
+
+async def _walk(step: Callable[[bytes | None], Awaitable[bytes | None]]) -> None:
+    """Run ``step`` for each portion. It gets the end of the previous one, and returns its own, or None after the last.
+
+    A failed step is repeated. A long walk that began anew would never end on a database that fails now and then.
+    """
+    after = None
+    while True:
+        try:
+            after = await step(after)
+        except StorageError:  # it is logged
+            await trio.sleep(_PAUSE)
+            continue
+        if after is None:
+            return
 
 
 def _state_of(entry: Item) -> bytes:

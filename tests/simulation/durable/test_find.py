@@ -9,14 +9,14 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service, StateUnavailable, upgrade
-from swimring.errors import UnreadableValues
+from swimring.errors import StorageError, UnreadableValues
 from swimring.observe import metrics
 from swimring.ownership.durable import announcement
 from swimring.ownership.queries import index_passes
 from swimring.storage import Save, sql_records
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.network.packet_faults import Latency
-from swimring.testing.storage.database import StorageTrouble
+from swimring.testing.storage.database import SimulatedStorage, StorageTrouble
 from tests.support.state.durable_chats import Chats, PlainStorage, simulate, start
 
 KEYS = [f"k{number}" for number in range(12)]
@@ -502,3 +502,43 @@ def test_a_wrong_search_is_refused(where, options, message):
             await (await start(cluster, shop))[0].node.find(shop.events, where, **options)
 
     in_cluster(scenario)
+
+
+def test_no_search_of_any_node_waits_for_the_walk_over_the_records(monkeypatch):
+    async def read_for_a_minute(storage, service, after):
+        places.append(after)
+        await trio.sleep(1)
+        return [], (b"%d" % len(places) if len(places) < 60 else None)
+
+    async def scenario(cluster, chats, node):
+        for one in cluster.nodes:
+            assert (await one.node.within(3).find(chats.keys, {"user": "ada"})).states == {}
+            assert one.node.statistics().ownership.storage.index_passes == 0
+        await trio.sleep(40)
+        assert places.count(None) == 1
+
+    places = []
+    monkeypatch.setattr(SimulatedStorage, "read_lives", read_for_a_minute)
+    simulate(scenario, nodes=2)
+
+
+def test_a_backfill_goes_on_where_a_statement_has_failed(monkeypatch):
+    async def fail_every_third(storage, service, indexes, after, read=SimulatedStorage.read_unindexed):
+        places.append(after)
+        if len(places) % 3 == 0:
+            raise StorageError(storage.name, "no answer")
+        return await read(storage, service, indexes, after)
+
+    async def scenario(cluster, chats, node):
+        for key in KEYS:
+            await node.call(chats.name, key, "ada")
+        await cluster.nodes[0].drain()
+        monkeypatch.setattr(sql_records, "WINDOW", 1)
+        monkeypatch.setattr(SimulatedStorage, "read_unindexed", fail_every_third)
+        (new,) = await start(cluster, indexed := Chats())
+        assert sorted((await new.node.within(30).find(indexed.keys, {"user": "ada"})).states) == sorted(KEYS)
+        assert len(places) > 6
+        assert places.count(None) == 1
+
+    places = []
+    simulate(scenario, find_by=())
