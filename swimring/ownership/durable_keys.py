@@ -31,7 +31,7 @@ import trio
 from swimring._internal.upkeep import Upkeep
 from swimring.errors import ConfigError, NodeClosed, StateUnavailable, StorageError, SwimringError
 from swimring.storage import PAGE_ROWS, Due, Existing, Page
-from swimring.storage.builtin import BuiltinStorage
+from swimring.storage.builtin import BuiltinStorage, ExistingOrDue
 from swimring.wakeup import Wakeup
 
 from .durable.announcement import announce_storage, durable_keys_of, indexes_of
@@ -273,8 +273,10 @@ class DurableKeys:
         expire_after = self._client.expire_after
 
         async def scan(storage: Storage) -> Page:
-            ages = (expire_after(owned) for owned in self._durable if owned.service == service)
-            page = await storage.scan(service, Existing(expire_after=max(ages)), after=after, prefix=prefix)
+            age = max(expire_after(owned) for owned in self._durable if owned.service == service)
+            if with_starts and isinstance(storage, BuiltinStorage):
+                return await storage.scan(service, ExistingOrDue(expire_after=age), after=after, prefix=prefix)
+            page = await storage.scan(service, Existing(expire_after=age), after=after, prefix=prefix)
             if with_starts:  # a deleted row is due only for its starts
                 return _merged(page, await storage.scan(service, Due(within=math.inf), after=after, prefix=prefix))
             return page

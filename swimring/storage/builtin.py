@@ -8,10 +8,17 @@ a default that does nothing, and a storage overrides those that apply to its dat
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar, Final, Self
 
+from .interface import Existing
+
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+    from collections.abc import Awaitable, Callable, Sequence
+
+    from swimring.state import StateKey
+
+    from .interface import Row
 
 NO_SERVICE: Final = ""
 """The service of the rows that swimring keeps for itself. No real service has that name, so scans pass over them."""
@@ -21,6 +28,11 @@ DUE_WITHIN: Final = 1.0
 
 One member scans for all nodes. They wait longer than this for it, or each would scan for itself during an outage.
 """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExistingOrDue(Existing):
+    """Also selects the deleted keys with a reminder, as an export needs. Only a `BuiltinStorage` takes it."""
 
 
 class BuiltinStorage(ABC):
@@ -86,6 +98,10 @@ class BuiltinStorage(ABC):
         ``due_of`` returns for a content the seconds from its save until it is due, or None to leave its row alone.
         """
         return None
+
+    @abstractmethod
+    async def rows_of(self, keys: Sequence[StateKey], /) -> list[Row | None]:
+        """Return the committed row of each key, or None. Unlike a take, it changes no fence."""
 
     @abstractmethod
     async def clusters_with_rows(self, service: str | None) -> list[str]:

@@ -6,7 +6,7 @@ Each rule is a scenario. It has to pass as it is, and to fail with each bug that
 import itertools
 import socket
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -185,6 +185,41 @@ async def late_edits_undo_nothing(lab):
     assert await lab.records() == {b"a": b"new"}
 
 
+async def tear(lab):
+    """Restore a dump that has the row of save 1, and the records of save 3."""
+    await lab.save(1, put(b"a"), put(b"b"), put(b"c"))
+    row = lab.states.find_one(documents.IS_ROW)
+    await lab.save(3, put(b"a", b"ahead"), put(b"b", None), put(b"c", b"ahead"))
+    lab.states.replace_one({"_id": row["_id"]}, row)
+
+
+async def a_stalled_save_never_replaces_a_newer_record(lab):
+    async def successor():
+        await lab.take()
+        await lab.save(3, put(b"a", b"newer"), fence=SECOND)
+
+    def stall_before(count):
+        def write(operations, **options):
+            operations = list(operations)
+            if next(numbers) == count:
+                del lab.database.write
+                trio.from_thread.run(successor)
+            return Database.write(lab.database, operations, **options)
+
+        numbers = itertools.count()
+        lab.database.write = write
+
+    # After two writes of the row come two of the edit, the stamp and the replacement of a repair, and the note.
+    for is_torn, writes in (False, 5), (True, 7):
+        for count in range(2, writes):
+            lab.states.delete_many({})
+            if is_torn:
+                await tear(lab)
+            stall_before(count)
+            await lab.save(2, put(b"a", b"stalled"))
+            assert (await lab.records())[b"a"] == b"newer", (is_torn, count)
+
+
 async def a_late_step_of_an_import_undoes_nothing(lab):
     await lab.storage.write_heads("chats", {LIFE: b"k"}, 600.0)
     with lab.cut_after(1) as late:
@@ -279,6 +314,7 @@ RULES = [
     a_late_note_spares_a_later_intent,
     a_deleted_record_leaves_neither_its_place_nor_its_value,
     late_edits_undo_nothing,
+    a_stalled_save_never_replaces_a_newer_record,
     a_late_step_of_an_import_undoes_nothing,
     the_later_edit_wins_a_race_to_insert,
     a_first_save_is_not_refused_by_its_own_earlier_attempt,
@@ -294,6 +330,38 @@ RULES = [
 @pytest.mark.parametrize("scenario", RULES)
 async def test_rule(lab, scenario):
     await scenario(lab)
+
+
+async def test_writes_last_after_the_restore_of_a_torn_dump_which_is_logged(lab, caplog):
+    await tear(lab)
+    caplog.clear()
+    await lab.save(2, put(b"a", b"new"), put(b"b", b"new"), put(b"c", None))
+    assert await lab.records() == {b"a": b"new", b"b": b"new"}
+    assert [record.event for record in caplog.records] == ["storage.rewound"]
+    assert not lab.stores(b"stamps")
+
+
+async def test_a_reader_that_cannot_apply_an_intent_lays_it_over_the_records(lab):
+    await lab.save(1, put(b"b"), put(b"c"), put(b"d"), put(b"f"))
+    with lab.cut_after(1):
+        await lab.save(2, put(b"a", b"2"), put(b"b", None), put(b"d", b"2"), put(b"e", b"2"), put(b"g", b"2"))
+    committed = [(b"a", b"2"), (b"c", b"1"), (b"d", b"2"), (b"e", b"2"), (b"f", b"1"), (b"g", b"2")]
+    stored = list(lab.states.find())
+    view = lab.storage.read_only()
+    assert [row.sequence for row in await view.rows_of([KEY])] == [2]
+    for limit, reverse in itertools.product([1, 2, 10], [False, True]):
+        span = replace(EVERYTHING, key=b"k", limit=limit, reverse=reverse)
+        found = []
+        while span is not None:
+            items, after = await view.read_records("chats", LIFE, span)
+            assert len(items) <= limit
+            found += [(item.place, item.value) for item in items]
+            span = None if after is None else span.behind(after, limit=limit)
+        assert found == sorted(committed, reverse=reverse)
+    with closing(MongoTables(lab.database.url.text)) as tables:
+        (copied,) = tables.read("records")
+    assert sorted((place, value) for *_, place, _, _, value in copied) == committed
+    assert list(lab.states.find()) == stored
 
 
 # ------------------------------------------------------------------------------------------------------------- bounds

@@ -102,6 +102,7 @@ async def test_an_old_primary_that_is_cut_off_answers_nothing_that_a_node_acts_o
             statements = {
                 "check": partial(old.fences, KEYS),
                 "check of new keys": partial(old.fences, [("chats", b"x"), ("chats", b"y")]),
+                "rows": partial(old.rows_of, KEYS),
                 "records": partial(old.read_records, "chats", LIFE, EVERYTHING),
                 "search": partial(old.read_entries, "chats", "i", EVERYTHING, Existing()),
                 "listing": partial(old.scan, "chats", Existing()),

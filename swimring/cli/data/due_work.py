@@ -23,7 +23,7 @@ from swimring._internal.key_lines import key_to_json, key_to_line, to_key
 from swimring.admin.options.client_options import DEFAULT_CLIENT, AsJson, ClientOptions
 from swimring.cli.common.client import ask_each, run_with_client
 from swimring.cli.common.completers import ServiceName
-from swimring.cli.common.output import encodes_all, print_json, print_table, print_text, report
+from swimring.cli.common.output import encodes_all, print_json, print_table, print_text, report, show_progress
 from swimring.cli.entrypoint import FAILED
 from swimring.errors import HandlerFailed, NoSuchHandler, SwimringError
 from swimring.net import SystemHost
@@ -99,8 +99,12 @@ class DueSurvey:
         if page.after is None or service in self._services_with_counted_rows:
             return
         self._services_with_counted_rows.add(service)  # all its nodes have the same rows
+        pages = 0
         while page.after is not None:
             page = await self._count_page(node, direct, service, after=page.after)
+            pages += 1
+            show_progress(f"page {pages:,} of {service}")
+        show_progress("")
 
     async def _count_page(
         self, node: str, direct: DirectMember, service: str, *, after: bytes | None

@@ -92,6 +92,8 @@ def list_keys(
 
     async def show(mesh: Mesh) -> None:
         keys = _keys(StateClient(mesh, within=client.within), service, prefix)
+        if as_json or (sys.stdout.seekable() and not sys.stdout.isatty()):  # else the keys show the progress
+            keys = _with_progress(keys)
         if as_json:
             print_json([key_to_json(key) async for key in keys])
             return
@@ -419,6 +421,18 @@ def _keys(ask: StateClient, service: str, prefix: str, *, with_starts: bool = Fa
     # `may_lag` accepts the answer of a read-only database. `with_starts` also lists deleted keys that have starts.
     flags = {"may_lag": True, "with_starts": True} if with_starts else {"may_lag": True}
     return list_pages(lambda message, **_: ask(message | flags), service, prefix=prefix)
+
+
+async def _with_progress(keys: AsyncIterator[T]) -> AsyncIterator[T]:
+    count = 0
+    try:
+        async for key in keys:
+            yield key
+            count += 1
+            if count % _AT_ONCE == 0:
+                show_progress(f"{count:,} keys")
+    finally:
+        show_progress("")
 
 
 async def _write(

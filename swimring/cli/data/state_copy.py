@@ -1,15 +1,21 @@
-"""``swimring state copy``: move all durable keys to another database, while no node runs."""
+"""``swimring state copy``: move all durable keys to another database, or back up MongoDB."""
 
 from __future__ import annotations
 
-from typing import Annotated
+from functools import partial
+from typing import Annotated, Final
 
 import trio
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import AsJson
-from swimring.cli.common.output import print_json, print_text
+from swimring.cli.common.output import print_json, print_text, report, show_progress
 from swimring.storage.database_copy import copy_database
+
+_WRITTEN: Final = (
+    "swimring: warning: nodes have written during the copy, which is a backup as of its start. "
+    "To move to another storage, stop all nodes and copy again"
+)
 
 
 def copy(
@@ -20,7 +26,16 @@ def copy(
     as_json: AsJson = False,
 ) -> None:
     """Copy the states, reminders, records and receipts of all clusters as of one moment."""
-    counts = trio.run(copy_database, source, target)
+
+    def show(table: str, count: int) -> None:
+        show_progress(f"{count:,} {table}")
+
+    try:
+        counts = trio.run(
+            partial(copy_database, source, target, on_progress=show, on_written=partial(report, _WRITTEN))
+        )
+    finally:
+        show_progress("")
     if as_json:
         print_json(counts)
     else:

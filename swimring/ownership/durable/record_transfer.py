@@ -26,8 +26,9 @@ from swimring.identity import check_name
 from swimring.ownership.leases.open_records import NUMBER_SIZE, RECEIPT_LASTS
 from swimring.service import builtin_api
 from swimring.state import HEAD, LIFE_SIZE, MAX_STATE_BYTES, Mark, RecordEdit, Span, place_of, read_place, span_of
-from swimring.storage import PAGE_ROWS, Existing
+from swimring.storage import PAGE_ROWS
 
+from .operator_reads import row_in
 from .row_content import read_stored
 
 if TYPE_CHECKING:
@@ -37,7 +38,7 @@ if TYPE_CHECKING:
     from swimring.ownership.leases.context import Context
     from swimring.service import OwnedKeys
     from swimring.state import RecordId, StateKey
-    from swimring.storage import Portion, RecordStorage
+    from swimring.storage import Portion, RecordStorage, Row
 
     from .operator_reads import OperatorReads
     from .storage_client import StorageClient
@@ -84,7 +85,7 @@ class RecordTransfer:
 
         async def read_unless_behind(storage: RecordStorage) -> Portion | None:
             # The row comes first: a standby could catch up between the records and a later look at the row.
-            return await read(storage) if (await _read_mark(storage, state_key)).has_reached(mark) else None
+            return await read(storage) if _mark_of(await row_in(storage, state_key)).has_reached(mark) else None
 
         _ = self._storage  # raises if it has no records
         portion, warning = await self._reads.run(read)
@@ -127,7 +128,8 @@ class RecordTransfer:
 
     async def _is_unchanged(self, state_key: StateKey, mark: Mark) -> bool:
         # The row decides, and not the owner: a save can be committed, and so be seen, before the owner learns of that.
-        now, _ = await self._reads.run(lambda storage: _read_mark(storage, state_key))
+        row, _ = await self._reads.find_row(state_key)
+        now = _mark_of(row)
         # `rewrites` counts the edits that were no appends.
         return (now.life, now.rewrites) == (mark.life, mark.rewrites)
 
@@ -219,9 +221,8 @@ class RecordTransfer:
             raise InvalidRequest(f"the key had {count:,} records, and {found:,} different ones were stored")
 
 
-async def _read_mark(storage: RecordStorage, state_key: StateKey) -> Mark:
-    page = await storage.scan(state_key[0], Existing(), prefix=state_key[1], limit=1, contents=True)
-    return read_stored(page.rows[0].content).mark if page.rows and page.rows[0].key == state_key else Mark()
+def _mark_of(row: Row | None) -> Mark:
+    return read_stored(row.content).mark if row is not None and row.exists else Mark()
 
 
 def _checked_place(owned: OwnedKeys[Any], name: str, id_: RecordId, value: bytes) -> bytes:

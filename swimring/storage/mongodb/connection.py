@@ -14,6 +14,7 @@ stored timer).
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
@@ -49,6 +50,9 @@ _THREADS_FOR_ALL_SHARDS: Final = 16
 THREADS_FOR_RECORDS: Final = 8
 """Further threads for each shard, for reads of records. The read of a cancelled handler still occupies its thread."""
 _CLOSE_WITHIN: Final = 1.0
+_SLOW_DUE_WITHIN: Final = 3.0
+"""Replaces `DUE_WITHIN` for `_SLOW_FOR` seconds after a shard has proved slow but alive."""
+_SLOW_FOR: Final = 60.0
 
 _log = logging.getLogger("swimring.storage")
 
@@ -77,6 +81,7 @@ class Connection:
         self._is_replaced = False
         """Whether the database was dropped or restored under this node. All statements fail from then on."""
         self._file_warning = ""
+        self._slow_until = -math.inf
         self._for_keys = trio.CapacityLimiter(_THREADS - _THREADS_FOR_ALL_SHARDS)
         self._for_all_shards = trio.CapacityLimiter(_THREADS_FOR_ALL_SHARDS)
         self._for_records = defaultdict[str, trio.CapacityLimiter](lambda: trio.CapacityLimiter(THREADS_FOR_RECORDS))
@@ -165,6 +170,15 @@ class Connection:
             _log.warning("storage %s: %s", self.name, shard_map.advice, extra={"event": "storage.unsharded"})
         self.shard_map = shard_map
 
+    @property
+    def due_within(self) -> float:
+        """Seconds for which the next scan for due rows waits for a shard."""
+        return _SLOW_DUE_WITHIN if trio.current_time() < self._slow_until else DUE_WITHIN
+
+    def note_slow_shard(self) -> None:
+        """Give the scans for due rows more time for a while."""
+        self._slow_until = trio.current_time() + _SLOW_FOR
+
     def note_partial_scan(self) -> None:
         """Report the shards that a scan for due rows has left out, until they answer. The router does not name them."""
         if self.partial_failure is None and self._database is not None:
@@ -174,12 +188,14 @@ class Connection:
     async def _follow_missing_shards(self) -> None:
         logged = None
         while missing := await self._find_missing_shards():
+            self._slow_until = -math.inf  # each scan would wait in vain, and delay the reminders of the other shards
             self.partial_failure = _describe_missing(missing)
             if missing != logged:
                 _log.error("storage %s: %s", self.name, self.partial_failure, extra={"event": "storage.shard_missing"})
                 logged = missing
             await trio.sleep(REFRESH_INTERVAL)
         if logged is None:  # the shard is slow, or was away for a moment
+            self.note_slow_shard()
             _log.warning("storage %s: %s", self.name, self.partial_failure, extra={"event": "storage.shard_missing"})
         self.partial_failure = None
 
@@ -189,7 +205,7 @@ class Connection:
 
         async def probe(shard: str, start: str) -> None:
             nothing = {"_id": start} if shard else NOTHING  # without a map, it asks all shards
-            with suppress(StorageError), trio.move_on_after(2 * DUE_WITHIN):
+            with suppress(StorageError), trio.move_on_after(_SLOW_DUE_WITHIN):
                 await self.run(lambda database: database.recent.find_one(nothing, ["_id"]))
                 del missing[shard]
 

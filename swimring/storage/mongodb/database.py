@@ -14,6 +14,7 @@ the journals of a majority. Reads are ``linearizable``: the primary reads, and t
 
 from __future__ import annotations
 
+import copy
 import math
 import re
 from contextlib import contextmanager
@@ -67,6 +68,7 @@ class Database:
     Attributes:
         current: for reads that have all that any node has committed before, and nothing that a fail-over takes back.
         recent: for reads that only find work, which a write or a current read then confirms.
+        is_read_only: whether this is a view of `read_only`.
     """
 
     def __init__(self, url: MongoUrl) -> None:
@@ -81,6 +83,7 @@ class Database:
         self.about: Final = database.get_collection("swimring_storage", read_concern=ReadConcern("linearizable"))
         self.id = ""
         self.has_router = False
+        self.is_read_only = False
         self._uuid: object = None
         self._clock_offset = -math.inf
 
@@ -89,6 +92,13 @@ class Database:
         self.id = storage_id
         self._uuid = uuid
         self.has_router = has_router
+
+    def read_only(self) -> Database:
+        """Return a view whose reads commit no no-op. They work while writes do not, and may be out of date."""
+        view = copy.copy(self)
+        view.current = self.recent
+        view.is_read_only = True
+        return view
 
     def is_same(self, other: Database) -> bool:
         """Return whether both have opened the same collection."""
@@ -131,6 +141,9 @@ class Database:
 
     def find_in_snapshot(self, consume: Callable[[Iterator[Document]], T], *query: Any, **options: Any) -> T:
         """Return what ``consume`` makes of a cursor. That sees one moment of all shards, after this call has begun."""
+        if self.is_read_only:  # a shard has to write in order to reach the time of a snapshot
+            with self.recent.find(*query, **options) as cursor:
+                return consume(cursor)
         # An old primary also serves snapshots. So each shard first proves that it is current, and reports its time.
         with self.client.start_session(causal_consistency=False) as proof:
             self.current.find_one(NOTHING, hint="keys", session=proof)

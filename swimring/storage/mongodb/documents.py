@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from pymongo import IndexModel
 
 from swimring.identity import Fence
+from swimring.storage.builtin import ExistingOrDue
 from swimring.storage.interface import Due, Ended, Existing, Row
 
 if TYPE_CHECKING:
@@ -185,6 +186,8 @@ def seconds_until(time: float | None, now: float) -> float | None:
 def condition_of(selection: Selection, now: float) -> Document:
     """Return the filter that selects these rows."""
     match selection:
+        case ExistingOrDue(expire_after=seconds):
+            return {"$or": [{"due": EXISTS}, {"present": True, "used": {"$gt": now - seconds}}]}
         case Existing(expire_after=seconds):
             return {"present": True, "$or": [{"due": EXISTS}, {"used": {"$gt": now - seconds}}]}
         case Due(within=seconds):

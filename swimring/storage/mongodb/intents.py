@@ -27,6 +27,8 @@ their ``ends`` has passed. Besides records that expire, there are three kinds:
 
 from __future__ import annotations
 
+import logging
+import secrets
 from typing import TYPE_CHECKING, Final
 
 from swimring.storage.interface import PAGE_ROWS
@@ -45,9 +47,20 @@ TOMBSTONE_LASTS: Final = 86_400.0
 _EDITS_AT_ONCE: Final = 1_000
 _LIVES_AT_ONCE: Final = 100
 
+_log = logging.getLogger("swimring.storage")
+
+
+def edits_of(row: Document | None) -> list[Edit]:
+    """Return the edits in the intent of a row. A reader that cannot apply them lays them over the records."""
+    if row is None or "intent" not in row:
+        return []
+    return [Edit(*edit) for edit in row["intent"]["edits"]]
+
 
 def apply_intents(database: Database, rows: Iterable[Document | None]) -> None:
     """Write the edits that the last saves of these rows have committed, and remove them from the rows."""
+    if database.is_read_only:
+        return
     left = []  # each edit that is not applied yet, as its row and its number in the intent
     for row in rows:
         if row is not None and "intent" in row:
@@ -74,10 +87,57 @@ def apply_edits(database: Database, edits: Iterable[tuple[Document, Edit, int | 
     """Write edits, each with its row and its version. One without a version replaces any record."""
     now = database.now()
     operations = [_to_operation(row, edit, version, now) for row, edit, version in edits]
-    results = database.write(operations)
+    refused = _write(database, operations)
     # A duplicate key mostly means that the record has a later version. But an earlier edit that was inserted at the
     # same moment causes one, too. The second attempt finds that record, and compares the versions.
-    database.write(operation for operation, is_written in zip(operations, results, strict=True) if not is_written)
+    refused = _write(database, refused)
+    _repair_torn(database, refused)
+
+
+def _write(database: Database, operations: list[Document]) -> list[Document]:
+    """Send operations, and return those that were refused."""
+    results = database.write(operations)
+    return [operation for operation, is_written in zip(operations, results, strict=True) if not is_written]
+
+
+def _repair_torn(database: Database, refused: list[Document]) -> None:
+    """Write those refused edits whose save is still the last of their row.
+
+    A row is committed before its records. So a record can be ahead of its row only after the restore of a *torn* dump,
+    which has read the row first and the record later. Overwriting that record without a condition would be a race::
+
+        old owner                       record                   new owner
+        reads row 2, so 7 is torn       version 7
+        stalls                          version 3  <------------ save 3
+        overwrites -------------------> version 2                save 3 is lost
+
+    The version cannot be the condition, since save 7 will use it again. So this stamps the record, reads the row once
+    more, and replaces the record only if the stamp remains. A save before the stamp shows in the row, and an edit after
+    it removes the stamp: load-link and store-conditional.
+    """
+    if not (torn := _of_last_saves(database, refused)):
+        return
+    stamp = {"stamps": secrets.token_bytes(12)}  # in a set, so that two repairs do not defeat each other
+    database.write(update({"_id": operation["filter"]["_id"]}, {"$addToSet": stamp}) for operation in torn)
+    replacements = []
+    for operation in _of_last_saves(database, torn):
+        usual = operation["filter"]  # it still counts, since the sweep may have deleted the record meanwhile
+        condition = {"_id": usual["_id"], "$or": [stamp, {"version": usual["version"]}]}
+        replacements.append(update(condition, operation["updateMods"], upsert=True))
+    if replaced := sum(database.write(replacements)):
+        text = "storage %s had records that were newer than their keys, as in a dump taken under writes; replaced: %d"
+        _log.error(text, database.url.name, replaced, extra={"event": "storage.rewound"})
+
+
+def _of_last_saves(database: Database, operations: list[Document]) -> list[Document]:
+    """Return the operations on records whose version is the current sequence of their row."""
+    of_saves = [operation for operation in operations if operation["updateMods"]["version"] > 0]
+    rows = database.read([row_id_of_record(operation["filter"]["_id"]) for operation in of_saves], ["sequence"])
+    return [
+        operation
+        for operation, row in zip(of_saves, rows, strict=True)
+        if row is not None and row["sequence"] == operation["updateMods"]["version"]
+    ]
 
 
 def _to_operation(row: Document, edit: Edit, version: int | None, now: float) -> Document:

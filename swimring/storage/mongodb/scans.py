@@ -28,10 +28,9 @@ import pymongo
 
 from swimring.codec import decode, encode
 from swimring.state import HEAD
-from swimring.storage.builtin import DUE_WITHIN
-from swimring.storage.interface import PAGE_BYTES, PAGE_ROWS, Ended, Page
+from swimring.storage.interface import PAGE_BYTES, PAGE_ROWS, Ended, Existing, Page
 from swimring.storage.record_interface import PORTION_BYTES, Item, Portion
-from swimring.storage.sql import WINDOW, end_of_prefix
+from swimring.storage.sql import WINDOW, end_of_prefix, page_of_listing
 
 from .database import first
 from .documents import (
@@ -54,16 +53,16 @@ from .documents import (
     to_row,
     to_text,
 )
-from .intents import apply_intents
+from .intents import apply_intents, edits_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable
 
     from swimring.state import Span
-    from swimring.storage.interface import Due, Existing, Selection
+    from swimring.storage.interface import Due, Selection
 
     from .database import Database
-    from .documents import Document
+    from .documents import Document, Edit
 
 T = TypeVar("T")
 _Filled: TypeAlias = tuple[list[tuple[Item, int]], bool]
@@ -79,11 +78,21 @@ _RECORDS_FOR_LIVES: Final = 200
 class Scans:
     """The blocking reads of one service."""
 
-    def __init__(self, database: Database, cluster: str, service: str) -> None:
+    def __init__(self, database: Database, cluster: str, service: str, *, shards: int = 1) -> None:
         self._database = database
+        self._shards = shards
         self._cluster = cluster
         self._service = service
         self._space = space_of(cluster, service)
+
+    def _batch_for(self, count: int) -> dict[str, Any]:
+        """Return the option with which a query for the first ``count`` documents of an index reads few others.
+
+        The router asks each shard for a whole batch, and for another when it has merged that. Keys are spread at
+        random, so a batch is the share of a shard, and three standard deviations.
+        """
+        share = count / self._shards
+        return {"batch_size": math.ceil(share + 3 * math.sqrt(share))}
 
     # ------------------------------------------------------------------------------------------------------------ rows
 
@@ -92,6 +101,12 @@ class Scans:
         keys = {"$gte": to_text(prefix if after is None else max(prefix, after + b"\0"))}
         if (end := end_of_prefix(prefix)) is not None:
             keys["$lt"] = to_text(end)
+        if isinstance(selection, Existing) and not contents and limit <= WINDOW:
+            options = first(limit, index="keys", by=["key"]) | self._batch_for(limit)
+            found = self._database.current.find({"space": self._space, "key": keys, **IS_ROW}, ROW_FIELDS, **options)
+            following = self._to_page(list(found), None).rows
+            if (page := page_of_listing(following, selection, limit)) is not None:
+                return page
         index = "deleted" if isinstance(selection, Ended) and selection.unused_for == math.inf else "keys"
         condition = condition_of(selection, self._database.now())
         return self._to_page(*self._walk(index, keys, condition, limit, contents=contents))
@@ -110,10 +125,11 @@ class Scans:
         database = self._database
         window = {"space": self._space, "key": keys, **(IS_DELETED_ROW if index == "deleted" else IS_ROW)}
         # The last key of the window; None if fewer rows are left.
-        last = next(database.recent.find(window, ["key"], skip=WINDOW - 1, **first(1, index=index, by=["key"])), None)
+        options = first(1, index=index, by=["key"]) | self._batch_for(WINDOW)
+        last = next(database.recent.find(window, ["key"], skip=WINDOW - 1, **options), None)
         if last is not None:
             window["key"] = {**keys, "$lte": last["key"]}
-        options = first(limit, index=index, by=["key"])
+        options = first(limit, index=index, by=["key"]) | self._batch_for(limit)
         rows = list(database.current.find({"$and": [window, condition]}, ROW_FIELDS, **options))
         if len(rows) == limit:
             last = rows[-1]
@@ -125,8 +141,8 @@ class Scans:
             apply_intents(database, rows)
         return rows, None if last is None else to_bytes(last["key"])
 
-    def due_rows(self, due: Due, after: bytes | None, limit: int) -> tuple[Page, bool]:
-        """Return due rows, the earliest first, and whether those of a shard are missing.
+    def due_rows(self, due: Due, after: bytes | None, limit: int, *, within: float) -> tuple[Page, bool]:
+        """Return due rows, the earliest first, and whether a shard has not answered ``within`` so many seconds.
 
         If this waited for all shards, one that is down would stop the reminders of the keys on all others. ``after``
         encodes the end of the scan, and the due time and key of the last row. The end is fixed, or a scan would go on
@@ -150,7 +166,7 @@ class Scans:
             "readConcern": states.read_concern.document,
             "allowPartialResults": True,
         }
-        with pymongo.timeout(DUE_WITHIN) if self._database.has_router else nullcontext():
+        with pymongo.timeout(within) if self._database.has_router else nullcontext():
             cursor = states.database.command(command)["cursor"]
         rows = cursor["firstBatch"]
         has_more = rows and (len(rows) == limit or cursor["id"])
@@ -183,7 +199,12 @@ class Scans:
             with self._database.current.find(condition, fields, **options) as cursor:
                 return consume(cursor)
 
-        return _read_portion(find, to_item, "value", span.limit)
+        if not self._database.is_read_only or span.key is None:
+            return _read_portion(find, to_item, "value", span.limit)
+        # The row comes first: if its intent is gone, the records have those edits.
+        (row,) = self._database.read([row_id(self._cluster, (self._service, span.key))], ["intent"])
+        edits = [edit for edit in edits_of(row) if edit.life == life]
+        return _with_edits(_read_portion(find, to_item, "value", span.limit), edits, span, self._database.now())
 
     def count_records(self, life: bytes, after: bytes) -> tuple[int, bytes | None]:
         """Count one window of a life's records behind ``after``; also return the place behind which more follow."""
@@ -250,7 +271,8 @@ class Scans:
         if found.after is None or all(item.value is not None for item in found.items):
             return found
         # Expired keys keep their entries for days. So the database steps over them, up to the end of a window.
-        edge = next(database.recent.find({path: bounds}, [path], skip=WINDOW, **in_order(1)), None)
+        options = in_order(1) | self._batch_for(WINDOW)
+        edge = next(database.recent.find({path: bounds}, [path], skip=WINDOW, **options), None)
         if edge is not None:
             bounds["$gte" if span.reverse else "$lte"] = edge["entries"][name]
         found = _read_portion(partial(find, condition_of(existing, now)), to_item, "content", span.limit)
@@ -269,6 +291,20 @@ def read_cluster_names(database: Database, service: str | None) -> list[str]:
         names.add(row["space"].partition("\0")[2])
         spaces["$gte"] = row["space"] + "\0"
     return sorted(names)
+
+
+def _with_edits(stored: Portion, edits: Iterable[Edit], span: Span, now: float) -> Portion:
+    """Return the portion of records that a read of ``span`` would return if ``edits`` were applied."""
+    assert span.key is not None
+    unread = None if stored.after is None else span.behind(stored.after, limit=span.limit)
+    by_place = {item.place: item for item in stored.items}
+    for edit in edits:
+        comes_later = unread is not None and unread.first <= edit.place < unread.end
+        if span.first <= edit.place < span.end and not comes_later:
+            by_place[edit.place] = Item(edit.place, span.key, edit.value, seconds_until(edit.ends, now))
+    items = [item for _, item in sorted(by_place.items(), reverse=span.reverse) if item.value is not None]
+    fitting, _ = _fill(items[: span.limit], PORTION_BYTES, partial(_size_of, withheld=0))
+    return Portion(fitting, stored.after if len(fitting) == len(items) else fitting[-1].place)
 
 
 def _bounds_of(span: Span) -> Document:

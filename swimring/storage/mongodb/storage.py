@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import trio
 
+from swimring.errors import StorageError
 from swimring.state import HEAD
 from swimring.storage.builtin import BuiltinStorage
 from swimring.storage.interface import PAGE_ROWS, Due, Page
@@ -77,6 +78,7 @@ class MongoStorage(BuiltinStorage):
         self._connection = Connection(MongoUrl(url), read_again)
         self._admit: Callable[[], Awaitable[None]] | None = None
         """Is awaited before each statement, and may hold it back or refuse it. Only a view of `guarded_by` has it."""
+        self.is_read_only = False
         self.name = self._connection.name
 
     @property
@@ -95,6 +97,12 @@ class MongoStorage(BuiltinStorage):
         """See `BuiltinStorage.guarded_by`."""
         view = copy.copy(self)
         view._admit = admit  # noqa: SLF001 - a copy of this object
+        return view
+
+    def read_only(self) -> Self:
+        """See `BuiltinStorage.read_only`."""
+        view = copy.copy(self)
+        view.is_read_only = True
         return view
 
     def partial_failure(self) -> str | None:
@@ -119,12 +127,18 @@ class MongoStorage(BuiltinStorage):
     async def _run(
         self, statement: Callable[[Database], T], *, needs_all_shards: bool = False, records_on: str | None = None
     ) -> T:
+        def run(database: Database) -> T:
+            return statement(database.read_only() if self.is_read_only else database)
+
         if self._admit is not None:
             await self._admit()
-        return await self._connection.run(statement, needs_all_shards=needs_all_shards, records_on=records_on)
+        return await self._connection.run(run, needs_all_shards=needs_all_shards, records_on=records_on)
 
     async def _scan(self, service: str, read: Callable[[Scans], T]) -> T:
-        return await self._run(lambda database: read(Scans(database, self._cluster, service)), needs_all_shards=True)
+        shards = len(set(self._connection.shard_map.shards))
+        return await self._run(
+            lambda database: read(Scans(database, self._cluster, service, shards=shards)), needs_all_shards=True
+        )
 
     async def clusters_with_rows(self, service: str | None) -> list[str]:
         """See `BuiltinStorage.clusters_with_rows`."""
@@ -138,13 +152,15 @@ class MongoStorage(BuiltinStorage):
 
         def write_and_read(database: Database) -> list[Row | None]:
             database.write(_put_fence(document_id, take, database.now()) for document_id, take in by_id.items())
-            rows = database.read([*by_id], WHOLE_ROW)
-            apply_intents(database, rows)
-            now = database.now()
-            pairs = zip(by_id.values(), rows, strict=True)
-            return [None if row is None else to_row(take.key[0], row, now) for take, row in pairs]
+            return _read_rows(database, {document_id: take.key for document_id, take in by_id.items()})
 
         return await self._run(write_and_read)
+
+    async def rows_of(self, keys: Sequence[StateKey], /) -> list[Row | None]:
+        """See `BuiltinStorage.rows_of`."""
+        read = partial(_read_rows, keys={self._id_of(key): key for key in keys})
+        # During a failure each key of an export is read alone, and must not take the threads of calls.
+        return await self._run(read, records_on=self.shard_of(keys[0]) if keys else None)
 
     async def save(self, saves: Sequence[Save], /) -> list[bool]:
         """See `Storage.save`."""
@@ -186,9 +202,16 @@ class MongoStorage(BuiltinStorage):
             return await self._scan(
                 service, lambda scans: scans.rows(selection, after, prefix, limit, contents=contents)
             )
-        page, is_partial = await self._run(
-            lambda database: Scans(database, self._cluster, service).due_rows(selection, after, limit)
-        )
+        within = self._connection.due_within
+
+        def read(database: Database) -> tuple[Page, bool]:
+            return Scans(database, self._cluster, service).due_rows(selection, after, limit, within=within)
+
+        try:
+            page, is_partial = await self._run(read)
+        except StorageError:  # all shards may be slow. None has answered, so a longer wait delays no reminder
+            self._connection.note_slow_shard()
+            raise
         if is_partial:
             self._connection.note_partial_scan()
         return page
@@ -287,6 +310,14 @@ class MongoStorage(BuiltinStorage):
         """See `RecordStorage.drop_entries`. A save replaces the entries with the row, so none is ever stale."""
         await trio.lowlevel.checkpoint()
         return None
+
+
+def _read_rows(database: Database, keys: Mapping[str, StateKey]) -> list[Row | None]:
+    """Return the rows of ``keys``, which are given by their ids, once their records can be read."""
+    rows = database.read([*keys], WHOLE_ROW)
+    apply_intents(database, rows)
+    now = database.now()
+    return [None if row is None else to_row(key[0], row, now) for key, row in zip(keys.values(), rows, strict=True)]
 
 
 def _put_fence(row: str, take: Take, now: float) -> Document:

@@ -1,46 +1,62 @@
 """MongoDB as the source or the target of `copy_database`, in the tables and columns of the SQL databases.
 
 No transaction can hold a whole database. So a target is marked from before its first row until after its last, and no
-node opens a marked database. A source needs no snapshot, since the copy counts only if no node has written meanwhile.
+node opens a marked database.
+
+A source is read at one snapshot, so nodes may go on writing. A row of that snapshot can have an *intent*: edits that it
+has committed, and that its records still lack. The copy lays them over the records. MongoDB keeps a snapshot only for
+``minSnapshotHistoryWindowInSeconds``. A longer copy goes on without it, and counts only if no node has written.
 """
 
 from __future__ import annotations
 
 import itertools
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
+
+from pymongo.errors import OperationFailure
 
 from swimring.errors import ConfigError
 from swimring.identity import Fence
 from swimring.storage.interface import Save
 
 from .database import ABOUT, explaining
-from .documents import IS_RECORD, IS_ROW, Edit, fence_of, names_of, to_bytes, to_document
-from .intents import apply_edits, apply_intents
+from .documents import EXISTS, IS_RECORD, IS_ROW, Edit, fence_of, names_of, row_id_of_record, to_bytes, to_document
+from .intents import apply_edits, edits_of
 from .schema import INCOMPLETE, open_database
 from .url import MongoUrl
 
 if TYPE_CHECKING:
-    from collections.abc import Generator, Sequence
+    from collections.abc import Generator, Iterable, Iterator, Sequence
 
     from .documents import Document
 
 _BATCH: Final = 100
 _OF_NO_SERVICE: Final = {"space": {"$lt": "\x01"}}
 """Selects the rows that swimring keeps for itself: a space is the name of the service, a zero, and the cluster."""
+_SNAPSHOT_IS_GONE: Final = frozenset({239, 246, 250, 43})
+"""SnapshotTooOld, SnapshotUnavailable, StaleChunkHistory; and CursorNotFound, a router's report for an open cursor."""
 
 
 class MongoTables:
     """One side of a copy. Its methods block, and mean what those for the SQL databases do."""
 
     AFTER_FAILURE: Final = "the target is incomplete and has to be dropped"
+    AGAINST_WRITES: Final = (
+        "the copy has outlasted its snapshot: raise minSnapshotHistoryWindowInSeconds on each mongod, or stop all nodes"
+    )
 
     def __init__(self, url: str) -> None:
         self._database = open_database(MongoUrl(url), creates=False)
         self.name = self._database.url.name
         self._is_marked = False
+        self._snapshot = self._database.client.start_session(snapshot=True)  # its first read chooses the moment
+        self.allows_writes = True
+        """Whether all documents so far have come from the snapshot."""
 
     def close(self) -> None:
         """Close the connections. A target that was not committed keeps its mark."""
+        self._snapshot.end_session()
         self._database.client.close()
 
     def begin_reading(self) -> None:
@@ -72,12 +88,30 @@ class MongoTables:
             return list(self._database.current.aggregate(steps))
 
     def read(self, table: str) -> Generator[Sequence[Any]]:
-        """Yield the rows of a table in batches. Read the states first: that applies their pending record edits."""
-        kind, to_columns = (IS_ROW, _columns_of_row) if table == "states" else (IS_RECORD, _columns_of_record)
-        with explaining(self.name), self._database.current.find(kind, batch_size=10 * _BATCH) as cursor:
-            while batch := list(itertools.islice(cursor, _BATCH)):
-                apply_intents(self._database, batch)
-                yield [to_columns(row) for row in batch]
+        """Yield the rows of a table in batches."""
+        wanted = IS_ROW if table == "states" else {"$or": [IS_RECORD, {"intent": EXISTS}]}
+        with explaining(self.name), closing(self._find(wanted)) as documents:
+            rows = map(_columns_of_row, documents) if table == "states" else _committed_records(documents)
+            while batch := list(itertools.islice(rows, _BATCH)):
+                yield batch
+
+    def _find(self, wanted: Document) -> Generator[Document]:
+        """Yield documents in the order of their ids, from the snapshot for as long as it lasts."""
+        options: Document = {"sort": [("_id", 1)], "hint": "_id_", "batch_size": 10 * _BATCH}
+        last = ""
+        if self.allows_writes:
+            try:
+                with self._database.current.find(wanted, session=self._snapshot, **options) as cursor:
+                    for document in cursor:
+                        last = document["_id"]
+                        yield document
+                    return
+            except OperationFailure as error:
+                if error.code not in _SNAPSHOT_IS_GONE:
+                    raise
+            self.allows_writes = False
+        with self._database.current.find({**wanted, "_id": {"$gt": last}}, **options) as cursor:
+            yield from cursor
 
     def insert(self, table: str, rows: Sequence[Any]) -> None:
         """Add rows to a table."""
@@ -117,7 +151,22 @@ def _columns_of_row(row: Document) -> tuple[Any, ...]:
     return cluster, service, to_bytes(row["key"]), *written_by, int(row["present"]), *times, row["content"]
 
 
-def _columns_of_record(record: Document) -> tuple[Any, ...]:
-    service, _, cluster = record["space"].partition("\0")
-    names = bytes.fromhex(record["life"]), to_bytes(record["place"]), to_bytes(record["key"])
-    return cluster, service, *names, record.get("ends"), record["value"]
+def _committed_records(documents: Iterable[Document]) -> Iterator[tuple[Any, ...]]:
+    """Yield the columns of records, given the records and the rows with an intent. A row precedes its records."""
+    for _, of_key in itertools.groupby(documents, lambda document: row_id_of_record(document["_id"])):
+        edited = set[tuple[bytes, bytes]]()
+        for document in of_key:
+            if "intent" in document:
+                edits = edits_of(document)
+                edited = {(edit.life, edit.place) for edit in edits}
+                yield from (_columns_of_record(document, edit) for edit in edits if edit.value is not None)
+                continue
+            life = bytes.fromhex(document["life"])
+            place = to_bytes(document["place"])
+            if (life, place) not in edited:
+                yield _columns_of_record(document, Edit(life, place, document["value"], document.get("ends")))
+
+
+def _columns_of_record(names: Document, record: Edit) -> tuple[Any, ...]:
+    service, _, cluster = names["space"].partition("\0")
+    return cluster, service, record.life, record.place, to_bytes(names["key"]), record.ends, record.value

@@ -307,6 +307,11 @@ class PostgresStorage(PostgresRecords):
         """See `Storage.fences`."""
         return [None if columns is None else Fence(*columns) for columns in await self._read(keys, "fence, owner")]
 
+    async def rows_of(self, keys: Sequence[StateKey], /) -> list[Row | None]:
+        """See `BuiltinStorage.rows_of`."""
+        found = await self._read(keys, f"{self.columns()}, content", replicated=lambda _rows: True)
+        return [None if columns is None else read_row(*key, columns) for key, columns in zip(keys, found, strict=True)]
+
     async def purge(self, keys: Sequence[StateKey], ended: Ended, /) -> int:
         """See `Storage.purge`."""
         condition, values = self.condition(ended)

@@ -147,6 +147,13 @@ class SqliteStatements(SqlRecords):
         found = await self._read(lambda: [self._reader.execute(select, row).fetchall() for row in rows])
         return [Fence(*selected[0]) if selected else None for selected in found]
 
+    async def rows_of(self, keys: Sequence[StateKey], /) -> list[Row | None]:
+        """See `BuiltinStorage.rows_of`."""
+        select = f"SELECT {self.columns()}, content FROM swimring_states WHERE {_ROW}"
+        rows = [(self._cluster, *key) for key in keys]
+        found = await self._read(lambda: [self._reader.execute(select, row).fetchall() for row in rows])
+        return [read_row(*key, selected[0]) if selected else None for key, selected in zip(keys, found, strict=True)]
+
     async def purge(self, keys: Sequence[StateKey], ended: Ended, /) -> int:
         """See `Storage.purge`."""
         return sum(await self._each(lambda key: self.purge_row(key, ended), keys))
