@@ -1,4 +1,4 @@
-"""The page "Back up, restore and copy", typed as it stands, with real nodes, PostgreSQL and a provider of payments."""
+"""The page "Back up, restore and copy", typed as it stands, with real nodes, databases and a provider of payments."""
 
 import itertools
 import json
@@ -6,9 +6,10 @@ import os
 import re
 import shutil
 import signal
+import sqlite3
 import sys
 from collections import defaultdict
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from swimring import Request, Service, open_node
 from swimring.client import connect
 from swimring.ownership.durable.expiry_watermarks import NO_WATERMARKS
 from swimring.storage import open_storage
+from tests.support.databases.mongo_servers import HOW_TO, ON_MONGODB, commands_of_how_to, run_mongodb
 from tests.support.databases.postgres_server import NO_SERVER, find_programs, run_postgres
 from tests.support.state import drill_shop as shop
 from tests.support.suite.hanging import HANGS
@@ -36,6 +38,8 @@ COMMANDS = re.findall(r"(?m)^\$ (.*)", "".join(text for kind, text in BLOCKS if 
 BACK_UP, LOAD, START_PAUSED, DOCTOR, DUE, RESUME, UNSET, COPY = COMMANDS
 START = START_PAUSED.removesuffix(" --paused")
 CUSTOMERS = "ada", "bob", "eve", "kim"
+WITNESS = "witness"
+"""An order that is in the backup, and whose charge the provider holds back until the backup has ended."""
 
 
 class Provider:
@@ -44,12 +48,16 @@ class Provider:
     def __init__(self):
         self.requests = []
         self._count = AsyncValue(0)
+        self.takes_witness = trio.Event()
 
     async def serve(self, stream):
         async with stream:
             text = b"".join([chunk async for chunk in stream])
             if text:  # else its node has stopped
-                self.requests.append(tuple(json.loads(text)))
+                what, key = json.loads(text)
+                if what == WITNESS:
+                    await self.takes_witness.wait()
+                self.requests.append((what, key))
                 self._count.value += 1
 
     def charges(self, since=0):
@@ -134,15 +142,16 @@ class Site:
 
 @asynccontextmanager
 async def open_site(folder, server, *, count):
-    """Prepare a shop whose tables are in a schema of their own."""
-    administer(server, NEW_SERVER)
-    server.execute("CREATE SCHEMA swimring AUTHORIZATION shop", database="shop")
+    """Prepare a shop. On a ``server`` of PostgreSQL, its tables are in a schema of their own."""
     provider = Provider()
     with trio.fail_after(HANGS):
         async with trio.open_nursery() as nursery:
             [listener] = await nursery.start(partial(trio.serve_tcp, provider.serve, 0, host="127.0.0.1"))
             site = Site(folder, nursery, listener.socket.getsockname()[1], count)
-            site.use(server)
+            if server is not None:
+                administer(server, NEW_SERVER)
+                server.execute("CREATE SCHEMA swimring AUTHORIZATION shop", database="shop")
+                site.use(server)
             yield site, provider
             nursery.cancel_scope.cancel()
 
@@ -184,74 +193,126 @@ async def wait_until_it_waits_for_shipping(mesh, run_id):
                 return
 
 
-async def back_up_before_a_charge(mesh, provider, back_up):
-    """Return an order that is in the backup, and was not charged before its end."""
-    for number in itertools.count():
-        await mesh.call(shop.order, "ada", witness := f"witness {number}")
-        await back_up()
-        if witness not in provider.charges():
-            break
-    return witness
+async def drill(site, provider, back_up, restore):
+    """Type ``back_up`` under load, go on, stop the nodes, await ``restore``, and resume as the page says."""
+    await site.start(START)
+    async with connect(*site.addresses) as mesh, trio.open_nursery() as load:
+        load.start_soon(keep_ordering, mesh, closing_time := trio.Event())
+        await shop.purchase.start(mesh, "the piano")
+        await provider.wait_for(["order 1", "rest of purchase 1", "deposit of the piano"])
+        await wait_until_it_waits_for_shipping(mesh, "the piano")
+        await mesh.call(shop.order, "zoe", WITNESS)
+        await site.type(back_up)
+        provider.takes_witness.set()
+
+        after_backup = len(provider.requests)
+        await mesh.call(shop.order, "bob", "too late")
+        await shop.shipped.send(mesh, "the piano", "by truck")
+        await provider.wait_for([WITNESS, "too late", "rest of the piano", "postage of the piano"])
+        await provider.wait_for_rent(since=len(provider.requests))
+        closing_time.set()
+    await site.stop()
+    last_rent = max(what for what in provider.charges(after_backup) if what.startswith("rent"))
+
+    await restore()
+    before_restore = len(provider.requests)  # by now it has read the last requests of the stopped nodes
+    await site.start(START_PAUSED)
+    assert re.search(r"(?m)^warn paused", await site.ask_doctor())
+    due = await site.type(DUE)
+    assert re.search(r"wallets\s+reminder\s+charge\s+[1-9]", due), due
+    assert re.search(r"jobs\s+job\s+rent\s", due), due
+    async with connect(*site.addresses) as mesh:
+        unpaid = set()
+        for customer in (*CUSTOMERS, "zoe"):
+            wallet, history = await mesh.call(shop.show, customer)
+            assert wallet.orders == len(history)
+            assert "too late" not in history
+            unpaid.update(wallet.unpaid)
+        assert WITNESS in unpaid
+        running = [run_id async for run_id, _ in shop.purchases.runs(mesh, "running")]
+        for run_id in running:
+            await shop.shipped.send(mesh, run_id, "again")
+        assert len(provider.requests) == before_restore
+
+        await site.type(RESUME)
+        of_piano = "rest of the piano", "postage of the piano"  # the second is a child, which the backup lacks
+        await provider.wait_for([*unpaid, last_rent, *of_piano], since=before_restore)
+        for run_id in running:
+            await shop.purchase.result(mesh, run_id)
+    assert "deposit of the piano" not in provider.charges(before_restore)
+
+    for address in site.addresses:
+        await site.stop([address])
+        await site.start(START, [address])
+    await site.type(UNSET)
+    await provider.wait_for_rent(since=len(provider.requests))
+    assert provider.under_several_keys() == set()
 
 
 async def test_a_restore_on_a_new_server_charges_nothing_under_a_second_key(old_server, new_server, tmp_path):
-    async with open_site(tmp_path, old_server, count=2) as (site, provider):
-        await site.start(START)
-        async with connect(*site.addresses) as mesh, trio.open_nursery() as load:
-            load.start_soon(keep_ordering, mesh, closing_time := trio.Event())
-            await shop.purchase.start(mesh, "the piano")
-            await provider.wait_for(["order 1", "rest of purchase 1", "deposit of the piano"])
-            await wait_until_it_waits_for_shipping(mesh, "the piano")
-            witness = await back_up_before_a_charge(mesh, provider, partial(site.type, BACK_UP))
-
-            after_backup = len(provider.requests)
-            await mesh.call(shop.order, "bob", "too late")
-            await shop.shipped.send(mesh, "the piano", "by truck")
-            await provider.wait_for([witness, "too late", "rest of the piano", "postage of the piano"])
-            await provider.wait_for_rent(since=len(provider.requests))
-            closing_time.set()
-        await site.stop()
-        last_rent = max(what for what in provider.charges(after_backup) if what.startswith("rent"))
-
+    async def restore():
         create_user, set_path, create_database = NEW_SERVER.splitlines()
         administer(new_server, f"{create_user}\n{create_database}")  # the operator overlooks a line
         site.use(new_server)
         await site.type(LOAD)
-        before_restore = len(provider.requests)  # by now it has read the last requests of the stopped nodes
         assert set_path in " ".join((await site.type(START_PAUSED, status=2)).split())
         administer(new_server, set_path)
 
+    async with open_site(tmp_path, old_server, count=2) as (site, provider):
+        await drill(site, provider, BACK_UP, restore)
+
+
+def on_mongodb(test):
+    for mark in ON_MONGODB:
+        test = mark(test)
+    return test
+
+
+@pytest.fixture
+def shards():
+    with run_mongodb() as servers:
+        servers.start_sharded()
+        yield servers
+
+
+@on_mongodb
+async def test_the_drill_a_rename_and_a_retirement_on_shards_of_mongodb(shards, tmp_path):
+    *_, back_up, load = re.findall(r"(?m)^\$ (.*)", HOW_TO)
+    (rename,) = (text for kind, text in blocks_of(HOW_TO) if kind == "sql")
+    (retire,) = commands_of_how_to()["delete"]
+    backup = tmp_path / "backup.sqlite"
+
+    def use(database):
+        site.variables["SWIMRING_STORAGE"] = shards.url(database)
+        (tmp_path / "mongodb.url").write_text(shards.url(database))
+
+    async def restore_into(database):
+        use(database)
+        await site.type(load)
+
+    async with open_site(tmp_path, None, count=2) as (site, provider):
+        use("shop")
+        await drill(site, provider, back_up, partial(restore_into, "restored"))
+        await site.stop()
+
+    with closing(sqlite3.connect(backup)) as file:
+        file.executescript(rename)
+    async with open_site(tmp_path, None, count=1) as (site, provider):
+        await restore_into("staging")
+        site.variables["WALLETS_NAME"] = "accounts"
         await site.start(START_PAUSED)
-        assert re.search(r"(?m)^warn paused", await site.ask_doctor())
-        due = await site.type(DUE)
-        assert re.search(r"wallets\s+reminder\s+charge\s+[1-9]", due), due
-        assert re.search(r"jobs\s+job\s+rent\s", due), due
+        assert re.search(r"accounts\s+reminder\s+charge\s+[1-9]", await site.type(DUE))
         async with connect(*site.addresses) as mesh:
-            unpaid = set()
-            for customer in CUSTOMERS:
-                wallet, history = await mesh.call(shop.show, customer)
-                assert wallet.orders == len(history)
-                assert "too late" not in history
-                unpaid.update(wallet.unpaid)
-            assert witness in unpaid
-            running = [run_id async for run_id, _ in shop.purchases.runs(mesh, "running")]
-            for run_id in running:
-                await shop.shipped.send(mesh, run_id, "again")
-            assert len(provider.requests) == before_restore
+            message = {"ns": "accounts", "key": "ada"}
+            wallet, history = await mesh.request(message | {"cmd": "show"})
+            assert wallet["orders"] == len(history) > 0
+            assert await mesh.request(message | {"cmd": "count_found", "orders": len(history)}) >= 1
+        assert provider.requests == []
 
-            await site.type(RESUME)
-            of_piano = "rest of the piano", "postage of the piano"  # the second is a child, which the backup lacks
-            await provider.wait_for([*unpaid, last_rent, *of_piano], since=before_restore)
-            for run_id in running:
-                await shop.purchase.result(mesh, run_id)
-        assert "deposit of the piano" not in provider.charges(before_restore)
-
-        for address in site.addresses:
-            await site.stop([address])
-            await site.start(START, [address])
-        await site.type(UNSET)
-        await provider.wait_for_rent(since=len(provider.requests))
-        assert provider.under_several_keys() == set()
+    restored = shards.client().restored
+    spaces = set(restored.swimring_states.distinct("space"))
+    restored.command(retire)
+    assert spaces - set(restored.swimring_states.distinct("space")) == {"wallets\0shop"}
 
 
 async def test_a_staging_copy_charges_nothing_and_can_be_renamed_and_retired(old_server, new_server, tmp_path):

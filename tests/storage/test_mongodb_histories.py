@@ -4,15 +4,20 @@ By default each shard has one member, which comes back. In `nox -s mongodb`, a s
 """
 
 # ruff: noqa: T201 - the progress of long runs
+import itertools
 import random
+import re
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 import trio
+from pymongo.errors import PyMongoError
 
 from swimring.testing import CounterModel, Outcome, open_real_cluster
-from tests.support.databases.mongo_servers import ON_MONGODB, run_mongodb, wait_for
-from tests.support.databases.tallies import HANDLERS, app, call
+from tests.support.databases.fail_over import open_nodes
+from tests.support.databases.mongo_servers import HOW_TO, ON_MONGODB, commands_of_how_to, run_mongodb, wait_for
+from tests.support.databases.tallies import HANDLERS, add, app, call, read_records
 
 pytestmark = ON_MONGODB
 
@@ -106,3 +111,104 @@ async def test_histories_are_linearizable_under_each_fault(servers, seed):
     load.check_linearizable(CounterModel)
     assert not [record.error for record in load.records if record.outcome is Outcome.UNEXPLAINED]
     assert len(answered) == 4
+
+
+@pytest.fixture(params=[1, pytest.param(3, marks=pytest.mark.release)])
+def one_shard(request):
+    """A shard with the settings for elections that the how-to recommends."""
+    settings = {name: int(value) for name, value in re.findall(r"config\.settings\.(\w+) = (\d+)", HOW_TO)}
+    assert len(settings) == 2
+    with run_mongodb() as started:
+        started.start_sharded([request.param])
+        config = started.command("a0", "replSetGetConfig")["config"]
+        config |= {"version": config["version"] + 1, "settings": config["settings"] | settings}
+        wait_for(lambda: started.command("a0", "replSetReconfig", config))
+        yield started
+
+
+async def test_repairs_of_torn_records_are_linearizable_through_a_fail_over(one_shard):
+    rng = random.Random(0)
+    keys = KEYS[:4]
+    torn = 0
+
+    async def call_at_random(node, number):
+        await call(node, rng.choice(["add", "add", "records"]), rng.choice(keys))
+
+    def tear():
+        """Put the records ahead of their rows again, so that nearly every write is a repair."""
+        database = one_shard.client()[cluster.storage.partition("?")[0].rpartition("/")[2]]
+        sound = {"value": {"$exists": True}, "version": {"$lt": 10**6}}
+        return database.swimring_states.update_many(sound, {"$inc": {"version": 10**6}}).modified_count
+
+    async def keep_tearing():
+        nonlocal torn
+        while True:
+            with suppress(PyMongoError):
+                torn += await trio.to_thread.run_sync(tear)
+            await trio.sleep(0.1)
+
+    async def wait_for_repairs():
+        enough = torn + 30
+        await trio.to_thread.run_sync(wait_for, lambda: torn >= enough)
+
+    async with open_real_cluster(storage=one_shard.url(), seed=0) as cluster:
+        await cluster.start(2, app)
+        faults = Faults(cluster, one_shard, rng)
+        async with cluster.load(call_at_random, rate=15, patience=30) as load, trio.open_nursery() as nursery:
+            nursery.start_soon(keep_tearing)
+            for fault in faults.kill_a_primary, faults.pause_a_node:
+                await wait_for_repairs()
+                await fault()
+            await wait_for_repairs()
+            await cluster.settled()
+            for key in keys:
+                await call(cluster.askers[0].node, "records", key)
+            nursery.cancel_scope.cancel()
+    load.check_linearizable(CounterModel)
+    assert not [record.error for record in load.records if record.outcome is Outcome.UNEXPLAINED]
+
+
+@pytest.fixture
+def two_shards_and_a_spare():
+    with run_mongodb() as started:
+        spare = started.add_set("c", "--shardsvr")
+        started.start_sharded()
+        started.initiate("c", spare)
+        yield started
+
+
+async def test_a_shard_that_is_added_under_writes_fails_no_call_and_takes_its_share(two_shards_and_a_spare):
+    servers = two_shards_and_a_spare
+    add_shard, *moves = commands_of_how_to()["addShard"]
+    add_shard["addShard"] = f"c/127.0.0.1:{servers.ports['c0']}"
+    keys = [str(number) for number in range(150)]
+    counts = Counter()
+    has_moved = trio.Event()
+
+    async def add_one(key):
+        counts[key] += 1
+        assert await node.call(add, key) == counts[key]
+
+    async def keep_adding(own):
+        for key in itertools.cycle(own):
+            await add_one(key)
+            await trio.sleep(0.1)
+            if has_moved.is_set():
+                return
+
+    def writes():
+        return Counter({shard: servers.writes(shard) for shard in ("a0", "b0", "c0")})
+
+    async with open_nodes(2, app, storage=servers.url()) as (node, other):
+        await node.at_once(50).for_each(keys, add_one)
+        async with trio.open_nursery() as nursery:
+            for first in range(5):
+                nursery.start_soon(keep_adding, keys[first::5])
+            for command in add_shard, *moves:
+                await trio.to_thread.run_sync(servers.command, "router", command)
+            has_moved.set()
+        before = writes()
+        await node.at_once(50).for_each(keys, add_one)
+        shares = writes() - before
+        assert [share / shares.total() for share in shares.values()] == pytest.approx([1 / 3] * 3, abs=0.1)
+        assert {key: await other.call(read_records, key) for key in keys} == counts

@@ -5,11 +5,9 @@ import re
 import shlex
 from collections import Counter
 from contextlib import nullcontext, suppress
-from pathlib import Path
 
 import pytest
 import trio
-from bson import json_util
 
 from swimring import CallError
 from swimring.errors import StorageError
@@ -18,7 +16,15 @@ from swimring.recipes import WorkflowRun, Workflows
 from swimring.storage import Due, Save, database_copy, open_storage
 from swimring.storage.mongodb.tables import MongoTables
 from tests.support.databases.fail_over import open_nodes
-from tests.support.databases.mongo_servers import ON_MONGODB, PASSWORD, refusal_of, run_mongodb, wait_for
+from tests.support.databases.mongo_servers import (
+    HOW_TO,
+    ON_MONGODB,
+    PASSWORD,
+    commands_of_how_to,
+    refusal_of,
+    run_mongodb,
+    wait_for,
+)
 from tests.support.state.durable_chats import Chats
 from tests.support.suite.hanging import HANGS
 from tests.support.system.command_runner import run
@@ -27,7 +33,6 @@ __all__ = ["run"]
 
 pytestmark = ON_MONGODB
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/spread-over-database-servers.md").read_text()
 KEYS = [str(number) for number in range(12)]
 
 
@@ -78,11 +83,10 @@ async def storage_finding(command, node):
 
 def prepare_as_the_page_says(servers):
     """Send its commands for mongosh, and return its URL."""
-    values = {"MinKey": '{"$minKey": 1}', "MaxKey": '{"$maxKey": 1}', "passwordPrompt": f'"{PASSWORD}"'}
-    for text in re.findall(r"(?ms)^db\.adminCommand\((.*?)\)$", PAGE):
-        quoted = re.sub(r"(\w+):", r'"\1":', text)
-        servers.command("router", json_util.loads(re.sub(r"(\w+)\(\)", lambda call: values[call[1]], quoted)))
-    (url,) = re.findall(r"(?m)^mongodb://.*", PAGE)
+    commands = commands_of_how_to()
+    for command in commands["shardCollection"] + commands["createRole"]:
+        servers.command("router", command)
+    (url,) = re.findall(r"(?m)^mongodb://.*", HOW_TO)
     return url.replace("PASSWORD", PASSWORD).replace("router1,router2", f"127.0.0.1:{servers.ports['router']}")
 
 
@@ -103,8 +107,8 @@ async def test_the_how_to_moves_a_service_from_postgresql_and_back(servers, post
     (tmp_path / "mongodb.url").write_text(url)
     old, back = (postgres.url(postgres.new_database()) for _ in range(2))
     places = {"$(cat mongodb.url)": url, "postgresql://db/shop": old, "postgresql://db/shop2": back}
-    lines = re.findall(r"(?m)^\$ swimring (.*)", PAGE)
-    move, start, move_back, back_up = ([places.get(word, word) for word in shlex.split(line)] for line in lines)
+    lines = re.findall(r"(?m)^\$ swimring (.*)", HOW_TO)
+    move, start, move_back, back_up, _ = ([places.get(word, word) for word in shlex.split(line)] for line in lines)
     chats = Chats()
     async with open_nodes(1, chats.service, storage=old) as (node,):
         for key in [*KEYS, "zoë\0", *KEYS[:3]]:

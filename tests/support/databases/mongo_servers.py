@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from pathlib import Path
 
 import pymongo
 import pytest
+from bson import json_util
 from pymongo.errors import PyMongoError
 
 from swimring import ConfigError
@@ -28,6 +30,19 @@ ON_MONGODB = [
     pytest.mark.xdist_group("mongodb"),  # so only one worker runs servers
 ]
 PASSWORD = "open-sesame"
+HOW_TO = (Path(__file__).parents[3] / "docs/howto/spread-over-database-servers.md").read_text()
+
+
+def commands_of_how_to():
+    """Return its commands for mongosh, as a list for each block, by the name of the first."""
+    values = {"MinKey": '{"$minKey": 1}', "MaxKey": '{"$maxKey": 1}', "passwordPrompt": f'"{PASSWORD}"'}
+
+    def parse(text):
+        quoted = re.sub(r"(\w+):", r'"\1":', text)
+        return json_util.loads(re.sub(r"(\w+)\(\)", lambda call: values[call[1]], quoted))
+
+    blocks = ([*map(parse, re.findall(r"(?ms)^db\.\w+Command\((.*?)\)$", part))] for part in HOW_TO.split("```"))
+    return {next(iter(commands[0])): commands for commands in blocks if commands}
 
 
 def wait_for(find):
