@@ -226,6 +226,8 @@ def writer(
                     f"{slot.quoted} not in value.__pydantic_fields_set__ and {source.is_default(slot, slot.convert)}"
                 )
                 source.add(f"if {is_unset}: {slot.variable} = MISSING")
+            if bounds and name in bounds and _stays_as_it_is(slot, bounds[name]):
+                continue
             with source.block("else:") if name in omissible else nullcontext():
                 source.convert(slot)
         source.collect(optional=omissible)
@@ -234,6 +236,12 @@ def writer(
         source.add("return done")
 
     return _generated(kind, fields, write)
+
+
+def _stays_as_it_is(slot: _Slot, bound: Shortcut) -> bool:
+    """Return whether the test ``bound`` has shown a field to be of a type that its conversion leaves unchanged."""
+    exact_type = bound.constants[:1]
+    return any(one.constants[:1] == exact_type and one.result == "{item}" for one in shortcuts_of(slot.convert))
 
 
 def _rebuild(source: _Source, rebuild: Rebuild) -> None:

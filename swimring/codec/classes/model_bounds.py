@@ -40,7 +40,10 @@ _PLAIN_KEYS: Final = frozenset({
 
 
 def tests_of_bounds(schema: _Schema) -> dict[str, Shortcut] | None:
-    """Return a test for each field of a model that has bounds; None if its schema may have any other rule."""
+    """Return a test for each field of a model that has bounds; None if its schema may have any other rule.
+
+    The first constant of a test is the exact type that it demands.
+    """
     definitions = {one["ref"]: one for one in schema.get("definitions", ())}
     model = schema["schema"] if definitions else schema
     if model["type"] != "model" or model["schema"]["type"] != "model-fields":
