@@ -19,6 +19,7 @@ from pydantic import (
     ConfigDict,
     Field,
     Json,
+    OnErrorOmit,
     RootModel,
     TypeAdapter,
     ValidationError,
@@ -28,7 +29,7 @@ from pydantic import (
     model_validator,
 )
 from pydantic.dataclasses import dataclass as pydantic_dataclass
-from pydantic_core import core_schema
+from pydantic_core import PydanticOmit, PydanticUseDefault, SchemaError, core_schema
 from typing_extensions import TypeAliasType
 
 from swimring.asgi.json_types import JsonType
@@ -540,3 +541,105 @@ def test_with_the_real_bounds_long_and_deep_wrong_values_are_refused_under_a_cap
 def test_a_member_of_an_enum_is_one_part_of_a_value():
     colours = enum.Enum("Colour", "RED GREEN")
     assert len([*itertools.islice(parts_in({"colour": colours.RED}), 100)]) == 2
+
+
+def raising_for_text(request):
+    def check(value):
+        if isinstance(value, str):
+            raise request
+        return value
+
+    return BeforeValidator(check)
+
+
+PASSING = WrapValidator(lambda value, validate: validate(value))
+
+
+@pytest.mark.parametrize(
+    "item", [OnErrorOmit[int], OnErrorOmit[int] | None, Annotated[int, raising_for_text(PydanticOmit)]]
+)
+def test_a_long_list_omits_wrong_items_as_a_short_one_does(item):
+    sent = [1, "n/a"] * MANY
+    assert on_the_web(Annotated[list[item], PASSING])(sent) == [1] * MANY
+
+    class Batch(BaseModel):
+        device: str
+        readings: list[item]
+
+    class WithInit(Batch):
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    assert on_the_web(WithInit)({"device": "a", "readings": sent}).readings == [1] * MANY
+    with pytest.raises(ValidationError) as refusal:
+        on_the_web(Batch)({"readings": sent})
+    assert [error["loc"] for error in refusal.value.errors()] == [("value", "device")]
+
+
+def test_the_errors_inside_omitted_items_do_not_add_up():
+    read = on_the_web(Annotated[list[OnErrorOmit[list[int]]], PASSING])
+    assert read([[1], ["n/a"]] * MANY) == [[1]] * MANY
+
+
+def test_a_recursive_union_passes_on_requests_to_omit_a_value_and_to_use_a_default():
+    class Tree(BaseModel):
+        items: list[Union["Tree", Annotated[int, raising_for_text(PydanticOmit)]]]
+        size: Union["Tree", Annotated[int, raising_for_text(PydanticUseDefault)]] = 7
+
+    assert on_the_web(Tree)({"items": [1, "n/a"], "size": "n/a"}) == Tree(items=[1], size=7)
+
+
+def test_a_schema_error_of_the_program_omits_no_item():
+    read = on_the_web(Annotated[list[Annotated[int, raising_for_text(SchemaError("a bug"))]], PASSING])
+    with pytest.raises(SchemaError):
+        read([1, "n/a"] * MANY)
+
+
+class Section(BaseModel):
+    content: list["Quote | Bullets | Aside | Note | str"]
+
+
+class Quote(Section):
+    type: Literal["quote"]
+
+
+class Bullets(Section):
+    kind: Literal["bullets", "numbers"] = Field("bullets", alias="type")
+
+
+@pydantic_dataclass
+class Aside:
+    type: Literal["aside"]
+    content: list["Quote | Bullets | Aside | Note | str"]
+
+
+class Note(BaseModel):
+    type: Annotated[Literal["note"], BeforeValidator(str.lower)]
+
+
+def document(depth, innermost):
+    for tag in itertools.islice(itertools.cycle(["quote", "numbers", "aside"]), depth):
+        innermost = {"type": tag, "content": [innermost]}
+    return {"content": [innermost]}
+
+
+def test_a_route_reads_a_deep_document_by_its_tags():
+    sent = document(15, "text")
+    assert on_the_web(Section)(sent).model_dump(by_alias=True) == sent
+
+
+@pytest.mark.parametrize("innermost", [{"type": "NOTE"}, {"content": []}, {"type": "other", "content": []}, 5], ids=str)
+def test_tags_change_no_value_and_no_error_of_a_route(innermost):
+    def outcome(read):
+        try:
+            return read(document(1, innermost))
+        except ValidationError as refusal:
+            return refusal.errors(include_input=False)
+
+    holder = create_model("Holder", value=Section)
+    assert outcome(on_the_web(Section)) == outcome(lambda sent: holder(value=sent).value)
+
+
+def test_a_deep_document_with_tags_and_a_mistake_stays_bounded():
+    with pytest.raises(ValidationError):
+        on_the_web(Section)(document(30, 5))

@@ -10,6 +10,7 @@ schema:
 
 The counting copy runs only after the hasty one has failed. If it finds few errors, the usual validation lists them all.
 In both copies each attempt of a recursive union calls `spend`, which raises once the budget of steps is used up.
+A web route first tries a hasty copy with `tag_checks`, so that a valid document with tags needs few steps.
 
 Invariant: valid input becomes the value that the usual validation makes, and the program's code (validators, default
 factories, ``__init__``) runs no more often than there. It may have effects, or change its input. The hard cases:
@@ -27,6 +28,7 @@ factories, ``__init__``) runs no more often than there. It may have effects, or 
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cached_property, lru_cache, partial
 from itertools import islice
@@ -34,13 +36,23 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final
 
 from pydantic import VERSION
-from pydantic_core import PydanticCustomError, SchemaValidator, ValidationError, core_schema
+from pydantic_core import (
+    PydanticCustomError,
+    PydanticOmit,
+    PydanticUseDefault,
+    SchemaError,
+    SchemaValidator,
+    ValidationError,
+    core_schema,
+)
 
 from swimring._internal.fallbacks import note_fallback
 from swimring.codec.values.work_bound import bounded, parts_in, spend
 
+from .tag_checks import tags_of, with_tag_check
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Collection, Iterator
 
 MOST_ERRORS: Final = 5_000
 MOST_REPAIRED: Final = 50_000
@@ -57,6 +69,7 @@ _WRAP_LOSES_BY_NAME: Final = VERSION.startswith(("2.12.", "2.13."))
 """Whether the option ``by_name`` does not pass a wrap validator, such as the one that counts the steps."""
 _OPTIONS_OF_VALUES: Final = ("str_", "strict", "allow_inf_nan", "coerce_", "val_", "regex_", "url_")
 """The beginnings of the options in a model's config that change how values are validated."""
+_USE_DEFAULT: Final = object()
 
 
 class _TooManyErrors(Exception):
@@ -105,14 +118,19 @@ def _current_tally() -> _Tally:
 class BoundedValidation:
     """The validation with one core schema."""
 
-    def __init__(self, schema: Any, *, config: Any = None, ignores_extra: bool = False) -> None:
+    def __init__(
+        self, schema: Any, *, config: Any = None, ignores_extra: bool = False, checks_tags: bool = False
+    ) -> None:
         """Build nothing yet: most programs never get input that needs a copy.
 
         Args:
             schema: pydantic's core schema.
             config: the core config with which the usual validator was built.
             ignores_extra: whether the usual validation removes forbidden fields, so that they do not count as errors.
+            checks_tags: whether to accept input that only its tags make cheap. That is safe only if the usual
+                validation never reads the value later, as it does with a stored one.
         """
+        self._checks_tags = checks_tags
         self._schema = schema
         self._config = config
         self._counting_options = {"extra": "ignore"} if ignores_extra else {}
@@ -143,6 +161,10 @@ class BoundedValidation:
             if not self._is_faithful and self._without_code.has_few_errors(given, options | self._counting_options):
                 return usual()
             restore = self._remember(value)
+            if self._with_tag_checks is not None:
+                with suppress(ValidationError, _TooManyErrors):  # the other copies find the usual errors
+                    return _run(self._with_tag_checks, given, options, most_errors=MOST_REPAIRED)
+                restore()
             try:
                 made = _run(self._hasty, given, options, most_errors=MOST_REPAIRED)
             except _TooManyErrors as many:
@@ -228,10 +250,31 @@ class BoundedValidation:
     @cached_property
     def _hasty(self) -> SchemaValidator:
         """The copy that fails fast, except below wrap validators of the program, which may need all errors."""
-        wrapped = [part["schema"] for part in _parts_of(self._schema) if _may_repair(part)]
+        return self._altered(counted=self._counted_when_hasty)
+
+    @cached_property
+    def _with_tag_checks(self) -> SchemaValidator | None:
+        """The hasty copy whose recursive unions skip members by their tags; None if it would be of no use."""
+        if not (self._checks_tags and self._is_faithful):
+            return None
+        unions = self._recursive_unions - {id(part) for part in self._reached(self._repairable)}
+        tagged = {
+            id(part)
+            for part in _parts_of(self._schema)
+            if id(part) in unions and any(tags_of(choice, self._by_reference) for choice in part["choices"])
+        }
+        return self._altered(counted=self._counted_when_hasty, tagged=tagged) if tagged else None
+
+    @property
+    def _repairable(self) -> list[Any]:
+        """The schemas whose errors a wrap validator of the program may read."""
+        return [part["schema"] for part in _parts_of(self._schema) if _may_repair(part)]
+
+    @property
+    def _counted_when_hasty(self) -> set[int]:
         # Containers inside a union still fail fast. Counting would refuse a long list[B] in list[A] | list[B] for the
         # many errors that it has as a list[A].
-        return self._altered(counted={id(part) for part in self._reached(wrapped, through_unions=False)})
+        return {id(part) for part in self._reached(self._repairable, through_unions=False)}
 
     @cached_property
     def _counting(self) -> SchemaValidator:
@@ -243,13 +286,19 @@ class BoundedValidation:
         whole = self._schema["schema"] if self._schema["type"] == "definitions" else self._schema
         return self._altered(counted={id(part) for part in self._reached([whole], through_unions=False)})
 
-    def _altered(self, *, counted: set[int]) -> SchemaValidator:
-        """Return a copy whose containers fail fast, except for those with an `id` in ``counted``."""
+    def _altered(self, *, counted: set[int], tagged: Collection[int] = ()) -> SchemaValidator:
+        """Return a copy whose containers fail fast, except for those with an `id` in ``counted``.
+
+        The unions with an `id` in ``tagged`` check the tags of their members first.
+        """
 
         def alter(original: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
             part = _with_bound(part, is_counted=id(original) in counted)
+            if id(original) in tagged:
+                tags = [tags_of(choice, self._by_reference) for choice in original["choices"]]
+                part["choices"] = list(map(with_tag_check, part["choices"], tags))
             if id(original) in self._recursive_unions:
-                return dict(core_schema.no_info_wrap_validator_function(_count_steps, part))
+                return _wrapped(_count_steps, part)
             return part
 
         schema = _copy(self._schema, alter)
@@ -389,12 +438,35 @@ def _may_repair(part: dict[str, Any]) -> bool:
 
 
 def _with_counted_items(part: dict[str, Any]) -> dict[str, Any]:
-    with_count = partial(core_schema.no_info_wrap_validator_function, _count_errors)
+    with_count = partial(_wrapped, _count_errors)
     if part["type"] == "tuple":
         return part | {"items_schema": [*map(with_count, part["items_schema"])]}
     return part | {
         name: with_count(part[name]) for name in part.keys() & {"items_schema", "keys_schema", "values_schema"}
     }
+
+
+def _wrapped(counter: Callable[..., object], part: Any) -> dict[str, Any]:
+    """Return ``part`` inside a wrap validator, which has to call it through `_pass_through`."""
+    with_default = core_schema.with_default_schema(part, default=_USE_DEFAULT, validate_default=False)
+    return dict(core_schema.no_info_wrap_validator_function(counter, with_default))
+
+
+def _pass_through(value: object, validate: Callable[[object], object]) -> object:
+    """Validate inside a wrap validator, and pass on a request to omit the value or to use its default.
+
+    pydantic turns both requests into a `SchemaError` there. The default of `_wrapped` catches the second one first.
+    """
+    try:
+        made = validate(value)
+    except SchemaError as error:
+        is_of_program = error.__traceback__ is not None and error.__traceback__.tb_next is not None
+        if is_of_program:
+            raise
+        raise PydanticOmit from None
+    if made is _USE_DEFAULT:
+        raise PydanticUseDefault
+    return made
 
 
 def _count_errors(item: object, validate: Callable[[object], object]) -> object:
@@ -403,7 +475,10 @@ def _count_errors(item: object, validate: Callable[[object], object]) -> object:
     tally.check()
     before = tally.held
     try:
-        made = validate(item)
+        made = _pass_through(item, validate)
+    except (PydanticOmit, PydanticUseDefault):
+        tally.held = before
+        raise
     except ValidationError as error:
         tally.add(error, held_before=before)
         raise
@@ -423,7 +498,7 @@ def _forget_repaired(wrap_validator: Callable[..., object], *arguments: object) 
 def _count_steps(value: object, validate: Callable[[object], object]) -> object:
     spend(1)
     try:
-        return validate(value)
+        return _pass_through(value, validate)
     except ValidationError as error:
         spend(error.error_count())  # each union around it copies them
         raise
