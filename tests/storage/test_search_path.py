@@ -106,6 +106,9 @@ async def test_a_second_installation_in_public_starts_with_an_error_and_doctor_f
     else:
         shop.execute("DELETE FROM swimring.swimring_states WHERE service = ''")
         shop.restore()
+    with pytest.raises(ConfigError, match="search_path = public"):  # its first start would create the tables
+        await balance_after(shop.url, 1)
+    await balance_after(in_schema(shop.url, "public"), 0)
     assert await balance_after(shop.url, 1) == 1
     async with open_nodes(1, app, storage=shop.url) as (node,):
         status, out, _ = await trio.to_thread.run_sync(run, "doctor", "--join", str(node.me.address), "--json")
@@ -185,3 +188,60 @@ async def test_a_copy_neither_counts_nor_minds_the_rows_that_swimring_keeps_for_
         pass
     assert await copy_database(source, target) == {"states": 1, "records": 0}
     assert await balance_after(target, 0) == 100
+
+
+@pytest.mark.parametrize("named_by", ["the user", "the user in this database", "the URL", "$user"])
+async def test_a_node_creates_no_tables_while_it_may_not_use_the_schema_of_its_path(shop, named_by):
+    schema = shop.user if named_by == "$user" else "swimring"
+    await shop.fill(schema)
+    url = in_schema(shop.url, "SwimRing,public") if named_by == "the URL" else shop.url
+    if named_by == "the user":
+        shop.execute(f"ALTER USER {shop.user} SET search_path = swimring, public")
+    elif named_by == "the user in this database":
+        shop.execute(f"ALTER USER {shop.user} IN DATABASE {shop.database} SET search_path = swimring, public")
+    shop.execute(f"ALTER SCHEMA {schema} OWNER TO CURRENT_USER")  # as after a restore by the administrator
+    with pytest.raises(ConfigError, match="USAGE"):
+        await balance_after(url, 0)
+    assert not shop.execute("SELECT true FROM pg_tables WHERE schemaname = 'public'")
+    shop.execute(f"GRANT USAGE ON SCHEMA {schema} TO {shop.user}")
+    assert await balance_after(url, 0) == 100
+
+
+def set_path_of_all_sessions(pooled_url, path):
+    with ExitStack() as stack:  # open transactions, so that each gets another session of the pooler
+        for _ in range(8):
+            stack.enter_context(psycopg.connect(pooled_url)).execute(f"SET search_path = {path}")
+
+
+@pytest.mark.skipif(not find_pooler(), reason="needs PgBouncer")
+@pytest.mark.parametrize("configured_for", ["USER CURRENT_USER IN DATABASE", "DATABASE"])
+async def test_a_session_of_a_pooler_may_lead_to_a_schema_of_staging_but_not_to_public(postgres, configured_for):
+    database = postgres.new_database()
+    postgres.execute("CREATE SCHEMA swimring; CREATE SCHEMA staging", database=database)
+    postgres.execute(f"ALTER {configured_for} {database} SET search_path = swimring, public")
+    with postgres.pooled(database) as url:
+        assert await balance_after(url, 100) == 100
+        set_path_of_all_sessions(url, "public")
+        with pytest.raises(ConfigError, match="PgBouncer"):
+            await balance_after(url, 0)
+        set_path_of_all_sessions(url, "staging")
+        assert await balance_after(url, 1) == 1
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+async def test_another_cluster_starts_with_the_path_of_the_database_or_the_role_of_the_owner(shop, postgres, is_member):
+    await shop.fill()
+    other = f"{shop.user}_b"
+    shop.execute(f"CREATE USER {other} PASSWORD '{PASSWORD}'; GRANT ALL ON SCHEMA public TO {other}")
+    if is_member:
+        shop.execute(f"GRANT {shop.user} TO {other}; ALTER USER {shop.user} SET search_path = swimring, public")
+    else:
+        shop.execute(f"ALTER DATABASE {shop.database} SET search_path = swimring, public")
+    assert await balance_after(postgres.url(shop.database, f"{other}:{PASSWORD}"), 1, cluster="blog") == 1
+
+
+async def test_an_installation_in_public_without_a_key_restarts_beside_a_later_schema(shop):
+    async with open_nodes(1, app, storage=shop.url):
+        pass
+    await shop.fill("staging")
+    assert await balance_after(shop.url, 1) == 1

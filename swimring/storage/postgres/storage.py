@@ -47,7 +47,7 @@ from .grants import OPEN_GRANTS, READERS
 from .options import ConnectionOptions
 from .primary import LOCK_WAIT, Guarded, LockTimeout, Primary, Refused
 from .records import PURGE, PostgresRecords, with_records
-from .search_path import NOTE_ORIGIN, find_hidden_schema, has_keys
+from .search_path import NOTE_ORIGIN, find_hidden_schema, find_obstacle, has_keys
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -396,22 +396,21 @@ class PostgresStorage(PostgresRecords):
         """Look for keys of this cluster in a schema that the path has lost.
 
         Raises:
-            Refused: that schema was just restored, and this node would serve empty keys in its place.
+            Refused: this node would serve empty keys in their place.
         """
         run = partial(connection.run, lock_wait=LOCK_WAIT)
         try:
-            hidden = await find_hidden_schema(run, self._cluster)
-            if hidden is None:
-                return
-            is_empty = not (has_tables and await has_keys(run, "public", self._cluster))
+            if not has_tables:
+                if (obstacle := await find_obstacle(run, self._cluster)) is not None:
+                    raise Refused(self.name, obstacle, maybe_executed=False)
+            elif (hidden := await find_hidden_schema(run, self._cluster)) is not None:
+                self._hidden_keys = hidden.explain(self._cluster)
+                if hidden.is_restored and not await has_keys(run, "public", self._cluster):
+                    raise Refused(self.name, self._hidden_keys, maybe_executed=False)
+                _log.error("storage %s: %s", self.name, self._hidden_keys, extra={"event": "storage.other_schema"})
         except StatementFailed as error:  # a table of another installation that is locked must not stop this one
             text = "storage %s: cannot check whether another schema has keys of this cluster: %s"
             _log.warning(text, self.name, error, extra={"event": "storage.other_schema"})
-            return
-        self._hidden_keys = hidden.explain(self._cluster)
-        if hidden.is_restored and is_empty:
-            raise Refused(self.name, self._hidden_keys, maybe_executed=False)
-        _log.error("storage %s: %s", self.name, self._hidden_keys, extra={"event": "storage.other_schema"})
 
     async def _create_tables(self, connection: Connection) -> None:
         try:
