@@ -34,7 +34,7 @@ from swimring.storage import PAGE_ROWS, Due, Existing, Page
 from swimring.storage.builtin import BuiltinStorage, ExistingOrDue
 from swimring.wakeup import Wakeup
 
-from .durable.announcement import announce_storage, durable_keys_of, indexes_of
+from .durable.announcement import announce_storage, durable_keys_of, indexes_of, lacks_lifetime
 from .durable.operator_reads import OperatorReads
 from .durable.record_transfer import RecordTransfer
 from .durable.row_content import read_due
@@ -125,6 +125,7 @@ class DurableKeys:
         self.passes: dict[OwnedKeys[Any], IndexPasses] = {}
         """Of each declaration with records or ``find_by``."""
         self._declared = Wakeup()
+        self._lacks_lifetimes = False
         self.declare()
 
     def declare(self) -> None:
@@ -157,6 +158,18 @@ class DurableKeys:
         await self._context.peers.update_metadata(
             lambda metadata: announce_storage(metadata, storage_id, self._durable, holds_copies=holds_copies, roll=roll)
         )
+        self._warn_of_lacking_lifetimes()
+
+    def _warn_of_lacking_lifetimes(self) -> None:
+        me = self._context.peers.own_member
+        lacks_lifetimes = any(lacks_lifetime(owned, me) for owned in self._durable)
+        if lacks_lifetimes and not self._lacks_lifetimes:
+            text = (
+                "the metadata of %s is too full to announce forget_after. If you raise it, expired keys can return; if "
+                "you lower it, old rows are purged at once. Use fewer or shorter tags or services"
+            )
+            _log.warning(text, me.name, extra={"event": "node.no_lifetimes"})
+        self._lacks_lifetimes = lacks_lifetimes
 
     async def run(self) -> None:
         """Do the background work, until cancelled."""

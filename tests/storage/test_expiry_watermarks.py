@@ -52,3 +52,13 @@ async def test_a_watermark_of_a_clock_that_was_ahead_or_of_an_unknown_form_ends_
     async with open_storage(tmp_path / "shop.sqlite", cluster="shop") as storage:
         await storage.save([replace(SAVE, **damage)])
         assert await limit_of(storage, LASTING) == math.inf
+
+
+async def test_a_watermark_keeps_the_lifetime_from_before_a_lowering_for_eight_days(where):
+    async with open_storage(where, cluster="shop") as storage:
+        await storage.save([NO_WATERMARKS.next_save(WEEKLY, now=0.0, wall_ms=1)])
+        lowering = await ExpiryWatermarks.read(storage, lambda: 0.0)
+        await storage.save([lowering.next_save(HOURLY, now=86_400.0, wall_ms=2)])
+        rolled_back = await ExpiryWatermarks.read(storage, lambda: 0.0)
+    assert rolled_back.earlier_lifetime(WEEKLY, now=6.9 * 86_400) == pytest.approx(WEEKLY.limits.ignore_after, rel=0.01)
+    assert rolled_back.earlier_lifetime(WEEKLY, now=7.1 * 86_400) == 0

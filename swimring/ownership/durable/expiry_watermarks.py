@@ -13,7 +13,11 @@ Invariant: a watermark covers only keys that had expired at all members. One mem
 while all members announce the same lifetime. Otherwise one updated node with a mistyped value would expire all keys. So
 the watermark stops when a deploy begins to change the lifetime, and a node needs to read it only once, at its start.
 
-A watermark that is missing or behind costs no data: it only lets some expired keys return.
+A watermark that is missing or behind only lets some expired keys return.
+
+A lowered ``forget_after`` may be a mistake, and the keys that it ends have only just expired, however old their rows
+are. So for eight days, purges go by the earlier lifetime. The watermark stores this *purge delay*, because it has to
+outlast restarts and the rollback of the mistake.
 """
 
 from __future__ import annotations
@@ -26,6 +30,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from swimring.codec import decode, encode
 from swimring.errors import RemoteProtocolError
 from swimring.identity import Fence
+from swimring.ownership.leases.open_records import RECEIPT_LASTS
 from swimring.storage import Existing, Save
 from swimring.storage.builtin import NO_SERVICE
 
@@ -47,13 +52,23 @@ _CLOCK_JITTER: Final = 1.0
 """Seconds by which the measured age of a row may be too low."""
 
 
+class _PurgeDelay(NamedTuple):
+    earlier_lifetime: float
+    until: float
+
+
+_NO_DELAY: Final = _PurgeDelay(earlier_lifetime=0.0, until=-math.inf)
+
+
 class _Watermark(NamedTuple):
     time: float
     lifetime: float
     """The ``forget_after``, plus its grace period, that applied when the watermark was written."""
+    read_at: float
+    delay: _PurgeDelay = _NO_DELAY
 
 
-_MISSING: Final = _Watermark(time=-math.inf, lifetime=math.inf)
+_MISSING: Final = _Watermark(time=-math.inf, lifetime=math.inf, read_at=-math.inf)
 
 
 class ExpiryWatermarks:
@@ -71,10 +86,10 @@ class ExpiryWatermarks:
             sent_at = boot_time()  # before the statement, so that a slow one makes a watermark early, and never late
             page = await storage.scan(NO_SERVICE, Existing(), after=after, prefix=_PREFIX, contents=True)
             for row in page.rows:
-                lifetime = _lifetime_in(row)
+                watermark = _watermark_in(row, read_at=sent_at)
                 # One that is younger than its own lifetime was written by a clock that was ahead.
-                if row.age >= lifetime - _CLOCK_JITTER:
-                    by_key[row.key[1]] = _Watermark(time=sent_at - row.age, lifetime=lifetime)
+                if row.age >= watermark.lifetime - _CLOCK_JITTER:
+                    by_key[row.key[1]] = watermark
             after = page.after
             if after is None:
                 return cls(by_key)
@@ -93,6 +108,23 @@ class ExpiryWatermarks:
         by_watermark = max(now - watermark.time, watermark.lifetime + kept_for)
         return min(owned.limits.ignore_after + kept_for, by_watermark)
 
+    def earlier_lifetime(self, owned: OwnedKeys[Any], *, now: float) -> float:
+        """Return the longest lifetime that was lowered in the last eight days; 0 if none was."""
+        return self._purge_delay(owned, now=now).earlier_lifetime
+
+    def _purge_delay(self, owned: OwnedKeys[Any], *, now: float) -> _PurgeDelay:
+        watermark = self._of(owned)
+        stored = watermark.delay if now < watermark.delay.until else _NO_DELAY
+        until = watermark.read_at + RECEIPT_LASTS
+        if now >= until:
+            return stored
+        # The age of the oldest keys that were alive. After a raise it exceeds the lifetime in the watermark, which is
+        # not written again until the keys are as old as the raised one.
+        oldest = watermark.read_at - watermark.time
+        lifetime = owned.limits.ignore_after
+        is_lowered = lifetime != watermark.lifetime and lifetime < oldest
+        return _PurgeDelay(max(oldest, stored.earlier_lifetime), until) if is_lowered else stored
+
     def _of(self, owned: OwnedKeys[Any]) -> _Watermark:
         return self._by_key.get(_key_of(owned), _MISSING) if self._by_key else _MISSING
 
@@ -102,24 +134,31 @@ class ExpiryWatermarks:
         if lifetime == math.inf or self.expire_after(owned, now=now) < lifetime:
             return None
         key = NO_SERVICE, _key_of(owned)
-        return Save(key=key, fence=_FENCE, sequence=wall_ms, content=encode([lifetime]), age=lifetime, may_insert=True)
+        content = [lifetime]
+        if (delay := self._purge_delay(owned, now=now)) is not _NO_DELAY:
+            content += [delay.earlier_lifetime, delay.until - now]
+        return Save(key=key, fence=_FENCE, sequence=wall_ms, content=encode(content), age=lifetime, may_insert=True)
 
 
 NO_WATERMARKS: Final = ExpiryWatermarks({})
 """For a storage that the application has implemented, which need not accept rows without a service."""
 
 
-def _lifetime_in(row: Row) -> float:
-    """Return the lifetime that a watermark was written with; infinite if its content has an unknown form."""
+def _watermark_in(row: Row, *, read_at: float) -> _Watermark:
+    """Return the watermark of a row; `_MISSING` if its content has an unknown form."""
     try:
         content = decode(row.content)
     except RemoteProtocolError:
-        return math.inf
+        return _MISSING
+    time = read_at - row.age
     match content:
+        case [int() | float() as lifetime, float(earlier_lifetime), float(seconds_left), *_]:
+            written_at = time + lifetime
+            return _Watermark(time, lifetime, read_at, _PurgeDelay(earlier_lifetime, written_at + seconds_left))
         case [int() | float() as lifetime, *_]:
-            return float(lifetime)
+            return _Watermark(time, lifetime, read_at)
         case _:
-            return math.inf
+            return _MISSING
 
 
 @lru_cache(maxsize=256)

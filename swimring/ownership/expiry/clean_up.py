@@ -24,7 +24,7 @@ import trio
 from swimring._internal.commands import max_items
 from swimring._internal.upkeep import Upkeep
 from swimring.errors import CallError, LocalProtocolError, NoSuchHandler, StateUnavailable, StorageError
-from swimring.ownership.durable.announcement import announces, checksum_of_lifetime
+from swimring.ownership.durable.announcement import announces, checksum_of_lifetime, lacks_lifetime
 from swimring.ownership.durable.row_content import read_stored
 from swimring.ownership.leases.open_records import RECEIPT_LASTS
 from swimring.storage import Ended
@@ -213,7 +213,12 @@ class CleanUp:
         return [owned for owned in self._declarations() if owned.service == service]
 
     def _ended(self, owned: OwnedKeys[Any]) -> Ended:
-        unused_for = self._client.watermarks.purge_after(owned, now=self._context.boot_time(), kept_for=KEPT_AFTER_END)
+        watermarks = self._client.watermarks
+        now = self._context.boot_time()
+        unused_for = watermarks.purge_after(owned, now=now, kept_for=KEPT_AFTER_END)
+        # A lifetime that is not announced never reaches the watermark, so each restart would delay the purge anew.
+        if not lacks_lifetime(owned, self._context.peers.own_member):
+            unused_for = max(unused_for, watermarks.earlier_lifetime(owned, now=now) + KEPT_AFTER_END)
         return Ended(deleted_for=KEPT_AFTER_END, unused_for=unused_for)
 
 

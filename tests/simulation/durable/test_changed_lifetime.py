@@ -165,3 +165,65 @@ def test_living_keys_outlast_a_change(change):
             return await signed_in(last)
 
     assert run_simulation(main, seed=0) == TOKENS
+
+
+def stored(cluster):
+    return sorted(key.decode() for service, key in cluster.database.rows if service == "sessions")
+
+
+@pytest.mark.parametrize("first", [90 * DAY, HOUR], ids=["as ever", "after a raise"])
+def test_a_mistyped_lifetime_purges_no_row_for_eight_days_although_it_is_rolled_back(first):
+    async def main():
+        async with open_sim_cluster() as cluster:
+            one = await roll(cluster, await begin(cluster, first), Program(90 * DAY))
+            await trio.sleep(20 * DAY)
+            for forget_after in 900, 90, 90, 90 * DAY:
+                one = await roll(cluster, [one], Program(forget_after))
+                await trio.sleep(3 * MINUTE)
+            await trio.sleep(8 * DAY - HOUR)
+            assert stored(cluster) == TOKENS
+            await trio.sleep(3 * HOUR)
+            assert stored(cluster) == []
+
+    run_simulation(main, seed=0)
+
+
+@pytest.mark.parametrize(("deployed", "left"), [(30 * DAY, ["late"]), (HOUR, [])])
+def test_rows_are_erased_eight_days_after_their_keys_have_expired_although_the_lifetime_changes(deployed, left):
+    async def main():
+        async with open_sim_cluster() as cluster:
+            [one] = await begin(cluster, 8 * HOUR)
+            await trio.sleep(7 * DAY + 6 * HOUR)
+            await one.node.call(CALLS.sign_in, "late", 0)
+            await trio.sleep(3 * HOUR)
+            one = await roll(cluster, [one], Program(deployed))
+            await trio.sleep(DAY + 2 * HOUR)
+            assert stored(cluster) == ["late"]
+            await roll(cluster, [one], Program(deployed))
+            await trio.sleep(7 * DAY)
+            assert stored(cluster) == left
+
+    run_simulation(main, seed=0)
+
+
+def test_a_time_without_nodes_delays_no_purge():
+    async def main():
+        async with open_sim_cluster() as cluster:
+            [one] = await begin(cluster, HOUR)
+            await one.drain()
+            await trio.sleep(9 * DAY)
+            await one.restart()
+            await trio.sleep(2 * MINUTE)
+            assert stored(cluster) == []
+
+    run_simulation(main, seed=0)
+
+
+@pytest.mark.parametrize(("count", "warnings"), [(23, 0), (24, 1), (30, 1)])
+async def test_a_node_without_space_for_its_lifetimes_starts_and_warns_once(cluster, caplog, count, warnings):
+    services = [Service(f"service{number:03}") for number in range(count)]
+    for service in services:
+        service.own_keys(int, durable=True, forget_after=HOUR)
+    await cluster.start(2, *services)
+    await cluster.settled()
+    assert [getattr(record, "event", "") for record in caplog.records].count("node.no_lifetimes") == 2 * warnings
