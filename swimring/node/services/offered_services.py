@@ -3,15 +3,22 @@
 A node gets calls and keys of a service only while its record *offers* that service. It withdraws one when the program
 removes it, or when its health check fails. The others also need to know why it is missing, so two tags in the record
 list such services: `UNWELL_TAG` those whose check fails, and `HANDOFF_TAG` those whose states this node still holds.
+
+A node reserves space for these *marks* as unwell, but durable keys may take it. Then it sets those that fit.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import trio
 
 from swimring.errors import ConfigError
 from swimring.node.settings import replaced_metadata
-from swimring.swim import HANDOFF_TAG, UNWELL_TAG, services_in, with_services
+from swimring.policies import OfferStatus
+from swimring.swim import HANDOFF_TAG, UNWELL_TAG, services_in, unwell_services, with_services, withdrawn_services
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -92,20 +99,67 @@ class OfferedServices:
         """
         await self._change(name, offered=False, tag=None, checked=self.checked)
 
-    async def _change(self, name: str, *, offered: bool, tag: str | None, checked: frozenset[str]) -> None:
-        """Offer the service or not, list it in ``tag`` if one is given, and remove it from the other tag."""
+    def status(self, name: str) -> OfferStatus:
+        """Return what this node announces about the health of the service ``name``."""
+        return status_in(self._gossiper.me.metadata, name)
 
+    async def announce_health(self, name: str, status: OfferStatus) -> bool:
+        """Announce the ``status`` of a service; return False if it does not fit into the record.
+
+        Raises:
+            NodeClosed: this node has left.
+        """
+        metadata = self._gossiper.me.metadata
+        if _with_status(metadata, name, status) == metadata:
+            await trio.lowlevel.checkpoint()
+        else:
+            await self._gossiper.update_metadata(lambda current: _with_status(current, name, status))
+            self._publish_ring()
+        return self.status(name) is status
+
+    async def _change(self, name: str, *, offered: bool, tag: str | None, checked: frozenset[str]) -> None:
         def changed(metadata: Metadata) -> Metadata:
-            tags: Mapping[str, str] = metadata.tags
-            for reserved in (UNWELL_TAG, HANDOFF_TAG):
-                listed = set(services_in(metadata, reserved)) - {name}
-                if reserved == tag:
-                    listed.add(name)
-                tags = with_services(tags, reserved, listed)
-            services = tuple(service for service in metadata.services if service != name)
-            if offered:
-                services = (*services, name)
-            return replaced_metadata(metadata, checked=checked, services=services, tags=tags)
+            fields = _listing(metadata, name, offered=offered, tag=tag)
+            try:
+                return replaced_metadata(metadata, checked=checked, **fields)
+            except ConfigError:
+                if offered:
+                    raise
+                return replace(metadata, **fields)  # a removal must not fail for the space of other services' marks
 
         await self._gossiper.update_metadata(changed)
         self._publish_ring()
+
+
+def status_in(metadata: Metadata, name: str) -> OfferStatus:
+    """Return the status of the service ``name`` at a member that runs it."""
+    if name not in metadata.services:
+        return OfferStatus.WITHDRAWN
+    return OfferStatus.UNWELL if name in unwell_services(metadata) else OfferStatus.OFFERED
+
+
+def _with_status(metadata: Metadata, name: str, status: OfferStatus) -> Metadata:
+    """Return ``metadata`` with that status of a service. If it does not fit, the service is offered without a mark."""
+    mark = None if status is OfferStatus.OFFERED else UNWELL_TAG
+    with suppress(ConfigError):
+        return replace(metadata, **_listing(metadata, name, offered=status is not OfferStatus.WITHDRAWN, tag=mark))
+    if name not in metadata.services:
+        # Its return matters more than the marks of offered services, whose checks set them again if they fit.
+        unmarked = replace(metadata, tags=with_services(metadata.tags, UNWELL_TAG, withdrawn_services(metadata)))
+        with suppress(ConfigError):
+            return replace(unmarked, **_listing(unmarked, name, offered=True, tag=None))
+    return metadata
+
+
+def _listing(metadata: Metadata, name: str, *, offered: bool, tag: str | None) -> dict[str, Any]:
+    """Return the fields of a record that offers the service or not, and lists it in ``tag`` but in no other."""
+    tags: Mapping[str, str] = metadata.tags
+    for reserved in (UNWELL_TAG, HANDOFF_TAG):
+        listed = set(services_in(metadata, reserved)) - {name}
+        if reserved == tag:
+            listed.add(name)
+        tags = with_services(tags, reserved, listed)
+    services = tuple(service for service in metadata.services if service != name)
+    if offered:
+        services = (*services, name)
+    return {"services": services, "tags": tags}
