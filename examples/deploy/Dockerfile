@@ -3,13 +3,13 @@ FROM python:3.13-slim
 WORKDIR /app
 COPY pyproject.toml README.md LICENSE ./
 COPY swimring swimring
-RUN pip install --no-cache-dir '.[cli,seal,dashboard,metrics,postgres,examples]'
+RUN pip install --no-cache-dir dumb-init '.[cli,seal,dashboard,metrics,postgres,examples]'
 
 # Your service takes the place of these two.
 COPY examples/ticker.py examples/fastapi_gateway.py examples/
 
 USER 10001
 EXPOSE 7979/tcp 7979/udp 8079/tcp
-# Without a shell in between, so that SIGTERM reaches the node and it hands its keys over.
-ENTRYPOINT ["swimring"]
+# The init reaps orphaned processes. Unlike a shell, it passes SIGTERM on, so that the node hands its keys over.
+ENTRYPOINT ["dumb-init", "--single-child", "swimring"]
 CMD ["run", "examples/ticker.py:app"]

@@ -52,6 +52,7 @@ services:
   gateway:
     image: ticker
     pull_policy: never
+    init: true
     entrypoint: ["uvicorn", "examples.fastapi_gateway:gateway", "--host", "0.0.0.0", "--port", "8000"]
     environment:
       TICKER_NODES: n1:7979 n2:7979 n3:7979

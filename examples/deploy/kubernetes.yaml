@@ -50,6 +50,7 @@ spec:
               valueFrom: { fieldRef: { fieldPath: status.podIP } }
             # Durable keys are stored under this name. The default changes with the first service.
             - { name: SWIMRING_CLUSTER, value: ticker }
+            # 0.0.0.0 takes only IPv4. If status.podIP is an IPv6 address, write [::] here and in SWIMRING_ADMIN.
             - { name: SWIMRING_LISTEN, value: "0.0.0.0:7979" }
             - { name: SWIMRING_JOIN, value: "dns+ticker:7979" }
             - { name: SWIMRING_EXPECT, value: "2" } # more than half of the replicas

@@ -158,7 +158,8 @@ def test_the_image_has_what_its_commands_need() -> None:
     copied = [path for line in re.findall(r"^COPY (.*)", DOCKERFILE, re.M) for path in line.split()[:-1]]
     assert {"examples/ticker.py", "examples/fastapi_gateway.py", project["readme"]} <= set(copied)
     assert [path for path in copied if not (ROOT / path).exists()] == []
-    assert 'ENTRYPOINT ["swimring"]' in DOCKERFILE
+    assert 'ENTRYPOINT ["dumb-init", "--single-child", "swimring"]' in DOCKERFILE
+    assert re.search("pip install .* dumb-init ", DOCKERFILE)
     assert "swimring" in project["scripts"]
     assert CONTAINER["args"] == yaml.safe_load(DOCKERFILE.partition("\nCMD ")[2])
 

@@ -9,6 +9,7 @@ import trio
 
 from swimring.errors import NameConflict, Unreachable
 from swimring.node import Node, open_node
+from swimring.node.settings import check_settings
 from swimring.service import Request, Service
 from swimring.swim import MemberFailed, MemberSuspected, Status
 from tests.support.simulation.simulated_nodes import PORT, node_at, simulated
@@ -86,3 +87,12 @@ async def test_a_node_that_reaches_itself_at_the_address_of_a_member_says_so(net
         network.set_name("here", "a")
         with trio.fail_after(5), pytest.raises(Unreachable, match=r"has dialled itself.*advertised address"):
             await a.peer("b").call(where)
+
+
+@pytest.mark.parametrize(
+    ("listen", "advertise", "warnings"),
+    [("127.0.0.1:0", "::1", 1), ("[::1]:0", "127.0.0.1", 1), ("[::1]:0", "::1", 0), ("[::1]:0", "localhost", 0)],
+)
+def test_an_advertised_address_of_the_other_family_is_accepted_with_a_warning(listen, advertise, warnings, caplog):
+    check_settings((kv,), listen=listen, advertise=advertise)  # it may be forwarded, as a container's port is
+    assert [getattr(record, "event", "") for record in caplog.records].count("node.other_family") == warnings
