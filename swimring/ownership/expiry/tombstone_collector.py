@@ -26,6 +26,7 @@ from swimring._internal.commands import max_items
 from swimring._internal.upkeep import Upkeep
 from swimring.errors import NoSuchHandler, StateUnavailable
 from swimring.ownership.peers.messages import read_item
+from swimring.ownership.rollout.rollout import is_moved
 from swimring.service import Request  # noqa: TC001 - annotations of handlers are evaluated
 from swimring.state import Tombstones, next_reminder, read_versions
 
@@ -86,8 +87,15 @@ class TombstoneCollector:
         """Forget these tombstones: no older copies exist."""
         # `records` are the sender's entries about members. Each item of `copies` is a service, a key and versions.
         self._context.peers.merge_records(records)
-        for state_key, version in [(key, read_versions(rest)[0]) for key, rest in map(read_item, copies)]:
-            self._context.store.forget(state_key, version)
+        store = self._context.store
+        for state_key, (version, written) in [(key, read_versions(rest)) for key, rest in map(read_item, copies)]:
+            held = store.get(state_key)
+            # A claim gives the copy of a replica its new fence. If the key has moved into the storage, the owner then
+            # opens only the row, and its own copy of the same marker keeps the earlier fence.
+            if held is not None and is_moved(held) and held.last_write == (written or version):
+                store.forget(state_key, held.version)
+            else:
+                store.forget(state_key, version)
 
     @property
     def missing(self) -> tuple[str, ...]:

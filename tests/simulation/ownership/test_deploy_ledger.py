@@ -45,3 +45,8 @@ def test_a_drawn_deploy_with_thousands_of_resting_keys_breaks_no_promise(monkeyp
 @pytest.mark.parametrize("durable", ["none", "new"])
 def test_a_roll_with_all_features_breaks_no_promise(durable):
     assert play(replace(EVERYTHING, durable=durable), 1) == []
+
+
+def test_replicas_forget_the_markers_of_keys_that_were_read_after_their_move_into_the_storage():
+    plan = replace(EVERYTHING, replicas=1, idle=5, durable="new", extras=(), operations=("roll", "roll"))
+    assert play(plan, 1) == []

@@ -98,6 +98,7 @@ class _Deploy:
             operator = self._make_operator(cluster)
             operator.services = [self._old, *others]
             await operator.start(self._plan.nodes + (self._resting is not None))
+            first_nodes = list(operator.serving)
             await cluster.settled()
             await self._fill(operator.serving[0].node)
             if self._resting is not None:
@@ -110,6 +111,8 @@ class _Deploy:
                 await self._operate(operator)
                 faults = await self._audit(operator, cluster)
                 followers.cancel_scope.cancel()
+            if self._plan.durable == "new":  # tombstones have to stay while a member has the keys in memory
+                await operator.replace(first_nodes)
             if left := await self._count_lasting_tombstones(cluster):
                 faults.add(f"{left} tombstones are never forgotten")
         return sorted(faults)

@@ -54,6 +54,13 @@ class Operator:
         self.serving.remove(one)
         await self._stop(one)
 
+    async def replace(self, nodes):
+        """Replace those of ``nodes`` that still serve."""
+        for one in nodes:
+            if one in self.serving:
+                await self.start()
+                await self.remove(one.name)
+
     async def _replace_all(self, *, surge, probes):
         """Act as a Deployment of Kubernetes: it counts the pods that are ready, and waits for none that terminates."""
         old = list(self.serving)
