@@ -35,7 +35,7 @@ BLOCKS = blocks_of((DOCS / "howto/back-up-restore-and-copy.md").read_text())
 SAME_SERVER, NEW_SERVER, RENAME, RETIRE, LIST_NAMES = (text for kind, text in BLOCKS if kind == "sql")
 (RECOVERY,) = (text for kind, text in BLOCKS if kind == "ini")
 COMMANDS = re.findall(r"(?m)^\$ (.*)", "".join(text for kind, text in BLOCKS if kind == "console"))
-BACK_UP, LOAD, START_PAUSED, DOCTOR, DUE, RESUME, UNSET, COPY = COMMANDS
+BACK_UP, LOAD, START_PAUSED, DOCTOR, DUE, CANCEL, RESUME, UNSET, COPY = COMMANDS
 START = START_PAUSED.removesuffix(" --paused")
 CUSTOMERS = "ada", "bob", "eve", "kim"
 WITNESS = "witness"
@@ -201,6 +201,7 @@ async def drill(site, provider, back_up, restore):
         await shop.purchase.start(mesh, "the piano")
         await provider.wait_for(["order 1", "rest of purchase 1", "deposit of the piano"])
         await wait_until_it_waits_for_shipping(mesh, "the piano")
+        await shop.purchase.start(mesh, "order-7")
         await mesh.call(shop.order, "zoe", WITNESS)
         await site.type(back_up)
         provider.takes_witness.set()
@@ -229,6 +230,8 @@ async def drill(site, provider, back_up, restore):
             assert "too late" not in history
             unpaid.update(wallet.unpaid)
         assert WITNESS in unpaid
+        await shop.shipped.send(mesh, "order-7", "by post")  # so that it has a charge to make
+        await site.type(CANCEL)
         running = [run_id async for run_id, _ in shop.purchases.runs(mesh, "running")]
         for run_id in running:
             await shop.shipped.send(mesh, run_id, "again")
@@ -246,6 +249,7 @@ async def drill(site, provider, back_up, restore):
         await site.start(START, [address])
     await site.type(UNSET)
     await provider.wait_for_rent(since=len(provider.requests))
+    assert not [what for what in provider.charges(before_restore) if "order-7" in what]
     assert provider.under_several_keys() == set()
 
 

@@ -249,6 +249,11 @@ def import_states(
     with read_export(file) as (first, lines):
         run = _Import(file, first, service=service, replace=replace, within=client.within)
         run_with_client(lambda mesh: run.read(mesh, lines), client, service=service or first.service, endless=True)
+    if run.has_replaced and run.has_reminders:
+        report(
+            "swimring: warning: the file has reminders, and replaced keys keep their saved answers. If a reminder has "
+            "run since the export, those keys skip its calls. To go back to an export, import it into an empty storage"
+        )
     counts = {name: run.counts[name] for name in ("imported", "skipped", "errors")}
     if as_json:
         print_json(counts)
@@ -265,6 +270,8 @@ class _Import:
 
     def __init__(self, file: str, header: Header, *, service: str | None, replace: bool, within: float) -> None:
         self.counts = Counter[str]()
+        self.has_replaced = False
+        self.has_reminders = False
         self._file = file
         self._chosen = service
         self._service = service or header.service
@@ -380,6 +387,8 @@ class _Import:
         except (InvalidRequest, LocalProtocolError) as error:  # the second: it is too large to be sent
             self._fail(number, error.reason if isinstance(error, InvalidRequest) else str(error))
             return False
+        self.has_replaced |= existed and self._replace
+        self.has_reminders |= bool(entry.reminders)
         is_skipped = existed and not self._replace
         self.counts["skipped" if is_skipped else "imported"] += 1
         return not is_skipped

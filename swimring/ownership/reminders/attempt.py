@@ -432,8 +432,9 @@ class Attempt:
         if self._warnings.admit(self._clock()):
             _log.warning(
                 "%s runs again and calls %s:%s, which may be a repetition or a new call: an earlier attempt has "
-                "changed its own state, or the call changed nothing. The call gets its first answer for a minute, and "
-                'then counts again. If the work goes on with other rows, name each call: repeated_as(f"row {id}"). '
+                "changed its own state, or the call changed nothing. The call gets its first answer for at least a "
+                "minute, and may then run again. For a fresh answer, raise in its handler or set a new reminder. "
+                'If the work goes on with other rows, name each call: repeated_as(f"row {id}"). '
                 "repeated_as(name, age=) and workflows are exact",
                 *(_title(self._kept, self.reminder.name), call.ns, call.cmd),
                 extra={"event": "once.ambiguous"},

@@ -5,7 +5,8 @@ the command asks one node for them, page by page. A request without ``after`` co
 ``after`` for the first page of rows, if there are durable keys.
 
 Scheduled jobs and workflow runs are keys that are driven by reminders. Each counts once, as a job or a run. A reminder
-by which a key starts a workflow counts as a "requested run".
+by which a key starts a workflow counts as a "requested run". Work that has failed, and whose next attempt is not due
+yet, counts as a "retry": it has begun, and will repeat its calls.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from swimring.errors import InvalidRequest, LocalProtocolError
 from swimring.ownership.durable.reservations import LONGEST_RESERVATION
 from swimring.ownership.durable.row_content import read_content
 from swimring.service import Request, builtin_api
+from swimring.state.reminders import LONGEST_PAUSE
 from swimring.storage import Due
 
 from .attempt import Kind, kind_of
@@ -51,6 +53,13 @@ class _Tally:
         self.groups: Final[dict[tuple[str, str], builtin_api.DueGroup]] = {}
 
     def add_key(self, owned: OwnedKeys[Any] | None, copy: StateCopy) -> None:
+        self._add_due(owned, copy)
+        for reminder in copy.reminders:
+            if reminder.failures and not reminder.is_parked and reminder.due > self._now:
+                _, name = _job_or_run_of(owned, copy) or ("reminder", reminder.name)
+                self.add("retry", name, copy.state_key[1], due=reminder.due, has_begun=True)
+
+    def _add_due(self, owned: OwnedKeys[Any] | None, copy: StateCopy) -> None:
         due = [reminder for reminder in copy.reminders if reminder.will_run and reminder.due <= self._now]
         if not due:
             return
@@ -106,8 +115,9 @@ class DueCounts:
             raise InvalidRequest(f"{self._context.me} has no durable keys of {service}")
         last_key = None if after == _FIRST_PAGE else after.removeprefix(_BEHIND)
         # While a reminder runs, its owner puts the due time of the row up to `LONGEST_RESERVATION` ahead, to keep other
-        # nodes away. So the scan looks that far, and takes the true times from the content.
-        scan = methodcaller("scan", service, Due(within=LONGEST_RESERVATION), after=last_key, contents=True)
+        # nodes away. So the scan looks that far, or as far as a retry, and takes the true times from the content.
+        soon = Due(within=max(LONGEST_RESERVATION, 2 * LONGEST_PAUSE))  # a deadlock stretches the pause
+        scan = methodcaller("scan", service, soon, after=last_key, contents=True)
         page, warning = await rows.run(scan)
         now = self._context.boot_time()
         tally = _Tally(now)

@@ -219,3 +219,31 @@ async def test_a_silent_node_makes_the_list_incomplete(cluster, state_due):
     second.resume()
     assert (status, printed.out) == (1, "")
     assert f"the list is incomplete. {second.name}: " in printed.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("durable", [False, True])
+async def test_a_reminder_that_waits_for_its_retry_is_listed_until_it_has_succeeded(cluster, state_due, durable):
+    app = Service("mail")
+    letters = app.own_keys(int, durable=durable)
+    outages = [ConnectionError("the mail server is down")]
+
+    @app.on("write", once=True)
+    async def write(request: Request) -> None:
+        await request.own.remind("send", after=0)
+        await request.own.remind("send", id="later", after=1200)
+
+    @letters.on_reminder("send")
+    async def send(request: Request, reminder: Reminder) -> None:
+        if outages:
+            raise outages[0]
+
+    (one,) = await cluster.start(1, app)
+    await one.node.call(write, "ada")
+    for _ in range(8):
+        await trio.sleep(100)
+        [row] = (await state_due(one))[1]["due"]
+        assert (row["kind"], row["name"], row["due"], row["begun"]) == ("retry", "send", 1, 1)
+    outages.clear()
+    await trio.sleep(301)
+    assert (await state_due(one))[1]["due"] == []
