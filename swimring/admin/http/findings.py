@@ -19,6 +19,7 @@ from swimring.admin.inspection import doctor_checks
 from swimring.admin.inspection.doctor_checks import BAD, GOOD, WARN, Finding
 from swimring.node.operations.reports import TURNS
 from swimring.ownership.turns.turns import SLOW_TURN
+from swimring.swim import LAST_INCARNATION
 
 from .recent_calls import DELAYS
 from .workflow_report import FAILED_WITHIN
@@ -72,7 +73,7 @@ _TITLES: Final = {
 _ADVICE: Final = {
     "dead": (
         "a process has crashed or is cut off; the other members have taken over its keys",
-        "read the end of its log, check its machine and network, and start it again",
+        "read the end of its log, and start it again; if it will not return, use `swimring evict`",
     ),
     "silent": (
         "a process is blocked, overloaded or cut off, and calls for its keys wait",
@@ -232,10 +233,15 @@ def _of_doctor(cluster: str, me: str, members: Rows, reports: Reports) -> Iterat
 
 def _of_members(members: Rows, reports: Rows) -> Iterator[Finding]:
     errors = {report["name"]: report["error"] for report in reports if "error" in report}
+    alive_at = {member["address"]: member["name"] for member in members if member["status"] == "alive"}
     for member in members:
         name = member["name"]
-        if member["status"] == "dead":
-            yield _of_node("dead", BAD, name, "declared dead, without having left")
+        # A dead member stays in the list for a day. An operator who has evicted it needs no reminder.
+        if member["status"] == "dead" and member["incarnation"] < LAST_INCARNATION:
+            if successor := alive_at.get(member["address"]):
+                yield _of_node("dead", WARN, name, f"declared dead; {successor} has taken its address")
+            else:
+                yield _of_node("dead", BAD, name, "declared dead, without having left")
         elif member["status"] == "suspect":
             yield _of_node("silent", WARN, name, "suspected, because probes get no answer")
         elif member["status"] == "alive":

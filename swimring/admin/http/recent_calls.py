@@ -115,8 +115,14 @@ class RecentCalls(Instrument):
         self, ns: str, cmd: str, kind: str | None, seconds: float, describe: Callable[[], TimedCall]
     ) -> None:
         kept = self._handlers.get((ns, cmd))
+        if kept is None and not self._is_offered(ns):  # the node only forwards it
+            return
         if kept is None or seconds > kept.floor or kind in _FAILURES or self._now() >= kept.minute_ends:
             self._add(ns, cmd, kind, seconds, describe())
+
+    def _is_offered(self, ns: str) -> bool:
+        node = self._traffic.node
+        return node is None or node.service(ns) is not None
 
     def _add(self, ns: str, cmd: str, kind: str | None, seconds: float, call: TimedCall) -> None:
         outcome = call.outcome

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+import trio
+
 from swimring.observe import Traffic
 from swimring.service import REMINDER_COMMAND, Endpoint
 
@@ -36,6 +38,12 @@ class TrafficRows(Traffic):
 
     node: Node | None = None
     """Set when the node has opened."""
+
+    def attach(self, node: Node) -> None:
+        """Count for `node`, which has just opened."""
+        self.node = node
+        # `trio.current_time` looks for the clock each time, and every call reads it three times.
+        self._now = trio.lowlevel.current_clock().current_time
 
     def handler_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
         """Count a call that this node handled. A job that raises has failed, although its reminder has not."""

@@ -117,6 +117,16 @@ async def test_a_failing_health_check_and_a_silent_member_are_named(cluster):
     assert await port.findings() == {"health": ["bad", sick.member.name], "silent": ["warn", frozen.member.name]}
 
 
+async def test_a_dead_member_is_a_fault_until_it_is_evicted(cluster):
+    port, crashed = await start_ports(cluster, 2, shop)
+    crashed.member.crash()
+    await cluster.settled()
+    assert await port.findings() == {"dead": ["bad", crashed.member.name]}
+    await port.node.evict(crashed.member.name)
+    await trio.sleep(2)
+    assert await port.findings() == {}
+
+
 async def test_a_failing_job_leads_to_its_runs(cluster):
     jobs = Schedule("jobs")
 
