@@ -54,7 +54,7 @@ def end_waits_in(node: Node) -> None:
     node.hurry()
     node._wiring.has_left = True
     assert node._wiring.router is not None
-    node._wiring.router.close()
+    node._wiring.router.routes.close()
     pool, loopback = connections_of(node)
     pool.close()
     loopback.close()
