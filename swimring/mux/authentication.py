@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import hashlib
 import hmac
+from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
 from swimring._internal.value_class import value_class
 from swimring.codec import encode
 
-from .handshake import HelloRefused, RefusalCode
+from .frames import MAGIC, Kind, frame
+from .handshake import TUNNEL, HelloRefused, RefusalCode
 
 if TYPE_CHECKING:
     from .handshake import Hello
@@ -91,6 +93,49 @@ class Secret:
         else:
             return
         raise HelloRefused(RefusalCode.PLAIN, reason)
+
+
+class Handshake:
+    """The frames with which one side opens a connection. A proof names its side, so it cannot be sent back."""
+
+    def __init__(self, hello: Hello, secret: Secret | None, *, dialled: bool) -> None:
+        self.hello = hello if secret is None else replace(hello, nonce=secret.nonce, key_ids=secret.key_ids)
+        """The hello of this side. That of a listener is complete only after `answer`."""
+        self.expected_proof = b""
+        """What the dialler has to send after the listener's `answer`; empty if the connection is open without it."""
+        self._secret = secret
+        self._dialled = dialled
+        self._key: bytes | None = None
+
+    def greeting(self) -> list[bytes]:
+        """Return the first bytes of this side."""
+        return [bytes([MAGIC]), frame(Kind.HELLO, 0, 0, self.hello.to_bytes())]
+
+    def select_key(self, peer: Hello) -> bytes | None:
+        """Choose the key as `Secret.select_key` does, and return its id."""
+        self._key = None if self._secret is None else self._secret.select_key(peer)
+        return None if self._key is None else key_id(self._key)
+
+    def answer(self, peer: Hello) -> list[bytes]:
+        """Return the frames that answer the peer's hello; raises `HelloRefused` if its proof is wrong."""
+        return self._answer_listener(peer) if self._dialled else self._answer_dialler(peer)
+
+    def _answer_listener(self, peer: Hello) -> list[bytes]:
+        if self._key is None:
+            return []
+        check_proof(peer.proof, make_proof(self._key, dialler=self.hello, listener=peer, by_dialler=False), peer)
+        return [frame(Kind.PROOF, 0, 0, make_proof(self._key, dialler=self.hello, listener=peer, by_dialler=True))]
+
+    def _answer_dialler(self, peer: Hello) -> list[bytes]:
+        if TUNNEL in peer.features:
+            self.hello = replace(self.hello, features=(*self.hello.features, TUNNEL))
+        if self._key is None:  # the dialler is accepted without a proof, so this side answers as one without a secret
+            self.hello = replace(self.hello, nonce=b"", key_ids=())
+        else:
+            proof = make_proof(self._key, dialler=peer, listener=self.hello, by_dialler=False)
+            self.expected_proof = make_proof(self._key, dialler=peer, listener=self.hello, by_dialler=True)
+            self.hello = replace(self.hello, key_ids=(key_id(self._key),), proof=proof)
+        return self.greeting()
 
 
 def make_proof(key: bytes, *, dialler: Hello, listener: Hello, by_dialler: bool) -> bytes:
