@@ -60,7 +60,7 @@ def ended(monkeypatch):
     for kind in (ClientConnection, NodeConnection):
 
         def noted(self, end=kind.end_idle):
-            assert self.tls_context is not None
+            assert type(self._stream).__name__ == "TlsStream"
             peers.append(self.peer_name)
             end(self)
 

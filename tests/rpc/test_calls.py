@@ -356,7 +356,7 @@ async def test_ten_thousand_cancelled_calls_leave_no_task_and_no_stream(clock: M
         await wait_all_tasks_blocked()
         assert running == 0
         assert a.leftovers == b.leftovers == (0, 0, 0)
-        assert len(b.pool._nursery.child_tasks) == len(b.pool.workers._idle) + 1  # one reads the connection
+        assert len(b.pool.workers._nursery.child_tasks) == len(b.pool.workers._idle) + 1  # one reads the connection
 
 
 async def test_nothing_of_one_request_is_seen_by_the_next_on_the_same_worker(clock: MockClock) -> None:
@@ -390,7 +390,7 @@ async def test_a_worker_that_was_cancelled_serves_the_next_call_uncancelled(cloc
         with trio.move_on_after(1):
             await peer.request(OutgoingCall(cmd="c", fields={"seconds": 100}))
         assert await peer.request(OutgoingCall(cmd="c", fields={"seconds": 3})) == "rested"
-        assert len(b.pool._nursery.child_tasks) <= 2
+        assert len(b.pool.workers._nursery.child_tasks) <= 2
 
 
 async def test_children_that_fail_while_their_handler_is_cancelled_break_nothing_else(clock: MockClock) -> None:

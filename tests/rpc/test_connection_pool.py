@@ -493,7 +493,7 @@ async def test_a_handler_that_fails_while_its_pool_closes_does_not_break_the_clo
         nursery.start_soon((await a.to(b)).request, OutgoingCall(cmd="c"))
         await wait_all_tasks_blocked()
         b.pool.close()
-        b.pool._nursery.cancel_scope.cancel()
+        b.pool.workers._nursery.cancel_scope.cancel()
         nursery.cancel_scope.cancel()
 
 

@@ -110,4 +110,4 @@ async def test_a_call_that_waits_outlives_the_reading_of_its_connection(clock: M
         await trio.sleep(1)
         assert ended == [pytest.approx(cut + 0.25)]  # the grace of cancelled calls
         await wait_all_tasks_blocked()
-        assert len(b.pool._nursery.child_tasks) == len(b.pool.workers._idle)
+        assert len(b.pool.workers._nursery.child_tasks) == len(b.pool.workers._idle)

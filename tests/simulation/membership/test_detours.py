@@ -482,7 +482,7 @@ def test_a_relay_reads_nothing_of_the_calls_of_a_cluster_with_a_secret(monkeypat
             with cluster.break_link(a, b):
                 await reach(a, b)
                 await a.node.peer(b.name).call(ask, None, a.name, 0)
-            assert pool_of(b).current(a.name).tls_context is not None
+            assert pool_of(b).current(a.name)._stream.ssl_object is not None
             assert not any(b"echo" in payload for _, what, payload in events if what.startswith("data "))
 
     run_simulation(scenario, seed=0)
