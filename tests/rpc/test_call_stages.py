@@ -29,7 +29,7 @@ async def test_a_call_moves_forward_and_is_concluded_once(autojump_clock, monkey
 
     def note_stage(call, name, value):
         if name == "_stage" and hasattr(call, "_stage"):
-            stages.append(f"{value.name} {call._stored.name}")
+            stages.append(f"{value.name} {call.stored.name}")
         object.__setattr__(call, name, value)
 
     async def serve(incoming):
