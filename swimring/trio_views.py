@@ -80,7 +80,7 @@ class StreamView(trio.abc.HalfCloseableStream):
 
     def __init__(self, stream: ByteStream) -> None:
         """Made by `as_trio`."""
-        event_loop = stream._event_loop if isinstance(stream, LiveStream) else None
+        event_loop = stream.event_loop if isinstance(stream, LiveStream) else None
         self._stream = stream
         self._sending = _Direction("sending", event_loop, is_shared=False)
         self._receiving = _Direction("receiving", event_loop, is_shared=False)
@@ -99,7 +99,7 @@ class StreamView(trio.abc.HalfCloseableStream):
         with self._sending.operation():
             await checkpoint()
             if isinstance(self._stream, LiveStream):
-                await self._stream._wait_sendable()
+                await self._stream.wait_sendable()
 
     async def send_eof(self) -> None:
         """End the sending direction. A second call does nothing."""

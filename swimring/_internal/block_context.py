@@ -24,11 +24,11 @@ class BlockContext(AbstractAsyncContextManager[T]):
     The ``repr`` has the usage too, because an event loop that is given this object quotes it in its error.
     """
 
-    __slots__ = ("_context", "_function", "_usage")
+    __slots__ = ("_function", "_usage", "context")
 
     def __init__(self, context: AbstractAsyncContextManager[T], function: str, usage: str) -> None:
         """Wrap the ``context`` that ``function`` returns. ``usage`` is the advice, as the end of a sentence."""
-        self._context = context
+        self.context = context
         self._function = function
         self._usage = usage
 
@@ -36,12 +36,12 @@ class BlockContext(AbstractAsyncContextManager[T]):
         return f"<{self._function}, which is no coroutine: {self._usage}>"
 
     async def __aenter__(self) -> T:
-        return await self._context.__aenter__()
+        return await self.context.__aenter__()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        return await self._context.__aexit__(kind, error, trace)
+        return await self.context.__aexit__(kind, error, trace)
 
     def __call__(self, *function: Callable[..., Any]) -> Any:
         """Decorate an async function, so that it runs inside the block: ``@open_node(app)``.
@@ -50,7 +50,7 @@ class BlockContext(AbstractAsyncContextManager[T]):
         """
         if not function:
             raise TypeError(f"{self._function} is no async function: {self._usage}")
-        return cast("Any", self._context)(*function)
+        return cast("Any", self.context)(*function)
 
     def __await__(self) -> NoReturn:
         raise TypeError(f"{self._function} cannot be awaited: {self._usage}")

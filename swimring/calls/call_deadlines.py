@@ -113,6 +113,6 @@ def _time_limit(call: OutgoingCall, event_loop: EventLoop, explain: Callable[[Ou
             raise
         finally:
             # On asyncio, another task than the one that has entered the block may be leaving it.
-            event_loop._take_over(scope)  # noqa: SLF001 - of this package
+            event_loop.take_over(scope)
     if scope.cancelled_caught:
         raise with_note(event_loop.too_slow(), explain(call))

@@ -60,13 +60,13 @@ class CallScopes:
         self._first = event_loop.deadline()
         self._scopes: Sequence[Any] = ()
         self._list_current: Callable[[], Sequence[Any]] | None = None
-        keep_scopes = event_loop._keep_scopes  # noqa: SLF001 - of this package
+        keep_scopes = event_loop.keep_scopes
         if keep_scopes is not None and self._first != math.inf:
             self._scopes = keep_scopes()
 
     def bind_to_task(self, event_loop: EventLoop) -> None:
         """Count only the scopes that stay around the current task. ``nursery.start`` moves a task out of some."""
-        watch_scopes = event_loop._watch_scopes  # noqa: SLF001 - of this package
+        watch_scopes = event_loop.watch_scopes
         if self._scopes and watch_scopes is not None:
             self._list_current = watch_scopes()
 

@@ -44,22 +44,23 @@ class FairQueue:
 
         The caller takes what it waited for without another await, and then calls `wake_first`.
         """
-        place = (self._event_loop.wakeup(), ready)
+        wakeup = self._event_loop.wakeup()
+        waiter = wakeup, ready
         queue = self.queue = self.queue or deque()
-        queue.append(place)
+        queue.append(waiter)
         try:
-            while queue[0] is not place or not ready():
+            while queue[0] is not waiter or not ready():
                 if gives_up is None:
-                    await place[0].wait()
+                    await wakeup.wait()
                     continue
                 until = self._event_loop.now() + PATIENCE
                 with self._event_loop.scope(deadline=until):
-                    await place[0].wait()
+                    await wakeup.wait()
                 if self._event_loop.now() >= until and gives_up():
                     return
         finally:
-            first = queue[0] is place
-            queue.remove(place)
+            first = queue[0] is waiter
+            queue.remove(waiter)
             if first:
                 self.wake_first()
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from .call_connection import CallConnection
     from .event_loop import EventLoop
 
-KEPT: Final = 16
+MIN_OPEN: Final = 16
 """Dialled connections that stay open without calls."""
 IDLE_FOR: Final = 30.0
 """Seconds between two checks. A further connection ends if it was idle from one check to the next."""
@@ -45,7 +45,7 @@ class IdleConnections:
 
     def note_opened(self) -> None:
         """Begin the checks if there are too many connections. A small cluster has no task and no timer for them."""
-        if not self._is_checking and len(self._dialled()) > KEPT:
+        if not self._is_checking and len(self._dialled()) > MIN_OPEN:
             self._is_checking = True
             self._start_soon(self._end_surplus)
 
@@ -64,7 +64,7 @@ class IdleConnections:
 
     async def _end_surplus(self) -> None:
         loop = self._event_loop
-        while len(self._dialled()) > KEPT:
+        while len(self._dialled()) > MIN_OPEN:
             # Comparing a counter twice spares each call a look at the clock.
             before = {connection: connection.session.activity for connection in self._idle()}
             with loop.upkeep():
@@ -72,7 +72,7 @@ class IdleConnections:
             unused = [
                 connection for connection in self._idle() if connection.session.activity == before.get(connection)
             ]
-            surplus = max(0, len(self._dialled()) - KEPT)
+            surplus = max(0, len(self._dialled()) - MIN_OPEN)
             for connection in unused[:surplus]:
                 connection.end_idle()
         self._is_checking = False

@@ -6,13 +6,13 @@ that the key has moved, and a program cannot always produce them again.
 Invariant: one handler gets each byte, in order, and the caller sees the streams of only that attempt.
 
     caller                               A, the old owner             B, the new owner
-    request, "ab" (kept) --------------> refuses: `Moved`
+    request, "ab" (buffered) ----------> refuses: `Moved`
     `send("c")` meets the refusal
     request, "ab" again, "c" ---------------------------------------> reads, and returns credit
-    drops what it has kept
+    drops its buffer
 
-The buffer is bounded by flow control: a stream sends at most one *window* of bytes before its reader returns *credit*
-for more. Once credit or data comes back, a handler has begun. The call cannot move then, so the buffer is dropped.
+The buffer holds at most one window. Once credit or data comes back, a handler has begun. The call cannot move then, so
+the buffer is dropped.
 
 A call is in one of two phases:
 
@@ -22,15 +22,12 @@ A call is in one of two phases:
                  attempt has failed
 
 An attempt is an `OpenCallHandle`, with a `SessionStream` for each name. The caller holds a `CallStream` instead, which
-keeps the sent bytes and passes each operation on to the current attempt. A *source* is a file or an iterator of the
-caller that fills a stream. *Items* are the values that a handler yields, which travel in the stream named `ITEMS`.
+keeps the sent bytes and passes each operation on to the current attempt.
 
 When a call fails for good, `result` raises the *retry error* if there is one: the reason why the next attempt could not
 be made, such as a timeout. Otherwise it raises the error of the last attempt. A stream raises `StreamReset` instead,
 with that same error as its cause.
 """
-
-# ruff: noqa: SLF001 - programs hold the streams, so the members that only this package uses are private
 
 from __future__ import annotations
 
@@ -44,7 +41,7 @@ from swimring._internal.backoff import Backoff
 from swimring.errors import CallError, HandlerFailed, StreamReset, Unreachable
 from swimring.mux import ITEMS, is_redirection
 
-from .byte_stream import SentBytes
+from .byte_stream import ReplayBuffer
 from .call_stream import CallStream
 from .fair_queue import FairLock
 
@@ -97,8 +94,8 @@ class MovableCall:
         self.streams: Final[dict[str, CallStream]] = {}
         for name, stream in attempt.streams.items():
             # The replay buffer needs `_is_answered`, because credit that follows a refusal is not from a handler.
-            kept = None if movable is None else SentBytes(self._is_answered)
-            self.streams[name] = CallStream(stream, weakref.ref(self), kept)  # weak, to spare the garbage collector
+            buffer = None if movable is None else ReplayBuffer(self._is_answered)
+            self.streams[name] = CallStream(stream, weakref.ref(self), buffer)  # weak, to spare the garbage collector
 
     @property
     def offered(self) -> Mapping[str, SessionStream]:
@@ -141,11 +138,11 @@ class MovableCall:
         self._attempt.fail(failure)
 
     def stay(self) -> None:
-        """Make no further attempt, and drop what is kept for one."""
+        """Make no further attempt, and drop what is buffered for one."""
         if isinstance(self._phase, Movable):
             self._phase = _FINAL
         for stream in self.streams.values():
-            stream._stay()
+            stream.stay()
 
     async def recover(self, stream: SessionStream, stream_error: CallError | None) -> bool:
         """Try to continue a stream that has ended; return whether it goes on in another attempt.
@@ -241,7 +238,7 @@ class MovableCall:
         if refused.source_failure is not None:  # it has failed while the attempt was made
             attempt.fail(refused.source_failure)
         for name, stream in self.streams.items():
-            stream._move_to(attempt.streams[name], movable.tasks)
+            stream.move_to(attempt.streams[name], movable.tasks)
         return True
 
     def _may_move_after(self, error: CallError) -> bool:
@@ -251,7 +248,7 @@ class MovableCall:
         is replayed only if its key has moved or its node is unreachable.
         """
         belongs_elsewhere = is_redirection(error) or isinstance(error, Unreachable)
-        can_replay = all(stream._can_move for stream in self.streams.values())
+        can_replay = all(stream.can_move for stream in self.streams.values())
         return (belongs_elsewhere or self.only_yields) and can_replay
 
 
@@ -276,7 +273,7 @@ class UnreadItemsCheck:
                 await attempt.wait_answered()
             if attempt.is_answered or self._has_warned:
                 return
-            if items._is_clogged(since=event_loop.now() - _UNREAD_FOR):
+            if items.is_clogged(since=event_loop.now() - _UNREAD_FOR):
                 self._has_warned = True
                 text = "result() of %s waits, and no task reads its items: they fill the window, so read them first"
                 _log.warning(text, attempt.handler_name, extra={"event": "items.unread"})

@@ -53,7 +53,7 @@ class MovingDeadlines:
         self._changed = event_loop.wakeup()
         self.next_check = math.inf
         """When `run` reads the scopes next. Minus infinity if the event loop hides them, so that no call is earlier."""
-        if event_loop._keep_scopes is None:  # noqa: SLF001 - of this package
+        if event_loop.keep_scopes is None:
             self.next_check = -math.inf
 
     def add(self, call: OutgoingCall) -> None:
@@ -90,7 +90,7 @@ class MovingDeadlines:
             if sees_scopes and _may_move(call):
                 call.deadline = max(call.deadline, min(_current_deadline(call), call.own_deadline))
             if call.deadline > now:
-                self._session._move_deadline(call.call_id, call.deadline - now, is_answer=True)  # noqa: SLF001 - as below
+                self._session.move_deadline(call.call_id, call.deadline - now, is_answer=True)
 
     def _check(self, now: float) -> None:
         pause = math.inf
@@ -100,7 +100,7 @@ class MovingDeadlines:
             deadline = min(_current_deadline(call), call.own_deadline)
             if deadline > call.deadline:
                 call.deadline = deadline
-                self._session._move_deadline(call.call_id, deadline - now)  # noqa: SLF001 - programs have no use for it
+                self._session.move_deadline(call.call_id, deadline - now)
             if call.deadline > now:
                 pause = min(pause, (call.deadline - now) * _lag(call))
         self.next_check = now + max(pause, _LEAST_PAUSE, _PAUSE_PER_CALL * len(self._calls))

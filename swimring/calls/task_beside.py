@@ -35,7 +35,7 @@ async def run_beside(event_loop: EventLoop, task: TaskBeside, *, shield: bool = 
     """
     working = event_loop.scope(shield=shield)
     watching = event_loop.scope(shield=True)
-    wait_abandoned = event_loop._wait_parent_ended  # noqa: SLF001 - of this package
+    wait_abandoned = event_loop.wait_parent_ended
 
     async def work() -> None:
         with working:
@@ -66,7 +66,7 @@ async def run_beside(event_loop: EventLoop, task: TaskBeside, *, shield: bool = 
                 working.cancel()
                 watching.cancel()
                 # On asyncio, another task than the one that has entered the block may be closing it.
-                event_loop._take_over(nursery.cancel_scope)  # noqa: SLF001 - of this package
+                event_loop.take_over(nursery.cancel_scope)
             # The body was not cancelled. The shield keeps a cancellation from outside, such as a deadline that has just
             # passed, from turning that finished work into a time-out while the nursery waits for the task.
             nursery.cancel_scope.shield = True

@@ -102,7 +102,7 @@ class DialQueue:
     def enter(self, peer: str) -> trio.Event:
         """Queue the dial to ``peer``; return an event that is set when it may begin. The caller must call `leave`."""
         admitted = trio.Event()
-        if not self._waiting and self._free_places() > 0:
+        if not self._waiting and self._free_capacity() > 0:
             self._admit(peer, admitted)
             return admitted
         # The latest dial goes first, so that a lone call does not wait behind a question to all members. Those of one
@@ -124,12 +124,12 @@ class DialQueue:
         self._waiting.pop(peer, None)
         self._counts_until.pop(peer, None)
         if self._measuring is not None:
-            self._admit_waiters(self._free_places())
+            self._admit_waiters(self._free_capacity())
 
-    def _free_places(self) -> int:
+    def _free_capacity(self) -> int:
         now = trio.current_time()
-        places = 1 if self._recent_lag() >= LATE_FROM else AT_ONCE
-        return places - sum(until > now for until in self._counts_until.values())
+        capacity = 1 if self._recent_lag() >= LATE_FROM else AT_ONCE
+        return capacity - sum(until > now for until in self._counts_until.values())
 
     def _admit(self, peer: str, admitted: trio.Event) -> None:
         # A late loop also sees the kernel's answer late.
@@ -149,4 +149,4 @@ class DialQueue:
         with while_dials_wait:
             while True:
                 further = await self._spare_time.measure()
-                self._admit_waiters(max(further, self._free_places()))
+                self._admit_waiters(max(further, self._free_capacity()))

@@ -1,9 +1,8 @@
 """The facts about overload that all connections of one node share.
 
 Calls arrive over many connections, but overload is that of a handler. So each connection asks this one object before it
-lets a call begin. It has the node's settings, and a `HandlerLoad` for each handler, which measures its calls. A
-handler's overload counts as *proven* only when its calls have really missed their deadlines. `load_shedding` does the
-refusing.
+lets a call begin. It has the node's settings, and a `HandlerLoad` for each handler, which measures its calls.
+`load_shedding` does the refusing.
 """
 
 from __future__ import annotations
@@ -43,11 +42,11 @@ class LoadControl:
         self._warnings = LogThrottle(_WARN_EVERY, max_subjects=MAX_HANDLERS)
 
     def load_of(self, ns: str, cmd: str) -> HandlerLoad:
-        """Return the load of a handler. Without capacity in the table, its measurements are not kept."""
+        """Return the load of a handler. Without capacity in the table, its measurements are not stored."""
         load = self._loads.get((ns, cmd))
         if load is None:
             if len(self._loads) >= MAX_HANDLERS:
-                self._loads = {name: kept for name, kept in self._loads.items() if kept.in_flight}
+                self._loads = {name: each for name, each in self._loads.items() if each.in_flight}
             load = HandlerLoad()
             if len(self._loads) < MAX_HANDLERS:
                 self._loads[ns, cmd] = load

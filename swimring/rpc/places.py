@@ -1,7 +1,7 @@
 """A bound on the work that runs at once, as `trio.CapacityLimiter` is, whose waiters recover from overload.
 
-A *place* is the permission to run one piece of work. Each kind of work waits in a line of its own, and the lines get
-the free places in round robin. So a flood of one kind does not starve another.
+Each kind of work waits in a line of its own, and the lines get the free places in round robin. So a flood of one kind
+does not starve another.
 
 A line is first come, first served. But in a long line, each waiter gets its place just before its deadline, and fails.
 When a task reports that with `Wait.note_failure`, its line (a `WaitingOrder`) serves the newest waiters first for a

@@ -55,7 +55,7 @@ async def open_mixed_cluster(release):
 def ended(monkeypatch):
     """The peers of the idle connections that this process has ended."""
     peers = []
-    monkeypatch.setattr(idle_connections, "KEPT", 0)
+    monkeypatch.setattr(idle_connections, "MIN_OPEN", 0)
     monkeypatch.setattr(idle_connections, "IDLE_FOR", 0.02)
     for kind in (ClientConnection, NodeConnection):
 

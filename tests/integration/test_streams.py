@@ -53,8 +53,8 @@ async def test_uploads_from_files_and_channels_that_begin_during_a_roll_do_not_f
     path = tmp_path / "file"
     path.write_bytes(data)
     numbers, rolled, moves = itertools.count(), trio.Event(), []
-    move_to = CallStream._move_to
-    monkeypatch.setattr(CallStream, "_move_to", lambda *arguments: moves.append(move_to(*arguments)))
+    move_to = CallStream.move_to
+    monkeypatch.setattr(CallStream, "move_to", lambda *arguments: moves.append(move_to(*arguments)))
     async with open_real_cluster() as cluster:
         servers = await cluster.start(2, checked_streams.app)
         await cluster.settled()

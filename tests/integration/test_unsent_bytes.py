@@ -29,7 +29,7 @@ async def upload(request: Request, pause: float) -> None:
 
 def allowed_unsent(node, peer):
     stream = connections_of(node)[0].current(peer.me.name)._stream
-    plain = stream._transport if isinstance(stream, TlsStream) else stream
+    plain = stream.transport if isinstance(stream, TlsStream) else stream
     return plain.getsockopt(socket.IPPROTO_TCP, trio.socket.TCP_NOTSENT_LOWAT)
 
 

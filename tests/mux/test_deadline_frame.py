@@ -26,7 +26,7 @@ def test_the_frame_is_ignorable_and_has_the_milliseconds_rounded_up(sent, body, 
     link = Link()
     call_id = link.ask(remaining=1)
     link.pump()
-    link.here._move_deadline(call_id, sent)
+    link.here.move_deadline(call_id, sent)
     wire = link.here.bytes_to_send()
     assert wire == raw(0x17, call_id, bytes.fromhex(body), flags=0x80)
     events = [event for byte in wire for event in link.there.receive(bytes([byte]))]
@@ -50,7 +50,7 @@ def test_the_frame_is_ignored_for_a_cast_and_after_the_answer():
 
 def test_the_frame_does_not_overtake_the_parts_of_its_request():
     link = Link()
-    link.here._move_deadline(link.here.request(ASK, LARGE), 5)
+    link.here.move_deadline(link.here.request(ASK, LARGE), 5)
     assert [type(event) for event in link.pump()[1]] == [CallArrived, DeadlineMoved]
 
 
@@ -59,7 +59,7 @@ def test_a_frame_that_a_cancellation_drops_returns_no_credit():
         here = Link().here
         call_id = here.request(ASK, LARGE)
         if moves:
-            here._move_deadline(call_id, 5)
+            here.move_deadline(call_id, 5)
         here.cancel(call_id, range(0), "gone")
         return here._state.message_allowance.available
 
@@ -70,11 +70,11 @@ def test_the_question_after_a_stall_and_its_answer_have_a_flag():
     link = Link()
     call_id = link.ask(remaining=1)
     link.pump()
-    link.there._ask_for_deadlines(b"12345678")
+    link.there.ask_for_deadlines(b"12345678")
     question = link.there.bytes_to_send()
     assert question == raw(0x03, 0, b"12345678", flags=0x04)
     assert link.here.receive(question) == [DeadlinesAsked()]
-    link.here._move_deadline(call_id, 0.001, is_answer=True)
+    link.here.move_deadline(call_id, 0.001, is_answer=True)
     answer = link.here.bytes_to_send()
     assert answer == raw(0x04, 0, b"12345678") + raw(0x17, call_id, bytes.fromhex("00000001"), flags=0x84)
     assert link.there.receive(answer)[1] == DeadlineMoved(call_id=call_id, remaining=0.001, is_answer=True)

@@ -28,7 +28,7 @@ def connected(limits):
 
 
 def borrow(writer, stream_id, window):
-    writer._streams._streams[stream_id].allowance.borrow(window, writer._state.data_allowance)
+    writer.streams._streams[stream_id].allowance.borrow(window, writer._state.data_allowance)
 
 
 @pytest.mark.parametrize("number", range(3))
@@ -75,8 +75,8 @@ def test_a_loan_ends_at_the_quarter_also_when_the_credit_of_the_connection_retur
 def test_a_reader_that_lends_nothing_is_not_pinged_and_refuses_a_loan(limits):
     writer, reader, [stream, _] = connected(limits)
     assert "loans" not in reader.hello.features
-    assert not writer._streams.time_round_trip(0.0)
-    writer._streams._streams[stream].allowance.available += 1
+    assert not writer.streams.time_round_trip(0.0)
+    writer.streams._streams[stream].allowance.available += 1
     writer.send(stream, DATA)
     with pytest.raises(RemoteProtocolError, match="exceed the remaining credit"):
         reader.receive(writer.bytes_to_send(16 * MIB))
@@ -84,7 +84,7 @@ def test_a_reader_that_lends_nothing_is_not_pinged_and_refuses_a_loan(limits):
 
 def test_a_reader_refuses_one_byte_more_than_the_quarter():
     writer, reader, [stream, _] = connected(Limits())
-    writer._streams._streams[stream].allowance.available = 4 * MIB + 1
+    writer.streams._streams[stream].allowance.available = 4 * MIB + 1
     writer.send(stream, DATA[: 4 * MIB])
     reader.receive(writer.bytes_to_send(16 * MIB))
     writer.send(stream, DATA)
@@ -101,7 +101,7 @@ def test_only_the_answer_to_a_timed_ping_is_kept_from_the_program():
 
     writer.ping(TIMED_PING)
     assert answers() == [PongArrived(payload=TIMED_PING)]
-    assert writer._streams.time_round_trip(0.0)
+    assert writer.streams.time_round_trip(0.0)
     assert answers() == [TimedPongArrived()]
 
 

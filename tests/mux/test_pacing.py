@@ -76,10 +76,10 @@ def test_a_socket_may_not_close_while_frames_wait_or_an_acknowledgement_is_due()
 
 def test_a_target_that_does_not_answer_with_the_feature_gets_no_slices():
     dialler, target = connected()
-    assert dialler._is_paced
-    assert target._is_paced
+    assert dialler.is_paced
+    assert target.is_paced
     dialler.peer = replace(dialler.peer, features=connected(tunnel=False)[1].hello.features)  # as a target of 0.9
-    assert not dialler._is_paced
+    assert not dialler.is_paced
 
 
 @pytest.mark.parametrize(

@@ -204,13 +204,13 @@ def plant_call(one: Connection, _other: Connection) -> None:
 def plant_stream(one: Connection, other: Connection) -> None:
     """A stream at both ends that no task reads or writes."""
     for end, number in ((one, "local_streams"), (other, "peer_streams")):
-        end.session._streams.announce([9_999])
+        end.session.streams.announce([9_999])
         setattr(end.session._state, number, getattr(end.session._state, number) + 1)
 
 
 def plant_half_a_stream(one: Connection, _other: Connection) -> None:
     """A stream that one end reads, and the other does not know."""
-    one.session._streams.announce([9_999])
+    one.session.streams.announce([9_999])
     one.session._state.local_streams += 1
     one.attach(9_999, "planted")
 

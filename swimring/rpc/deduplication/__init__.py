@@ -7,9 +7,10 @@
         await request.node.call(credit, "shop", 100)      # this node dies after the call
 
 The next owner runs ``pay`` anew. With a fresh id, ``credit`` would count twice. So the id of an *inner call* is a hash
-of the call and of the work around it, and each run computes the same. A handler runs again within seconds, while the
-answers are still stored. A step or a reminder may run again after days, so a failed attempt stores *notes* of its
-calls.
+of the call and of the *outer work*, and each run computes the same. A handler runs again within seconds, while the
+answers are still stored. A step or a reminder may run again after days, so a failed run, or *attempt*, stores *notes*
+of its calls. The *age* of a call is the seconds since the first run. An owner that may have forgotten the answer
+refuses a call with an age. The work then fails, or *guesses* that the call is new.
 
 Invariant: **a call that an earlier run may have made is sent with its age**, or answered from the notes. The owner then
 finds its answer or its receipt, or refuses it. In these cases a call is sent without an age, and may count twice:

@@ -1,7 +1,6 @@
 """Computes ids for the calls with ``once=True`` that a handler, a step of a workflow or a reminder makes.
 
-Such *outer work* may run again, and its *inner calls* must then get the same ids, so that they take effect only once.
-An id is therefore computed from the outer work and the call. It has these parts:
+An id is computed from the outer work and the call. It has these parts:
 
     bytes hash     a hash of the outer work's identity and of the encoded call
     meaning hash   the same with the arguments in a canonical form. It is needed only if their encoding can vary, as
@@ -74,7 +73,7 @@ class DerivedIds:
     @classmethod
     def of_attempt(cls, token: bytes) -> DerivedIds:
         """Return the ids for an attempt of the step or the reminder that has ``token``."""
-        # The token and the 0 take the places that the caller and the number of the outer call have in `of_handler`.
+        # The token and the 0 stand for the caller and the number of the outer call in `of_handler`.
         return cls(IdKind.DERIVED, bytes_origin=[token, 0])
 
     def bytes_hash(self, call: OutgoingCall) -> bytes:

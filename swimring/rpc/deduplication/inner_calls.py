@@ -1,13 +1,5 @@
 """Sends the calls with ``once=True`` that a handler, a workflow's step or a reminder (a key's stored timer) makes.
 
-Such *outer work* may run again, and each of its *inner calls* must still take effect only once. So each run derives the
-same id for the call, under which the owner of the called key has stored the answer. A call that an earlier run may have
-made also carries an *age*, the seconds since the first run. An owner that may have forgotten the answer refuses such a
-call, and the work then fails, or *guesses* that the call is new and sends it without an age.
-
-A step or a reminder may run again after days. So when one run of it, an *attempt*, fails, it stores a *note* about each
-call: whether that was answered, and with what. The next attempt can take the answer from there.
-
 An id consists of a hash of the encoded call, a count of the equal calls so far, and a *generation*. An owner may store
 an error as the answer, so only an id of the next generation runs the handler again.
 
@@ -33,7 +25,7 @@ from swimring.rpc.held_turns import is_below
 from swimring.state import KEPT_FOR, LONGEST_WAY, MAX_NOTES_BYTES, CallNotes, Note, Outcome
 
 from .derived_ids import DerivedIds
-from .mistakes import ChangedKeys, RepetitionWarnings, place_of, target_of
+from .mistakes import ChangedKeys, RepetitionWarnings, key_checksum, target_of
 from .rules import (
     AfterError,
     IfForgotten,
@@ -330,7 +322,7 @@ class AttemptCalls:
             generation=generation,
             meaning=derived.meaning_hash,
             target=target_of(call),
-            place=place_of(call),
+            place=key_checksum(call),
         )
         put(in_doubt)  # stays if the call is cancelled
         try:

@@ -1,7 +1,5 @@
 """Warns of two mistakes in a handler, a workflow's step or a reminder that runs again after a failure.
 
-Each run, or *attempt*, gives equal calls with ``once=True`` the same id, so that they take effect only once.
-
 *Changed arguments*: each attempt passes the time or a random value, so its call has a new id, and counts again.
 
 An *undone call*: a failed attempt has taken back its own call, whose effect the next attempt then lacks.
@@ -14,8 +12,8 @@ This file only logs. It neither runs ``take`` again nor stops the work, because 
 an undoing: a call in ``except`` may just as well record the failure in that key.
 
 A failed step or reminder stores a *note* about each of its calls, with two checksums for these warnings. The *target*
-stands for the called handler and key, and the *place* for the key alone, with its service. So ``take`` and ``put back``
-have different targets, but the same place.
+stands for the called handler and key, and `key_checksum` for the service and key alone. So ``take`` and ``put back``
+have different targets, but the same key.
 """
 
 from __future__ import annotations
@@ -43,9 +41,9 @@ class RepetitionWarnings:
     def __init__(self, notes: CallNotes) -> None:
         self._notes = notes
         self._new_calls: dict[int, OutgoingCall] = {}
-        """By `target_of`, the calls without a note that may stand in the place of an earlier one."""
+        """By `target_of`, the calls without a note that may replace an earlier one."""
         self._replayed: dict[int, OutgoingCall] = {}
-        """By `place_of`, the calls that were answered from the notes."""
+        """By `key_checksum`, the calls that were answered from the notes."""
 
     def add_new_call(self, call: OutgoingCall) -> None:
         """Remember a call that no earlier attempt has noted, if it may be an earlier call with other arguments."""
@@ -56,7 +54,7 @@ class RepetitionWarnings:
 
     def add_replayed_call(self, call: OutgoingCall) -> None:
         """Remember a call that was not sent, because its note has the answer from an earlier attempt."""
-        self._replayed[place_of(call)] = call
+        self._replayed[key_checksum(call)] = call
 
     def report_changed_arguments(self) -> None:
         """Log *changed arguments*: the attempt has called a handler and key anew, and not repeated its earlier call."""
@@ -75,8 +73,8 @@ class RepetitionWarnings:
         In the example it has repeated ``take``, but not ``put back``. A call that only failed attempts make is probably
         an undoing.
         """
-        for place, call in self._replayed.items():
-            if self._notes.has_left_out(place):
+        for checksum, call in self._replayed.items():
+            if self._notes.has_left_out(checksum):
                 _log_undone_call(call)
 
 
@@ -117,6 +115,6 @@ def target_of(call: OutgoingCall) -> int:
     return zlib.crc32(encode([call.ns, call.cmd, call.key]))
 
 
-def place_of(call: OutgoingCall) -> int:
+def key_checksum(call: OutgoingCall) -> int:
     """Return `Note.place`, the checksum of a call's service and key."""
     return zlib.crc32(encode([call.ns, call.key]))

@@ -1,10 +1,5 @@
 """Decides how work that may run again sends its calls with ``once=True``. Nothing here waits, logs or changes objects.
 
-The work is a handler, a workflow's step or a reminder (a key's stored timer). Each run of the last two is an *attempt*.
-All runs give a call the same id, under which the owner of the called key stores its answer. A call that may be a
-repetition also carries an *age*, the seconds since the first run. An owner that finds no answer runs a call without an
-age, but refuses one with an age if it may have forgotten the answer.
-
 A durable key keeps an answer for days, as a *receipt*. A key in memory may forget it after a minute:
 
     reminder              wallet

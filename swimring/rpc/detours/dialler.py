@@ -1,12 +1,5 @@
 """The dialler's side of tunnels: from a dial that is stuck to a connection through a relay, and back.
 
-Two members may both be alive and still be unable to connect, as behind a wrong firewall rule. The dialler then asks a
-third member, the *relay*, to connect to the *target* and to copy bytes both ways. This byte stream is the *tunnel*, and
-an ordinary connection runs inside it. The dialler's own connection to the relay is the *carrier*.
-
-A *dial* is one direct attempt to connect. It is *admitted* when the queue of dials lets it begin, and *settled* when it
-has failed or the two are connected. The *hello* is the first message of each side of a connection.
-
     phase        task                   ends when
     watching     `_watch`               the dial has succeeded, or no caller dials any more
     searching    `_search`              a few relays are asked, each by a task of its own

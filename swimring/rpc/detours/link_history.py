@@ -1,9 +1,9 @@
 """What a node remembers about its link to each member: how often it broke, and whether it needed a tunnel.
 
-If two members cannot connect, their calls pass through a third one, in a *tunnel*. When a direct link breaks under an
-open connection, its calls wait through 15 s of silence. A link that flaps would cost that again and again, if calls
-returned to it as soon as it works. So it has to work for a while first, and for longer the more often it has broken:
-*flap damping*, as for routes in RFC 2439. Both ends count the breaks, since either may dial the next tunnel.
+When a direct link breaks under an open connection, its calls wait through 15 s of silence. A link that flaps would cost
+that again and again, if calls returned to it as soon as it works. So it has to work for a while first, and for longer
+the more often it has broken: *flap damping*, as for routes in RFC 2439. Both ends count the breaks, since either may
+dial the next tunnel.
 """
 
 from __future__ import annotations

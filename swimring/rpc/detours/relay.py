@@ -1,9 +1,5 @@
 """The relay's side of tunnels: who gets one, and the copying of its bytes.
 
-A member that cannot connect to another one (the *dialler* and its *target*) calls a third member, the *relay*, with a
-byte stream. The relay connects to the target's port and copies bytes both ways, which makes a *tunnel*. The connection
-over which that call has arrived is the *carrier*.
-
 Invariant: a relay is no open proxy. It dials only the advertised TCP address of an active member, only for another
 active member, and passes on only bytes that begin as calls do.
 

@@ -1,9 +1,4 @@
-"""A tunnel on the wire: the call ``swimring/tunnel`` with one byte stream. `Tunnel` is the dialler's end of it.
-
-A member that cannot connect to another one, the *target*, makes this call to a third member, the *relay*. The relay
-connects to the target, and copies bytes between that socket and the stream of the call. The connection to the relay,
-which carries the call, is the *carrier*.
-"""
+"""A tunnel on the wire: the call ``swimring/tunnel`` with one byte stream. `Tunnel` is the dialler's end of it."""
 
 from __future__ import annotations
 

@@ -170,10 +170,10 @@ async def test_the_caller_keeps_nothing_once_the_handler_has_begun(pairs, sign):
     near, far = await pairs.stream()
     await near.send(bytes(5_000))
     await trio.sleep(1)
-    assert near._can_move
+    assert near.can_move
     await (far.receive() if sign == "reads" else far.send(b"x"))
     await trio.sleep(1)
-    assert not near._can_move
+    assert not near.can_move
 
 
 async def test_no_upload_or_channel_fails_in_a_roll(cluster, seed, monkeypatch):
@@ -183,8 +183,8 @@ async def test_no_upload_or_channel_fails_in_a_roll(cluster, seed, monkeypatch):
             await trio.sleep(0.04)
 
     moves = []
-    move_to = CallStream._move_to
-    monkeypatch.setattr(CallStream, "_move_to", lambda *arguments: moves.append(move_to(*arguments)))
+    move_to = CallStream.move_to
+    monkeypatch.setattr(CallStream, "move_to", lambda *arguments: moves.append(move_to(*arguments)))
     servers = await cluster.start(2, checked_streams.app)
     [caller] = await cluster.start(1)
     await cluster.settled()

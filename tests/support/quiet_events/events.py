@@ -87,7 +87,7 @@ class IdleTimer(Event):
     def configure(self):
         scene = self.scene
         patch = scene.stack.enter_context(pytest.MonkeyPatch.context())
-        patch.setattr(idle_connections, "KEPT", 0)
+        patch.setattr(idle_connections, "MIN_OPEN", 0)
         patch.setattr(idle_connections, "IDLE_FOR", 0.2)
         scene.pause = 0.7
 

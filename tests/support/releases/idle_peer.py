@@ -47,7 +47,7 @@ async def silent(request: Request, word: str) -> AsyncIterator[str]:
 
 async def main(name, seed):
     if hasattr(calls, "idle_connections"):
-        calls.idle_connections.KEPT = 0
+        calls.idle_connections.MIN_OPEN = 0
         calls.idle_connections.IDLE_FOR = 0.02
     async with open_node(app, name=name, join=[seed], **SETTINGS):
         print("serves", flush=True)  # noqa: T201 - the test waits for it

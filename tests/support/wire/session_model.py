@@ -304,8 +304,8 @@ class Side:
         calls = self.other.session._calls
         kept = sum(call.size for call in (*calls._outgoing.values(), *calls._incoming.values()) if call.parts)
         assert NARROW.message_window - there.message_window._available - there.message_window._unannounced == kept
-        for stream, one in self.session._streams._streams.items():
-            twin = self.other.session._streams._streams.get(stream)
+        for stream, one in self.session.streams._streams.items():
+            twin = self.other.session.streams._streams.get(stream)
             if twin is not None and StreamState.CLOSED not in (one.state, twin.state):
                 gap = twin.window._available - one.allowance.available
                 assert gap == going.of_stream[stream] + coming.credit[stream, 0]
