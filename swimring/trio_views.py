@@ -19,7 +19,7 @@ import trio
 from trio.lowlevel import checkpoint
 
 from swimring.calls import ItemStream
-from swimring.calls.item_stream import ItemReceiver, LiveStream
+from swimring.calls.streams.item_stream import ItemReceiver, LiveStream
 from swimring.errors import ConnectionLost, StreamReset
 from swimring.service import ChannelCall
 

@@ -25,7 +25,7 @@ from urllib.parse import unquote
 
 import trio
 
-from swimring.calls.isolation import run_apart
+from swimring.calls.tasks.isolation import run_apart
 from swimring.net import reader, sender
 from swimring.rpc import TRIO
 

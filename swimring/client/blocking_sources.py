@@ -15,8 +15,8 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring._internal.override import override
-from swimring.calls.item_stream import Objects, kinds_of
-from swimring.calls.stream_sources import StreamFiller
+from swimring.calls.streams.item_stream import Objects, kinds_of
+from swimring.calls.streams.stream_sources import StreamFiller
 from swimring.mux import pack_item
 from swimring.service import WithStreams
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal
 import anyio.to_thread
 from anyio.lowlevel import RunVar
 
-from swimring.calls.stream_sources import ThreadedFile
+from swimring.calls.streams.stream_sources import ThreadedFile
 
 if TYPE_CHECKING:
     from os import PathLike

@@ -19,10 +19,10 @@ from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring._internal.private_hooks import RUN_FAILED, notify_from_handler
 from swimring._internal.quoted_values import text_for_log as text_for_log
 from swimring.calls import FollowedStream
-from swimring.calls.fair_queue import FairLock as FairLock
-from swimring.calls.isolation import run_apart as run_apart
-from swimring.calls.task_beside import TaskBeside as TaskBeside
-from swimring.calls.task_beside import run_beside as run_beside
+from swimring.calls.tasks.fair_queue import FairLock as FairLock
+from swimring.calls.tasks.isolation import run_apart as run_apart
+from swimring.calls.tasks.task_beside import TaskBeside as TaskBeside
+from swimring.calls.tasks.task_beside import run_beside as run_beside
 from swimring.errors import CallError, StorageError
 from swimring.tracing import Trace, current_trace, use_trace
 

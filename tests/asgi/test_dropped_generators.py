@@ -11,7 +11,7 @@ from fastapi.sse import EventSourceResponse
 
 from swimring import open_node
 from swimring.recipes import Locks, Presence
-from swimring.rpc.dropped_generators import guard_dropped_generators
+from swimring.rpc.workers.dropped_generators import guard_dropped_generators
 from tests.support.web.http_server import open_server, read_all
 
 pytestmark = [

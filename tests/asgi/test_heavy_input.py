@@ -20,11 +20,11 @@ from pydantic import BaseModel
 
 from swimring import Channel, Rate, Request, Service, asgi, open_node
 from swimring.asgi import heavy_input
-from swimring.calls import outgoing_call
+from swimring.calls.one_call import outgoing_call
 from swimring.codec.values import containers
 from swimring.node.requests import request_handler
 from swimring.observe.metrics import Metrics
-from swimring.rpc import inbound_calls
+from swimring.rpc.incoming import inbound_calls
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
 

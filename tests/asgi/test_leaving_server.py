@@ -10,7 +10,7 @@ import trio.testing
 
 from swimring.asgi import http_connection
 from swimring.asgi.web_server import LINGER, LONGEST_LINGER, ServerConfig, WebOptions, open_web_server
-from swimring.rpc.event_loop import TRIO
+from swimring.rpc.workers.event_loop import TRIO
 from tests.support.web.http_server import read_all
 
 NODE = SimpleNamespace(event_loop=TRIO)

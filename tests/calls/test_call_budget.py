@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 import trio.testing
 
-from swimring.calls.attempt_control import EARNED, CallBudget
+from swimring.calls.balancing.attempt_control import EARNED, CallBudget
 from swimring.rpc import TRIO
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from swimring._internal.call_id import MARK_BIT, MAX_GENERATIONS, IdKind, kind_of, pack_number
 from swimring.calls import OutgoingCall, name_call
-from swimring.calls.deduplication import CallNumbers, Deliveries
+from swimring.calls.one_call.deduplication import CallNumbers, Deliveries
 from swimring.identity import CallId
 
 

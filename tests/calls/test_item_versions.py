@@ -9,8 +9,8 @@ import trio
 import trio.testing
 
 from swimring.calls import ItemStream, note_version
-from swimring.calls.item_stream import kinds_of
-from swimring.calls.item_versions import VersionedSender, read_entry
+from swimring.calls.streams.item_stream import kinds_of
+from swimring.calls.streams.item_versions import VersionedSender, read_entry
 from swimring.codec import decode
 from swimring.errors import RemoteProtocolError
 from swimring.mux import ItemReader, pack_item

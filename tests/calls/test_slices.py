@@ -4,8 +4,8 @@ from functools import partial
 
 import trio
 
-from swimring.calls.slices import SLICE, Slices, Turnstile
-from swimring.rpc.event_loop import TRIO
+from swimring.calls.tasks.slices import SLICE, Slices, Turnstile
+from swimring.rpc.workers.event_loop import TRIO
 
 
 async def test_a_cancellation_runs_each_remaining_step_once():

@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from swimring import open_node
-from swimring.calls import idle_connections
+from swimring.calls.connections import idle_connections
 from swimring.client import connect, connect_blocking
 from swimring.client.connection import Connection as ClientConnection
-from swimring.rpc.connection import Connection as NodeConnection
+from swimring.rpc.connections.connection import Connection as NodeConnection
 from swimring.testing.clusters.resource_report import connections_of
 from tests.compatibility.conftest import ROOT, extract
 from tests.support.releases import idle_peer

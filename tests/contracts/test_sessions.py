@@ -17,7 +17,7 @@ from swimring.identity import Address, NodeId
 from swimring.mux import Limits, Secret
 from swimring.net import SocketNetwork, TlsStream, accept_tls
 from swimring.rpc import DirectPeer, IncomingCall, OutgoingCall, open_connection
-from swimring.rpc.loopback import pipe
+from swimring.rpc.connections.loopback import pipe
 from tests.support.access.certificate_authority import Authority
 from tests.support.suite.hanging import HANGS
 

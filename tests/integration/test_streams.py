@@ -11,7 +11,7 @@ import trio_websocket
 import trustme
 
 from swimring import Request, Service, as_trio, open_node
-from swimring.calls.call_stream import CallStream
+from swimring.calls.streams.call_stream import CallStream
 from swimring.client import connect, connect_blocking
 from swimring.testing import open_real_cluster
 from tests.support.calls import checked_streams, websocket_tunnel

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import CallError, Request, Service, SwimringError, open_node
-from swimring.calls.task_beside import run_beside
+from swimring.calls.tasks.task_beside import run_beside
 from swimring.client import connect
 from swimring.recipes import KeyValue, Locks, Presence, Registry
 from swimring.testing import open_sim_cluster, run_simulation

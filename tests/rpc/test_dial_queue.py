@@ -10,7 +10,7 @@ from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
 from swimring.errors import Unreachable
 from swimring.identity import Address
-from swimring.rpc.dial_queue import AT_ONCE, CONNECT_COUNTS_FOR, HANDSHAKE_COUNTS_FOR, DialQueue, _SpareTime
+from swimring.rpc.pool.dial_queue import AT_ONCE, CONNECT_COUNTS_FOR, HANDSHAKE_COUNTS_FOR, DialQueue, _SpareTime
 from tests.support.calls.rpc_endpoints import PATIENT, Wires, open_end
 
 pytestmark = pytest.mark.slow

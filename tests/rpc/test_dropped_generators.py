@@ -10,9 +10,9 @@ import trio
 import trio.testing
 
 from swimring import opens_block
-from swimring.calls.isolation import run_apart
+from swimring.calls.tasks.isolation import run_apart
 from swimring.rpc import TRIO
-from swimring.rpc.dropped_generators import guard_dropped_generators
+from swimring.rpc.workers.dropped_generators import guard_dropped_generators
 
 pytestmark = pytest.mark.filterwarnings("ignore:Async generator:ResourceWarning")
 

@@ -8,7 +8,7 @@ import math
 import pytest
 import trio
 
-from swimring.rpc.event_loop import SHORT_CUTS, TRIO
+from swimring.rpc.workers.event_loop import SHORT_CUTS, TRIO
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from swimring.rpc.places import Places
+from swimring.rpc.workers.places import Places
 
 
 @pytest.mark.parametrize("is_chosen", [False, True])

@@ -8,7 +8,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from swimring import Request, Service
 from swimring.codec import decode, encode
-from swimring.rpc import task_inspection
+from swimring.rpc.incoming import task_inspection
 
 
 async def parent_of(*names):

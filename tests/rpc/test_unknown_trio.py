@@ -1,4 +1,4 @@
-"""The behaviour of Trio decides on the short cuts of `swimring.rpc.event_loop`. The tests run the public ways too."""
+"""Trio's behaviour decides on the short cuts of `swimring.rpc.workers.event_loop`. Tests run the public ways too."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from swimring import open_node
 from swimring._internal import fallbacks
 from swimring.admin.options.client_options import ClientOptions
 from swimring.cli.cluster.doctor import _check_all
-from swimring.rpc import event_loop
+from swimring.rpc.workers import event_loop
 from tests.support.system.processes import environment
 
 pytestmark = pytest.mark.slow

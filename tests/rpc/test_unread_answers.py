@@ -24,7 +24,7 @@ from swimring.mux import (
     decode_failure,
     encode_fields,
 )
-from swimring.rpc import unread_answers
+from swimring.rpc.incoming import unread_answers
 from tests.support.calls.rpc_endpoints import End, open_end, open_wires
 
 if TYPE_CHECKING:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable
 
     from swimring.node import Node
-    from swimring.rpc.connection import Connection
+    from swimring.rpc.connections.connection import Connection
     from swimring.testing import Invariant, SimNode
 
 pytestmark = pytest.mark.slow

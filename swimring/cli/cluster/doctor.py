@@ -52,7 +52,7 @@ from swimring.cli.common.output import print_json, print_text
 from swimring.errors import CallError, ConfigError, NotJoined
 from swimring.identity import Address
 from swimring.mux import FRAME_CODEC, WHY_PYTHON
-from swimring.rpc.event_loop import SHORT_CUTS
+from swimring.rpc.workers.event_loop import SHORT_CUTS
 from swimring.service import builtin_api
 from swimring.swim import Status
 

@@ -26,7 +26,7 @@ from swimring.codec.values.unknown_fields import ExtendedDict, attach_unknown
 from swimring.errors import ConfigError, InvalidRequest, RemoteProtocolError, StorageError, Unreachable
 from swimring.node.node import wiring_of
 from swimring.node.watches.equal_settings import equal_settings_of
-from swimring.rpc.detours import STREAM
+from swimring.rpc.pool.detours import STREAM
 from swimring.service import InternalService, Request, Service, builtin_api
 
 if TYPE_CHECKING:

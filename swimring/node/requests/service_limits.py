@@ -27,7 +27,7 @@ from swimring._internal.log_throttle import LogThrottle
 from swimring.errors import Blocked, CircuitOpen, Overloaded
 from swimring.mux import error_kind
 from swimring.policies import LATE, CircuitBreaker, OverloadProof, RateLimit
-from swimring.rpc.places import Places
+from swimring.rpc.workers.places import Places
 from swimring.service import REMINDER_COMMAND, CallLimits
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from swimring.policies import Rate
     from swimring.rpc import IncomingCall
-    from swimring.rpc.places import Wait
+    from swimring.rpc.workers.places import Wait
     from swimring.service import BaseEndpoint, LimitOverrides, Service
 
 _BREAKER_WINDOW: Final = 20

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from swimring.calls.isolation import run_apart
+from swimring.calls.tasks.isolation import run_apart
 from swimring.errors import DeadlineExceeded
 from swimring.rpc import TRIO, hold_turns
 

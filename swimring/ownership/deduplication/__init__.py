@@ -40,7 +40,7 @@ Clients share the lower layers, so the mechanism has a part in each. Ids, hashes
 nodes of all releases may serve one cluster. Read in this order:
 
     ``swimring/_internal/call_id.py``      the id, and its three kinds
-    ``swimring/calls/deduplication.py``    any caller: gives a call its id, and each delivery its age
+    ``swimring/calls/one_call/deduplication.py``    any caller: gives a call its id, and each delivery its age
     `repeated_calls.py`, `answers.py`      the owner: replays an answer, or runs the handler
     ``swimring/state/deduplication``       the owner: what its table of answers may forget
     ``swimring/rpc/deduplication``         a handler, a step or a reminder as the caller

@@ -21,7 +21,7 @@ from swimring._internal.call_id import AttemptCallId, CallId, IdKind, is_of_atte
 from swimring.calls import Deliveries, is_forgotten, read_effect
 from swimring.codec import decode
 from swimring.errors import CallError
-from swimring.rpc.held_turns import is_below
+from swimring.rpc.workers.held_turns import is_below
 from swimring.state import KEPT_FOR, LONGEST_WAY, MAX_NOTES_BYTES, CallNotes, Note, Outcome
 
 from .derived_ids import DerivedIds

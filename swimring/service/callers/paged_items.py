@@ -8,7 +8,7 @@ from functools import cached_property
 from types import AsyncGeneratorType
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from swimring.calls.fair_queue import FairLock
+from swimring.calls.tasks.fair_queue import FairLock
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterable

@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.calls import OpenCallHandle
-from swimring.calls.movable_call import MovableCall
+from swimring.calls.routing.movable_call import MovableCall
 from swimring.errors import CallError, HandlerFailed
 from swimring.service.handlers.declared_errors import raise_as_declared
 from swimring.service.handlers.endpoint import ResultEndpoint
@@ -22,7 +22,7 @@ from swimring.service.handlers.streaming_endpoints import ChannelEndpoint, Strea
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from swimring.calls.item_stream import ByteStream
+    from swimring.calls.streams.item_stream import ByteStream
     from swimring.service.handlers.declared_errors import ErrorTypes
     from swimring.service.handlers.endpoint import BaseEndpoint
     from swimring.service.handlers.open_calls import OpenedCall

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
 from swimring._internal.signatures import signature_of
 from swimring._internal.wrapped_functions import refuse_plain_wrapper
-from swimring.calls.item_versions import note_middleware
+from swimring.calls.streams.item_versions import note_middleware
 from swimring.errors import ConfigError
 
 from .endpoint import Request

@@ -13,14 +13,14 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Generic, NoReturn, Protocol, TypeVar
 
-from swimring.calls.item_stream import In, ItemKinds, ItemReceiver, ItemStream, Out
+from swimring.calls.streams.item_stream import In, ItemKinds, ItemReceiver, ItemStream, Out
 from swimring.errors import CallError, InvalidResult, StreamLost, StreamReset
 from swimring.mux import ITEMS, RESERVED_STREAM, ResetCode
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
-    from swimring.calls.item_stream import ByteStream
+    from swimring.calls.streams.item_stream import ByteStream
 
 R = TypeVar("R")
 T = TypeVar("T")

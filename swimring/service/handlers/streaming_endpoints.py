@@ -34,8 +34,8 @@ from typing import (
 )
 
 from swimring._internal.error_codes import ErrorCode, with_code
-from swimring.calls.item_stream import In, ItemKinds, ItemStream, Out, item_checker, item_schema
-from swimring.calls.item_versions import VersionedSender
+from swimring.calls.streams.item_stream import In, ItemKinds, ItemStream, Out, item_checker, item_schema
+from swimring.calls.streams.item_versions import VersionedSender
 from swimring.codec import INCOMING_ITEM
 from swimring.errors import ConfigError, InvalidRequest, InvalidResult
 from swimring.mux import ITEMS, RESERVED_STREAM, VERSIONS
@@ -44,7 +44,7 @@ from swimring.service.parameters import ASYNC_ITERATORS, Signature, first_annota
 from .endpoint import BaseEndpoint, Endpoint, Request, TalkingEndpoint, YieldingEndpoint
 
 if TYPE_CHECKING:
-    from swimring.calls.item_stream import ByteStream
+    from swimring.calls.streams.item_stream import ByteStream
     from swimring.codec import JsonSchema, Schemas
 
 P = ParamSpec("P")

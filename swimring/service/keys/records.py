@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.calls import POSITION, note_position, resume_at
-from swimring.calls.stream_positions import ReadRecord
+from swimring.calls.streams.stream_positions import ReadRecord
 from swimring.errors import ConfigError, LocalProtocolError, UnreadableValues
 from swimring.state import MAX_STATE_BYTES, Point, RecordLog, Span, combine, place_of, read_place, span_of
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from swimring.calls.slices import run_at_once
+from swimring.calls.tasks.slices import run_at_once
 from swimring.ownership import Own
 from swimring.testing.runtime.call_sites import runs_code_of_user
 

@@ -21,7 +21,7 @@ from swimring.mux import ITEMS
 
 if TYPE_CHECKING:
     from swimring.calls import OutgoingCall
-    from swimring.rpc.call_router import NodeRouter
+    from swimring.rpc.routing.call_router import NodeRouter
 
 
 @dataclass(slots=True, kw_only=True)

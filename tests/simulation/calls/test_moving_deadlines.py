@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import DeadlineExceeded, Request, Service
-from swimring.calls.call_scopes import scopes_around
+from swimring.calls.tasks.call_scopes import scopes_around
 from swimring.instrument import Instrument
 from tests.support.calls.caller_and_servers import with_a_caller
 

@@ -8,7 +8,7 @@ import trio
 from swimring import Reply, Request, Service
 from swimring.client import connect
 from swimring.mux import Limits
-from swimring.rpc.reply_functions import IDLE_AFTER
+from swimring.rpc.workers.reply_functions import IDLE_AFTER
 from swimring.testing import Latency, open_sim_cluster, run_simulation
 from swimring.testing.clusters.resource_report import connections_of
 from tests.support.calls.stream_pairs import logged, read_all

@@ -5,7 +5,7 @@ import gc
 import pytest
 
 from swimring import Service
-from swimring.calls import rings
+from swimring.calls.balancing import rings
 from swimring.ring import hashring
 from swimring.testing import open_sim_cluster, run_simulation
 

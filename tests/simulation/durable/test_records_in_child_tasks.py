@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import HandlerFailed, OwnershipLost, Record, Request, Service
-from swimring.calls import stream_positions
+from swimring.calls.streams import stream_positions
 
 RECORDS = 12
 UNSHARED = 10_000

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from swimring.policies import admission
-from swimring.rpc import connection
+from swimring.rpc.connections import connection
 from tests.simulation.load import test_overload as overload
 
 

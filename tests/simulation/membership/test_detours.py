@@ -14,7 +14,7 @@ from swimring.client import connect
 from swimring.identity import NodeId
 from swimring.mux import MAGIC, Limits
 from swimring.recipes import Locks, Topics
-from swimring.rpc.detours.link_history import FORGIVEN_AFTER, LinkHistory
+from swimring.rpc.pool.detours.link_history import FORGIVEN_AFTER, LinkHistory
 from swimring.service import builtin_api
 from swimring.testing import FaultStep, open_sim_cluster, run_simulation
 from swimring.testing.clusters.resource_report import connections_of

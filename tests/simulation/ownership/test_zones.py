@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.calls import rings
+from swimring.calls.balancing import rings
 from swimring.node.settings import check_settings
 from swimring.recipes import KeyValue
 from swimring.ring import HashRing

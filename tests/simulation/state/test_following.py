@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.calls.followed_stream import FollowedStream
+from swimring.calls.routing.followed_stream import FollowedStream
 from swimring.errors import CallError, HandlerFailed, NodeClosed, OwnershipLost
 from swimring.service import Endpoint, Request, Service
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation

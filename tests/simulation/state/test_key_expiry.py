@@ -122,7 +122,11 @@ async def disturb(cluster: SimCluster, visits: Visits) -> None:
 @pytest.mark.costly
 def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """New keys come all the time. Nodes without gossip, so that a week takes seconds."""
-    for bound in ("calls.rings._MAX_CACHED_OWNERS", "placement.ring_history._MAX_CACHED", "ring.hashring._MOST_FOUND"):
+    for bound in (
+        "calls.balancing.rings._MAX_CACHED_OWNERS",
+        "placement.ring_history._MAX_CACHED",
+        "ring.hashring._MOST_FOUND",
+    ):
         monkeypatch.setattr(f"swimring.{bound}", 2)  # so the caches of look-ups are full on the first day
     pages = Service("kv").own_keys(bytes, replicas=1, idle=HOUR / 2, forget_after=3 * HOUR)
     an_hour = 5  # keys; two or three are open at a time

@@ -9,7 +9,7 @@ import trio
 
 from swimring import Request, Service
 from swimring.mux import Session
-from swimring.rpc.connection import Connection
+from swimring.rpc.connections.connection import Connection
 from swimring.testing import open_sim_cluster, run_simulation
 
 app = Service("numbers")

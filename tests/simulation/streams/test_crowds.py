@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring import CallError, Channel, NodeClosed, Reply, Request, Service
-from swimring.calls import slices
+from swimring.calls.tasks import slices
 from swimring.testing import open_sim_cluster, run_simulation
 from swimring.testing.clusters.resource_report import connections_of
 

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from swimring import Channel, Request, Service
-from swimring.calls.followed_stream import FollowedStream
+from swimring.calls.routing.followed_stream import FollowedStream
 from swimring.mux import Limits
 
 app = Service("late")

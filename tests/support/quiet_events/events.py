@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from swimring import Service, Unreachable, issue_certificate
-from swimring.calls import idle_connections
+from swimring.calls.connections import idle_connections
 from swimring.mux import Limits
 from tests.support.quiet_events.kinds import SERVICES
 

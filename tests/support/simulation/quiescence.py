@@ -9,7 +9,7 @@ import trio
 from swimring.testing.clusters.resource_report import connections_of, leftovers
 
 if TYPE_CHECKING:
-    from swimring.rpc.connection import Connection
+    from swimring.rpc.connections.connection import Connection
     from swimring.testing import SimCluster, SimNode
 
 KEYS = [f"key {number}" for number in range(40)]

@@ -1,0 +1,3 @@
+"""A call that has arrived, from its request to its answer. Begin with `inbound_calls`."""
+
+__all__: list[str] = []

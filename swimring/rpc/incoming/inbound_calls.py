@@ -1,0 +1,747 @@
+"""The calls that arrive over one connection. Each handler runs as if it were a child task of its remote caller.
+
+A caller that gives up cancels its own scope, and the handler on another machine would work on for nothing. So the
+deadline and the cancellation travel (*deadline propagation*, as in gRPC), and a worker runs each handler in a cancel
+scope that mirrors the caller's. That scope ends at once on CANCEL, at the deadline by the clock of this node, and
+`cancel_grace` after the connection is lost. DEADLINE puts that deadline off. A cast has no caller, and runs until its
+first deadline.
+
+Invariant: each call is concluded once, and a failure says truly whether the handler has begun. A caller repeats a call
+only on that word, so a wrong "not executed" would run a handler twice.
+
+    caller                         this node
+    REQUEST 7 -------------------> `accept`: call 7 is known, and waits for a worker
+    (its scope is cancelled)
+    CANCEL 7 --------------------> `cancel`: the call has no scope yet, so it is only marked
+                                   `run` sees the mark, and does not begin the handler
+              <------------------- DONE 7: the caller learns that nothing of the call still runs
+
+A call passes `InboundCalls.accept`, then `IncomingCall.run`, which stores the answer, then `answer_nowait` or `answer`,
+which send it. `arrived_call` has the table of that life cycle. Beside it stand `load_shedding` (refusals under
+overload), `unread_answers` (a peer that does not read) and `reply_streams` (streams that outlive the handler).
+"""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
+
+import trio
+
+from swimring._internal.call_timing import CallTiming, TimedCall
+from swimring._internal.commands import NAMESPACE, Right, commands_with, is_own_call
+from swimring._internal.private_hooks import CALL_TIMED
+from swimring.calls import LEFT_UNCHANGED, ForwardedReply, mark_unchanged
+from swimring.calls.tasks.isolation import LEFT_OPEN
+from swimring.calls.tasks.slices import FEW, Step
+from swimring.errors import (
+    CallError,
+    DeadlineExceeded,
+    InvalidRequest,
+    LocalProtocolError,
+    Overloaded,
+    RemoteProtocolError,
+    failure_in,
+)
+from swimring.instrument import Instrument, Span, SpanKind
+from swimring.mux import (
+    FRAME_HEADER,
+    ITEMS,
+    VERSIONS,
+    CallHeader,
+    CallKind,
+    CallState,
+    ErrorKind,
+    ResetCode,
+    decode_fields,
+    encode_failure,
+    encode_fields,
+    error_kind,
+    is_redirection,
+    pack_reply,
+)
+from swimring.service import Reply
+
+from . import load_shedding
+from .arrived_call import Answer, ArrivedCall, Cancellation, Server, Stage, unwanted_error
+from .handler_reports import error_name, explain_wrong_loop, observed_names, report_failure
+from .reply_streams import ReplyStreams
+from .stalled_frames import AFTER_STALL, StalledFrames
+from .unread_answers import UnreadAnswers, WaitingAnswer
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+    from swimring.calls import CallConnection, SessionStream
+    from swimring.identity import Address
+    from swimring.mux import CallArrived, CancelArrived, Declare, Hello, ReadRequest
+    from swimring.mux.events import DeadlineMoved
+
+_HANDLER_FINISHED: Final = Instrument.handler_finished
+_ROUTING: Final = frozenset({"ns", "cmd", "key"})
+_NO_STREAMS: Final[Mapping[str, SessionStream]] = MappingProxyType({})
+_SEARCHES: Final = commands_with(Right.SEARCH)
+_NO_LIMIT: Final = math.inf, None
+"""The value of `IncomingCall._limit` while this node has set no deadline of its own."""
+
+
+# A global of the module is quicker to look up than a member of an enum.
+_REQUEST_COMPLETE: Final = CallState.RUNNING
+_WAITING: Final = Stage.WAITING
+_RUNNING: Final = Stage.RUNNING
+_ANSWERING: Final = Stage.ANSWERING
+_CONCLUDED: Final = Stage.CONCLUDED
+_NONE: Final = Answer.NONE
+_VALUE: Final = Answer.VALUE
+
+
+Serve: TypeAlias = "Callable[[IncomingCall], Awaitable[object]]"
+"""Answers one call: what it returns is the reply, what it raises goes back as a failure."""
+
+
+def handler_span(incoming: IncomingCall, address: Address | None) -> Span:
+    """Return the span of the handler that is about to run for ``incoming`` on the node at ``address``."""
+    return Span(
+        kind=SpanKind.HANDLER,
+        ns=incoming.ns,
+        cmd=incoming.cmd,
+        key=incoming.key,
+        peer=incoming.peer,
+        attempt=incoming.attempt,
+        address=address,
+    )
+
+
+class InboundCalls:
+    """The calls of the other side of one connection that are not answered."""
+
+    def __init__(self, connection: CallConnection, server: Server, serve: Serve, stalls: StalledFrames) -> None:
+        self.connection = connection
+        self.server = server
+        self.serve = serve
+        self.load: Final = server.workers.load
+        self.stalls: Final = stalls
+        self.waited = 0.0
+        """The seconds for which the last bytes may have waited because this process stalled."""
+        self.received = 0.0
+        """The earliest time at which those bytes may have arrived. Without a stall it is the connection's ``heard``."""
+        self.peer_message_limit = connection.limits.message  # until the peer's hello says otherwise
+        self._jobs: dict[int, IncomingCall] = {}
+        self.unread: Final = UnreadAnswers(connection, server.workers, self._jobs, server.workers.assign)
+        self.credit: Final = self.unread.credit
+
+    def __len__(self) -> int:
+        return len(self._jobs)
+
+    def count_for_services(self) -> int:
+        """Return the number of these calls without swimring's own commands."""
+        return sum(not is_own_call(call.ns, call.cmd) for call in self._jobs.values())
+
+    def on_hello(self, hello: Hello) -> None:
+        """Open the fast path. Earlier, a call that arrives with the hello would lack the name of its sender."""
+        self.connection.session.deliver_calls(partial(IncomingCall, self))
+        self.peer_message_limit = hello.limits.message
+
+    def deduct_stall(self, now: float) -> None:
+        """Count the deadlines in the bytes that are read ``now`` from the beginning of a stall, if there was one."""
+        self.waited = self.stalls.age_of_bytes(now, silence=now - self.connection.heard, can_ask=self.connection.open)
+        self.received = now - self.waited
+
+    def on_pong(self, payload: bytes) -> None:
+        """Stop deducting a stall when all bytes from that time have arrived."""
+        if payload == AFTER_STALL and self.stalls.note_pong():
+            self.waited = 0.0
+
+    def on_event(self, event: CallArrived) -> None:
+        """Give a call to a worker that came with an event, because its request is not on the fast path."""
+        self.on_call(IncomingCall.from_event(self, event))
+
+    def on_call(self, job: IncomingCall) -> None:
+        """Give a call to a worker."""
+        if self.accept(job):
+            self.server.workers.assign(job)
+
+    def accept(self, job: IncomingCall) -> bool:
+        """Keep a call, and return whether it may begin. Its id counts at once: CANCEL may be in the same batch."""
+        self._jobs[job.call_id] = job
+        if self.received != self.connection.heard:
+            self._accept_after_stall(job)
+        unread = self.unread
+        # A call also waits behind held ones, or it would overtake them. If too many are held, `hold` refuses the call,
+        # and a worker has to send that refusal.
+        must_wait = unread.held or (unread.waiting_bytes and unread.too_many_wait)
+        return not (must_wait and unread.hold(job))
+
+    def _accept_after_stall(self, job: IncomingCall) -> None:
+        """Handle a request that was read after a stall, and may have waited in the socket for all of that time.
+
+        The whole stall is deducted from its deadline, which may be too much. If no time is left, the call is refused so
+        that its caller can repeat it. Otherwise the caller is asked for its real deadline.
+        """
+        connection = self.connection
+        if job.cast:  # it has no caller to ask and cannot be sent again, so `run` reports it if it is late
+            return
+        if job.deadline <= connection.heard:
+            # A caller that has given up ignores the refusal. One that called at the end of the stall calls again.
+            stalled_for = connection.heard - self.received
+            reason = f"this process stood still for {stalled_for:.1f} s, and the deadline may have passed meanwhile"
+            refusal = Overloaded(reason, maybe_executed=False)
+            job.refuse(job.refused(refusal, "load") if load_shedding.is_refusable(job) else refusal)
+        elif job.deadline != math.inf and _is_for_program(job):
+            self.stalls.ask()
+
+    def on_cancel(self, event: CancelArrived) -> None:
+        """Cancel the handler, because the caller gave up."""
+        job = self._jobs.get(event.call_id)
+        if job is None:  # the CANCEL has crossed the answer
+            return
+        job.cancel(timed_out=event.timed_out)
+        if job.span is not None:
+            self.server.instruments.notify(Instrument.span_event, job.span, "cancelled", event.reason)
+        if self.unread.drop(job):  # no worker has the call, so none would conclude it
+            job.conclude()
+
+    def on_deadline(self, event: DeadlineMoved) -> None:
+        """Give a handler the later deadline of its caller."""
+        job = self._jobs.get(event.call_id)
+        if job is None:
+            return
+        connection = self.connection
+        # The frame either answers this node's question after a stall, or the caller has put its deadline off.
+        if event.is_answer:
+            deadline = self.stalls.deadline_of_answer(event.remaining)
+        else:
+            deadline = self.received + event.remaining
+            if self.received != connection.heard:
+                self.stalls.ask()
+        job.put_off(deadline)
+
+    def on_lost(self) -> None:
+        """Let casts go on, give other handlers `cancel_grace` to end, and drop what has not begun."""
+        until = trio.current_time() + self.connection.limits.cancel_grace
+        jobs = self._jobs.values()
+        # Thousands of streams that end together would block the event loop, so they are cancelled a few at a time.
+        is_crowd = sum(bool(job.streams) for job in jobs) > FEW
+        crowd = []
+        for job in jobs:
+            if is_crowd and job.streams:
+                job.is_lost = True
+                crowd.append(job)
+            else:
+                job.expire(until)
+        if crowd:
+            self.server.workers.cancel_in_slices(_expiries(crowd, until), at=until)
+        for call_id in self.unread.drop_all():
+            self._jobs[call_id].conclude()
+        self._jobs.clear()
+        self.credit.wake_first()
+
+    def expire_old(self) -> None:
+        """End calls without streams that have run for longer than any call may.
+
+        The connection asks for it now and then, because the deadline of a scope costs more than most calls.
+        """
+        now = trio.current_time()
+        for job in self._jobs.values():
+            job.expire_if_older(now - self.connection.limits.call_lifetime, now)
+
+    def finished(self, call_id: int) -> None:
+        """Forget a call whose answer is on its way."""
+        self._jobs.pop(call_id, None)
+
+    def reply(self, call: IncomingCall, packed: bytes) -> bool:
+        """Send the frame of a small reply, if nothing is in its way; return False if nothing was sent."""
+        connection = self.connection
+        # Small replies must not overtake answers that wait for credit, or a large answer would never get any.
+        if self.credit.queue or not connection.open or not connection.session.reply_in_frame(call, packed):
+            return False
+        jobs = self._jobs
+        jobs.pop(call.call_id, None)
+        # The last open call writes at once. Otherwise the write is put off, to share it with further answers.
+        connection.flush(alone=not jobs)
+        return True
+
+
+class IncomingCall(ArrivedCall):
+    """A call that arrived, from its frame to the frame of its answer.
+
+    `Serve` reads its fields, a worker runs it, and the session keeps the same object if the request is on the fast
+    path.
+    """
+
+    __slots__ = (
+        "_body", "_failure", "_header", "_limit", "_message", "_reply_streams", "_stage", "idempotent", "inbound",
+        "input_note", "once", "once_outcome", "span", "traceparent", "turns",
+    )  # fmt: skip
+
+    _failure: tuple[str, ErrorKind | None]
+    """The name and the kind of the error for the observers. Only a call with `Answer.FAILURE` has it."""
+
+    def __init__(self, inbound: InboundCalls, request: ReadRequest) -> None:
+        """Take over a fast-path request; `from_event` takes any other."""
+        # The session's fields in the base class, without the cost of calling its constructor.
+        self.state = _REQUEST_COMPLETE
+        self.stream_count = 0
+        self.number = 0
+        self.parts = None
+        self.fast = self.cast = self.cancelled = self.failed = False
+        (
+            self.call_id, self.size, self.ns, self.cmd, self.key, remaining, self.idempotent, self.hops, self.once,
+            self.traceparent, self._message,
+        ) = request  # fmt: skip
+        self.forward = False
+        self.input_note = b""
+        self.turns: tuple[int, ...] = ()
+        self._header: CallHeader | None = None
+        self._body: bytes | None = None
+        self.streams = _NO_STREAMS
+        connection = self.connection = inbound.connection
+        self.server = inbound.server
+        self.peer = connection.peer_name
+        self.caller = ""
+        self.arrived = inbound.received
+        self.deadline = self.arrived + remaining
+        self._limit: tuple[float, CallError | None] = _NO_LIMIT
+        """The earliest time that this node has set with `end_by`, and the answer then."""
+        self.declare = None
+        self.once_outcome = 0
+        """What the answer reports about a call with ``once``, or 0 for nothing.
+
+        `LEFT_UNCHANGED`: the call has had no effect. `STORED_NOW`: its error was stored as the answer for repetitions.
+        `STORED_BEFORE`: that error was stored by an earlier attempt.
+        """
+        self.span: Span | None = None
+        """The handler, for the observers that follow it; None if there are none."""
+        self.timing = None
+        if self.server.instruments.times_phases and self.ns != NAMESPACE:
+            self.timing = CallTiming(connection.now, self.arrived)
+        self.inbound = inbound
+        self.begun = False
+        self.is_lost = False
+        self.cancellation = None
+        self._stage = _WAITING
+        self.scope = None
+        self.stored = _NONE
+        self.encoded_answer = None
+        self._reply_streams: ReplyStreams | None = None
+        self.counted = None
+
+    @classmethod
+    def from_event(cls, inbound: InboundCalls, event: CallArrived) -> IncomingCall:
+        """Take over the call of ``event``, and attach its streams."""
+        header = event.header
+        size = len(event.body)
+        routing = header.ns, header.cmd, header.key, header.remaining
+        # The last two are the trace context, which is set below, and the message, which is decoded at its first use.
+        call = cls(inbound, (event.call_id, size, *routing, header.idempotent, header.hops, header.once, None, None))
+        call.cast = header.kind is CallKind.CAST
+        call.forward = header.forward
+        call.turns = header.turns
+        call.traceparent = header.traceparent
+        call.input_note = header.input_note
+        call._header, call._body = header, event.body
+        if event.streams:
+            call.streams = {name: inbound.connection.attach(ident, name) for name, ident in event.streams.items()}
+            if ITEMS in call.streams:
+                call.streams[ITEMS].when_broken = call._on_items_broken
+        return call
+
+    # ------------------------------------------------------------------------------------------------- for `Serve`
+
+    @property
+    def header(self) -> CallHeader:
+        """The routing header."""
+        if self._header is None:
+            self._header = CallHeader(
+                self.ns, self.cmd, self.key,
+                remaining=self.deadline - self.arrived, idempotent=self.idempotent, hops=self.hops, once=self.once,
+                traceparent=self.traceparent,
+            )  # fmt: skip
+        return self._header
+
+    @property
+    def attempt(self) -> int:
+        """The number of earlier attempts."""
+        return 0 if self._header is None else self._header.attempt
+
+    @property
+    def outcome(self) -> str:
+        """The label for observers: ``ok``, ``relayed``, ``unwanted``, ``cancelled`` or the name of an error."""
+        return self._labels()[0]
+
+    @property
+    def body(self) -> bytes:
+        """The fields of the message, encoded."""
+        if self._body is None:
+            assert self._message is not None
+            self._body = encode_fields({name: value for name, value in self._message.items() if name not in _ROUTING})
+        return self._body
+
+    @property
+    def message(self) -> Mapping[str, Any]:
+        """The whole message: ns, cmd and key from the header if they are set, and the fields, decoded at first use.
+
+        Raises:
+            RemoteProtocolError: the fields are malformed.
+        """
+        if self._message is None:
+            self._message = decode_fields(self.header, self.body)
+        return self._message
+
+    def begin(self, *, declare: Declare | None = None) -> None:
+        """Note that the handler starts: from here on, a call that fails may have been executed in part.
+
+        Before that, a `CallError` raised by `Serve` goes back as a refusal with its own ``maybe_executed``, and the
+        caller may try another node. ``declare`` describes the errors that the caller can raise as themselves.
+        """
+        if self._message is None:  # before `begun`: a malformed message has run no handler
+            self._message = decode_fields(self.header, self.body)
+        self.begun = True
+        if declare is not None:
+            self.declare = declare
+
+    # ---------------------------------------------------------------------------------------- for the connection
+
+    def refuse(self, error: CallError) -> None:
+        """Answer with ``error`` instead of running the handler."""
+        self._body = b""
+        self.size = 0
+        self._store_failure(error, executed=False)
+
+    def cancel(self, *, timed_out: bool = False) -> None:
+        """Stop the handler. The caller's deadline is a little earlier than this one, so it reports a time-out first."""
+        self.cancelled = True
+        self.cancellation = Cancellation(self.connection.heard, timed_out or self.has_timed_out)
+        if self.scope is not None:
+            self.scope.cancel()
+
+    def expire(self, until: float) -> None:
+        """End the handler at ``until`` at the latest, because the connection is lost."""
+        self.is_lost = True
+        if self.cast:
+            return
+        self.deadline = min(self.deadline, until)
+        if self.scope is not None:
+            self.scope.deadline = min(self.scope.deadline, until)
+
+    def expire_if_older(self, than: float, now: float) -> None:
+        """End a call without streams that arrived before ``than``. Streams, such as a subscription, may never end."""
+        if self.arrived < than and not self.streams:
+            self.end_by(now)
+
+    def end_by(self, deadline: float, error: CallError | None = None) -> None:
+        """Cancel the handler at ``deadline`` at the latest, and answer with ``error`` then."""
+        if deadline < self._limit[0]:
+            self._limit = deadline, error
+        self.deadline = min(self.deadline, deadline)
+        if self.scope is not None:
+            self.scope.deadline = min(self.scope.deadline, deadline)
+
+    def put_off(self, deadline: float) -> None:
+        """Move the deadline to a later time, but not beyond the limit of this node."""
+        self.deadline = max(self.deadline, min(deadline, self._limit[0]))
+        if self._stage is _RUNNING:
+            assert self.scope is not None
+            self.scope.deadline = self.deadline
+
+    def conclude(self) -> None:
+        """Send the answer, if there is one, and end the streams."""
+        self._stage = _CONCLUDED
+        self.inbound.finished(self.call_id)
+        if not self.is_lost and self.connection.open:
+            self._send()
+        if self.streams:  # after the answer: at the end of its items, a caller can tell whether the handler failed
+            self._conclude_streams()
+        self._report(*observed_names(self), *self._labels())
+
+    # ------------------------------------------------------------------------------------------------- under load
+
+    # `load_shedding` defines and explains these. None of them changes the stage, and they store only refusals.
+    refused = load_shedding.refused
+    enter_backlog = load_shedding.enter_backlog
+    leave_backlog = load_shedding.leave_backlog
+    wait_in_line = load_shedding.wait_in_line
+    check_handler_load = load_shedding.check_handler
+
+    # -------------------------------------------------------------------------------------------- for the worker
+
+    def waits(self) -> None:
+        """Name the task, and count the call as waiting in its handler. The name has no key, which may be personal."""
+        trio.lowlevel.current_task().name = f"swimring handler {self.ns}:{self.cmd} for {self.peer}"
+        load_shedding.count_in_handler(self)
+
+    def report_damage(self, error: Exception) -> None:
+        """Report that the handler has left a cancel scope or a nursery open, which has ended its task.
+
+        The caller gets that as an error only if there is no answer yet. A stored answer stands, because the handler's
+        write may be committed.
+        """
+        mistake = RuntimeError(LEFT_OPEN)
+        mistake.__cause__ = error.__cause__ or error
+        is_unanswered = self._stage is _ANSWERING and self.stored is _NONE
+        is_awaited = not self.cancelled and self.connection.now() < self.deadline
+        if is_unanswered and is_awaited:  # the scope that was left open has cancelled the handler
+            self._store_failure(mistake, executed=True)
+        else:
+            report_failure(self, mistake)
+
+    async def run(self, scope: trio.CancelScope) -> None:
+        """Run the handler inside ``scope``, or hold the call again."""
+        inbound = self.inbound
+        if not inbound.unread.may_begin(self):
+            return  # it goes on waiting, for another worker, so this one does not answer it
+        # A call that was cancelled or refused in the queue must not begin: its answer says "not executed".
+        if self.cancelled or self.stored is not _NONE:
+            self._stage = _ANSWERING
+            return
+        self._stage = _RUNNING
+        self.scope = scope
+        try:
+            if self.deadline <= self.connection.now():
+                raise DeadlineExceeded("the deadline passed before the handler began", maybe_executed=False)
+            if inbound.load.overloaded and not self.forward:  # a forwarded call may not use the handler here at all
+                self.check_handler_load()
+            self._store_value(await inbound.serve(self))
+        except RemoteProtocolError as error:
+            self._store_malformed(error)
+        except BaseException as error:  # noqa: BLE001 - every error of a handler is the answer to its caller
+            # A group may hold an error beside a cancellation. The error is the answer; the cancellation has to go on.
+            failure, propagating = failure_in(error, trio.Cancelled)
+            if failure is not None:
+                explain_wrong_loop(failure)
+                self._store_failure(failure, executed=self.begun)
+            del failure  # the cycle through its traceback would hold the handler's state, and so keep the key open
+            try:
+                if propagating is error:
+                    raise
+                if propagating is not None:
+                    raise propagating from None
+            finally:
+                del propagating  # the same cycle
+        finally:
+            self._stage = _ANSWERING
+            self.scope = None
+            if self.counted:
+                load_shedding.leave_handler(self, *self.counted)
+
+    def answer_nowait(self) -> bool:
+        """Send the answer if it has credit; return False if it has to wait."""
+        if self._stage is not _ANSWERING:
+            return True
+        if self._reply_streams is not None:  # its streams need places, and their sources may have to be closed
+            return False
+        # The fast path: a value, for a caller that is there, with no stream to end after it.
+        if self.stored is _VALUE and not (self.streams or self.is_lost or self.cast):
+            assert self.encoded_answer is not None
+            if self.inbound.reply(self, self.encoded_answer):  # nearly every call ends here
+                self._stage = _CONCLUDED
+                self._report(self.ns, self.cmd, "ok", None)
+                return True
+        size = 0 if self.is_lost else self.answer_size
+        # Credit that has arrived belongs to the answers that waited first.
+        if size and (self.inbound.credit.queue or not self.connection.session.has_credit(size)):
+            return False
+        self.conclude()
+        return True
+
+    async def answer(self) -> None:
+        """Send the answer when it has credit."""
+        if self._stage is not _ANSWERING:
+            return
+        if self.stored is _VALUE and self.answer_nowait():
+            return
+        self._body = b""  # so that only the answer is kept while it waits
+        self._message = None
+        fail = partial(self._store_failure, executed=True)
+        waiting = WaitingAnswer(self, self.inbound.unread, streams=len(self._reply_streams or ()), fail=fail)
+        is_callers_deadline = self.deadline < self._limit[0]
+        if self.stored is _NONE and is_callers_deadline:
+            await waiting.let_caller_time_out(self.inbound.stalls.lead(self.arrived))
+        if self.stored is Answer.UNWANTED:
+            fail(unwanted_error())
+        elif self.stored is _NONE and not self.cancelled and (self.cast or not self.is_lost):
+            # The scope was cancelled, and not by CANCEL, so a deadline has passed. With a lost connection that is the
+            # end of `cancel_grace` and no failure: the caller, a killed subscriber say, has cancelled its calls.
+            fail(self._late_error())
+        if self.answer_size:
+            await waiting.wait_capacity()
+        self.conclude()
+        if self._reply_streams is not None:
+            await self._reply_streams.drop(self)
+
+    # ---------------------------------------------------------------------------------------------------- inside
+
+    def _late_error(self) -> CallError:
+        """Return the answer of a handler that its deadline has cancelled."""
+        limit, error = self._limit
+        if error is not None and limit <= self.deadline:
+            return error
+        return DeadlineExceeded("the deadline passed while the handler ran")
+
+    def _on_items_broken(self) -> None:
+        """Stop the handler: a caller that resets its items before their end does not want the rest."""
+        # A lost connection and CANCEL break the stream too, and end the handler by their own rules. A reset after the
+        # end of the items only refuses ours.
+        if self.is_lost or self.cancelled or self.streams[ITEMS].at_end:
+            return
+        # Without a scope the call waits for a worker, or its answer waits for credit. So the handler may have run, and
+        # the refusal is true only because a `StreamReset` always says "maybe executed".
+        if self.scope is None:
+            self.refuse(unwanted_error())
+        else:
+            self.stored = Answer.UNWANTED
+            self.scope.cancel()
+
+    def _store_malformed(self, error: RemoteProtocolError) -> None:
+        # Our own decoding raises it while there is no message yet. Later it is an error of the application.
+        if self._message is not None:
+            self._store_failure(error, executed=self.begun)
+        elif self.forward and self.hops:
+            # The peer that handed the call on has not read it, and others call over this connection.
+            self._store_failure(InvalidRequest(f"malformed: {error}", maybe_executed=False), executed=False)
+        else:
+            self.connection.refuse_bytes(error)
+
+    def _labels(self) -> tuple[str, ErrorKind | None]:
+        """Return the outcome for the observers, and the kind of its error."""
+        # A stored answer counts, even if the handler has given it after the caller has reported its time-out.
+        if self.stored is _VALUE:
+            return "ok", None
+        if self.stored is Answer.FAILURE:
+            return self._failure
+        if self.stored is Answer.RELAYED:
+            return "relayed", None
+        if self.stored is Answer.UNWANTED:
+            return "unwanted", None
+        if self.has_timed_out:
+            return DeadlineExceeded.__name__, "fault"
+        return "cancelled", None
+
+    def _report(self, ns: str, cmd: str, outcome: str, kind: ErrorKind | None) -> None:
+        instruments = self.server.instruments
+        took = self.connection.now() - self.arrived if instruments.timed else 0.0
+        instruments.notify(_HANDLER_FINISHED, ns, cmd, self.key, outcome, took)
+        if kind is not None:
+            instruments.notify(Instrument.error_classified, "server", ns, cmd, outcome, kind)
+        if self.timing is not None:
+            instruments.notify(CALL_TIMED, ns, cmd, kind, took, self._describe)
+            self.timing.error = None  # its traceback leads back to this call, and holds the state of the key
+        if self.span is not None:
+            instruments.end(self.span, outcome, kind)
+
+    def _describe(self) -> TimedCall:
+        assert self.timing is not None
+        return TimedCall(
+            key=self.key,
+            peer=self.peer,
+            attempt=self.attempt,
+            outcome=self.outcome,
+            phases=self.timing.phases(),
+            traceparent=self.timing.traceparent or self.traceparent,
+            error=self.timing.error,
+            has_handler=self.declare is not None,
+            has_begun=self.begun,
+            has_span=self.span is not None,
+            has_streams=bool(self.streams),
+            is_saved_answer=bool(self.once_outcome) and not self.begun,
+        )
+
+    def _store_value(self, value: object) -> None:
+        if isinstance(value, ForwardedReply):
+            self._store_forwarded(value)
+            return
+        if isinstance(value, Reply):
+            value = self._take_streams(value)
+        if self.once_outcome == LEFT_UNCHANGED and self.once is not None:
+            value = mark_unchanged(self.once, value)
+        if not self.cast:
+            packed = pack_reply(self.call_id, value)
+            size = len(packed) - FRAME_HEADER
+            most = self.inbound.peer_message_limit
+            if size > most:
+                way_out = "yield it in parts, or hand over a stream with a Reply"
+                raise LocalProtocolError(f"a reply of {size} bytes; the caller takes {most}: {way_out}")
+            self.encoded_answer = packed
+        self.stored = _VALUE
+
+    def _store_forwarded(self, forwarded: ForwardedReply) -> None:
+        if len(forwarded.body) > self.inbound.peer_message_limit:
+            self._store_failure(LocalProtocolError("the owner's answer is too large for the caller"), executed=True)
+            return
+        self.encoded_answer = forwarded.body
+        self.failed = forwarded.failed
+        self.stored = Answer.RELAYED
+
+    def _take_streams(self, reply: Reply[object]) -> object:
+        if reply.sources:
+            self._reply_streams = ReplyStreams(reply)
+            if not self.cast:
+                self._reply_streams.check(self.connection)
+        return reply.value
+
+    def _store_failure(self, error: Exception, *, executed: bool) -> None:
+        self.stored = Answer.FAILURE
+        self.failed = True
+        if self.timing is not None:
+            self.timing.error = error
+        if is_redirection(error) and not executed:
+            self._failure = error_name(self, error), None
+        else:
+            self._failure = error_name(self, error), error_kind(error, self.declare)
+        # `LEFT_UNCHANGED` marks only replies. A stored error comes from a handler that has run, perhaps in an earlier
+        # attempt, so it counts as executed even if no handler has begun for this one.
+        stored = 0 if self.once_outcome == LEFT_UNCHANGED else self.once_outcome
+        executed = executed or bool(stored)
+        self.encoded_answer = encode_failure(error, executed=executed, declare=self.declare, stored=stored)
+        if (
+            len(self.encoded_answer) > self.inbound.peer_message_limit
+        ):  # the caller gets the error without its arguments
+            self.encoded_answer = encode_failure(error, executed=executed, stored=stored)
+        report_failure(self, error)
+
+    def _send(self) -> None:
+        session = self.connection.session
+        call_id = self.call_id
+        is_cast = self.cast
+        if self.encoded_answer is None or is_cast:
+            if self.cancelled or is_cast:  # the caller counts the call as open until DONE arrives
+                session.done(call_id)
+        elif self.failed:
+            session.fail(call_id, self.encoded_answer)
+        else:
+            if self._reply_streams is not None and not self.cancelled:  # a caller that has gone would never close them
+                self._reply_streams.open(self.connection, call_id, self)
+            session.reply(
+                call_id,
+                memoryview(self.encoded_answer)[FRAME_HEADER:] if self.stored is _VALUE else self.encoded_answer,
+            )
+        if not self.streams:  # else the end of the first one flushes, so that both share a write
+            self.connection.flush(alone=not self.inbound)
+
+    def _conclude_streams(self) -> None:
+        for name, stream in self.streams.items():
+            # What was yielded before a failure can still be read, so these streams end in good order even then.
+            if self.stored is _VALUE or name in {ITEMS, VERSIONS}:
+                stream.conclude()
+            else:
+                self.connection.flush(alone=not self.inbound)  # a reset drops what is still queued
+                code = ResetCode.CANCELLED if self.cancelled else ResetCode.FAILED
+                stream.reset(code, f"the handler ended: {self.outcome}")
+            self.connection.detach(stream.stream_id)
+            stream.when_broken = lambda: None  # a cycle would keep the call until the garbage collector runs
+
+
+def _expiries(calls: list[IncomingCall], until: float) -> Iterator[Step]:
+    while calls:  # the list shrinks, because freeing all calls together would be a long step too
+        yield partial(calls.pop().expire, until)
+
+
+def _is_for_program(call: IncomingCall) -> bool:
+    """Return whether the application has made ``call``, so that its deadline is worth a ping after a stall.
+
+    The nodes' own commands are left out, except searches. On a crowded machine, each stall would otherwise cost a ping
+    to each member.
+    """
+    return not is_own_call(call.ns, call.cmd) or call.cmd in _SEARCHES
