@@ -40,14 +40,7 @@ from swimring.calls.streams.stream_sources import Feeder, checked_sources, wait_
 from swimring.calls.tasks.fair_queue import FairQueue
 from swimring.calls.tasks.slices import FEW, Slices, Step, run_at_once
 from swimring.codec import decode
-from swimring.errors import (
-    CallError,
-    ConnectionLost,
-    Draining,
-    RemoteProtocolError,
-    TooManyStreams,
-    Unreachable,
-)
+from swimring.errors import CallError, ConnectionLost, Draining, RemoteProtocolError, TooManyStreams, Unreachable
 from swimring.mux import (
     CALLER_CANCELLED,
     DEADLINE_PASSED,

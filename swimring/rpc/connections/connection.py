@@ -63,7 +63,7 @@ from swimring.net import TlsStream, reader, sender
 from swimring.net.platforms import allow_unsent_window
 from swimring.rpc.incoming.arrived_call import Server
 from swimring.rpc.incoming.inbound_calls import InboundCalls, IncomingCall
-from swimring.rpc.incoming.stalled_frames import STALL, StalledFrames
+from swimring.rpc.incoming.stalled_frames import StalledFrames
 from swimring.rpc.workers.event_loop import SHORT_CUTS, TRIO, Wakeup
 
 from .orderly_end import LAST_WORDS, OrderlyEnd
@@ -363,9 +363,7 @@ class Connection(CallConnection):
         """Act on bytes that arrived. If they are one call, return it, and leave it to the reader."""
         now = self.now()
         inbound = self.inbound
-        inbound.received = now
-        if inbound.waited or now - self.heard > STALL:
-            inbound.deduct_stall(now)
+        inbound.on_read(now)
         self.heard = now
         self.outbound.answered = 0
         lone = None

@@ -68,7 +68,7 @@ from . import load_shedding
 from .arrived_call import Answer, ArrivedCall, Cancellation, Server, Stage, unwanted_error
 from .handler_reports import error_name, explain_wrong_loop, observed_names, report_failure
 from .reply_streams import ReplyStreams
-from .stalled_frames import AFTER_STALL, StalledFrames
+from .stalled_frames import AFTER_STALL, STALL, StalledFrames
 from .unread_answers import UnreadAnswers, WaitingAnswer
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ class InboundCalls:
         self.serve = serve
         self.load: Final = server.workers.load
         self.stalls: Final = stalls
-        self.waited = 0.0
+        self._waited = 0.0
         """The seconds for which the last bytes may have waited because this process stalled."""
         self.received = 0.0
         """The earliest time at which those bytes may have arrived. Without a stall it is the connection's ``heard``."""
@@ -144,15 +144,17 @@ class InboundCalls:
         self.connection.session.deliver_calls(partial(IncomingCall, self))
         self.peer_message_limit = hello.limits.message
 
-    def deduct_stall(self, now: float) -> None:
-        """Count the deadlines in the bytes that are read ``now`` from the beginning of a stall, if there was one."""
-        self.waited = self.stalls.age_of_bytes(now, silence=now - self.connection.heard, can_ask=self.connection.open)
-        self.received = now - self.waited
+    def on_read(self, now: float) -> None:
+        """Date the bytes that are read ``now``. After a stall, their deadlines count from its beginning."""
+        silence = now - self.connection.heard
+        if self._waited or silence > STALL:
+            self._waited = self.stalls.age_of_bytes(now, silence=silence, can_ask=self.connection.open)
+        self.received = now - self._waited
 
     def on_pong(self, payload: bytes) -> None:
         """Stop deducting a stall when all bytes from that time have arrived."""
         if payload == AFTER_STALL and self.stalls.note_pong():
-            self.waited = 0.0
+            self._waited = 0.0
 
     def on_event(self, event: CallArrived) -> None:
         """Give a call to a worker that came with an event, because its request is not on the fast path."""

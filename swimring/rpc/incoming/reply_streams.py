@@ -18,15 +18,8 @@ import trio
 
 from swimring.calls import CallConnection, checked_sources, close_source, feed, reset_code
 from swimring.calls.tasks.isolation import run_apart
-from swimring.errors import (
-    CallError,
-    LocalProtocolError,
-    failure_in,
-)
-from swimring.mux import (
-    RESERVED_STREAM,
-    ResetCode,
-)
+from swimring.errors import CallError, LocalProtocolError, failure_in
+from swimring.mux import RESERVED_STREAM, ResetCode
 from swimring.rpc.workers.event_loop import TRIO
 
 from .handler_reports import report_failure, report_reply_end
