@@ -62,7 +62,13 @@ def is_only_for_type_checkers(node) -> bool:
     return False
 
 
-def draw_mutants(paths: list[Path], count: int, rng: random.Random) -> list[Mutant]:
+def is_within(node, classes: list[str]) -> bool:
+    """Return whether ``node`` stands in one of ``classes``. Without any, the whole file counts."""
+    around = node.search_ancestor("classdef")
+    return not classes or (around is not None and around.name.value in classes)
+
+
+def draw_mutants(paths: list[Path], classes: list[str], count: int, rng: random.Random) -> list[Mutant]:
     provider = OperatorProvider()
     kinds = [provider[name] for name in provider if name != "RemoveDecorator"]
     operators = [kind() for kind in kinds if not kind.arguments()]
@@ -71,7 +77,7 @@ def draw_mutants(paths: list[Path], count: int, rng: random.Random) -> list[Muta
         for number, node in enumerate(ast_nodes(get_ast((ROOT / path).read_text()))):
             for operator in operators:
                 for index, position in enumerate(operator.mutation_positions(node)):
-                    if not is_only_for_type_checkers(node):
+                    if is_within(node, classes) and not is_only_for_type_checkers(node):
                         places[path, position].append((number, operator, index))
 
     mutants = []
@@ -116,13 +122,15 @@ def main() -> None:
     parser.add_argument("--only", nargs="+", type=int, metavar="NUMBER", help="plant only these of the drawn mutants")
     options = parser.parse_args()
 
+    classes = []
     if mechanism := MECHANISMS.get(str(options.source[0])):
+        classes = mechanism.get("classes", [])
         options.source = [Path("swimring", name) for name in mechanism["source"]]
         options.tests = [f"tests/{name}" for name in mechanism["tests"]]
     paths = []
     for path in options.source:
         paths += [path] if path.suffix else sorted(file.relative_to(ROOT) for file in (ROOT / path).rglob("*.py"))
-    mutants = dict(enumerate(draw_mutants(paths, options.count, random.Random(options.seed))))
+    mutants = dict(enumerate(draw_mutants(paths, classes, options.count, random.Random(options.seed))))
     numbers = options.only or list(mutants)
 
     killed = 0
