@@ -476,8 +476,10 @@ def test_a_relay_reads_nothing_of_the_calls_of_a_cluster_with_a_secret(monkeypat
         async with open_sim_cluster(secret=SECRET) as cluster:
             a, _, b, _ = await started(cluster, 4, encrypt="auto")
             if not is_announced:
-                derived = pool_of(a)._derived
-                monkeypatch.setattr(pool_of(a), "_tls_for", lambda name, _: None if name == b.name else derived)
+                derived = pool_of(a).credentials.derived
+                monkeypatch.setattr(
+                    pool_of(a).credentials, "tls_for", lambda name, _: None if name == b.name else derived
+                )
             cluster.network.trace.events = events = []
             with cluster.break_link(a, b):
                 await reach(a, b)
