@@ -9,7 +9,7 @@ docs/spec/ownership.md has the fields and answers of the messages.
 from __future__ import annotations
 
 import functools
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from swimring._internal.commands import COMMANDS
 from swimring.errors import InvalidRequest, RemoteProtocolError
@@ -20,6 +20,19 @@ if TYPE_CHECKING:
 
     from swimring.service import Request, Service
     from swimring.state import StateKey
+
+
+class PutAnswer(NamedTuple):
+    """The answer to ``replicate`` for one copy. The fields are as a peer has sent them, and None if missing."""
+
+    result: object = None
+    greatest_fence: object = None
+    keeps: object = None
+
+    @classmethod
+    def read(cls, items: object) -> PutAnswer:
+        """Name the items of a list. Any other value confirms nothing."""
+        return cls(*items[: len(cls._fields)]) if isinstance(items, list) else cls()
 
 
 def serve(service: Service, *handlers: Callable[..., Awaitable[Any]]) -> None:

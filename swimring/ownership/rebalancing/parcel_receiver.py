@@ -168,8 +168,8 @@ class ParcelReceiver:
             self._pass_on(stored.service, ranges_around(ring, stored[run]))
         if replicas_in(stored.entries[0]):  # the sender may have asked only the owner
             ranges = ranges_around(ring, stored)
-            # Here `run` is a range of the ring, and `run[0]` its first position.
-            self._pass_on(stored.service, [run for run in ranges if ring.owner_at(run[0]) == self._context.me])
+            owned = [(start, end) for start, end in ranges if ring.owner_at(start) == self._context.me]
+            self._pass_on(stored.service, owned)
 
     def _record_uses(self, copies: PackedCopies, answers: bytes, ages: Sequence[float]) -> None:
         """Take over the last uses of the keys that this node has kept. The sender may drop its record of them."""

@@ -37,6 +37,7 @@ import trio
 
 from swimring.errors import CallError, Moved
 from swimring.ownership.peers.batcher import portions
+from swimring.ownership.peers.messages import PutAnswer
 from swimring.ring import CIRCLE
 from swimring.state import OfferReply, PutResult, position_in
 from swimring.wakeup import Wakeup
@@ -377,12 +378,12 @@ class SingleTransfer:
     async def _send(self, name: str, copies: list[StateCopy], batch: Batch) -> None:
         without_capacity = []
         for copy, _, answer in await self._replicate(name, copies, batch):
-            if _is_kept(answer):
+            if answer.keeps == 1:
                 self._stats.count(BROUGHT)
                 self._confirm(copy, name, batch)
             else:
                 self._stats.count(REFUSED)
-                if isinstance(answer, list) and answer[:1] == [PutResult.FULL] and self._is_owner(name, copy):
+                if answer.result == PutResult.FULL and self._is_owner(name, copy):
                     without_capacity.append(copy)
         refused_at = trio.current_time()
         declined = [copy for copy in without_capacity if self.declines.is_final(copy.state_key, now=refused_at)]
@@ -400,7 +401,7 @@ class SingleTransfer:
                 parts.setdefault(name, []).append(copy)
         for name, part in parts.items():
             for copy, _, answer in await self._replicate(name, part, batch):
-                if _is_kept(answer):
+                if answer.keeps == 1:
                     self._stats.count(BROUGHT)
                     self._confirm(copy, owner, batch)
 
@@ -415,15 +416,14 @@ class SingleTransfer:
         unclaimed = [copy for copy in small if not self._context.store.has_promise(copy.state_key)]
         for some in portions(unclaimed, lambda copy: copy.cost, at_once=AT_ONCE):
             for copy, sent, answer in await self._replicate(name, some, batch):
-                # The node has stored the copy, has seen no later fence than that of the copy, and keeps it.
-                if isinstance(answer, list) and answer[:3] == [PutResult.HELD, sent.fence.number, 1]:
+                if answer == PutAnswer(PutResult.HELD, greatest_fence=sent.fence.number, keeps=1):
                     self._stats.count(BROUGHT)
                     self._confirm(copy, name, batch)
             self._shared.on_progress()
 
     async def _replicate(
         self, name: str, copies: list[StateCopy], batch: Batch
-    ) -> Iterable[tuple[StateCopy, StateCopy, object]]:
+    ) -> Iterable[tuple[StateCopy, StateCopy, PutAnswer]]:
         """Send the latest copies of these keys; return each of ``copies`` with the one that was sent and its answer."""
         await self._wait_to_send(batch)
         latest = [self._context.store.get(copy.state_key) or copy for copy in copies]
@@ -434,7 +434,7 @@ class SingleTransfer:
         ]
         answers = await self._request(name, "replicate", {"copies": copies_to_send}, size=size)
         self._stats.count_sent(len(latest))
-        return zip(copies, latest, answers, strict=False)
+        return zip(copies, latest, map(PutAnswer.read, answers), strict=False)
 
     async def _wait_to_send(self, batch: Batch) -> None:
         """Wait until the bandwidth allows a request of ``batch``.
@@ -472,11 +472,6 @@ class SingleTransfer:
             self._context.store.drop(copy.state_key)
         else:
             self._queue.add(copy.state_key)  # the copy or the ring changed meanwhile
-
-
-def _is_kept(answer: object) -> bool:
-    """Return whether an answer to ``replicate``, which is ``[result, fence number, keeps]``, confirms the copy."""
-    return isinstance(answer, list) and answer[2:3] == [1]
 
 
 def batch_size(snapshot: RingSnapshot) -> int:

@@ -255,10 +255,7 @@ class PeerHandlers:
     # ---------------------------------------------------------------------------------------------------------- copies
 
     def _put(self, copy: StateCopy, sender: str) -> list[int]:
-        """Store a copy; return ``[result, greatest fence number seen, 1 if this node keeps the copy or else 0]``.
-
-        The result is a `PutResult`: HELD, FENCED (a later owner has claimed the key) or FULL (no memory).
-        """
+        """Store a copy; return the items of a `PutAnswer`."""
         store = self._context.store
         me = self._context.me
         # The fast path: the copy is the next checkpoint after the one here, and this node is a replica that stays.
@@ -336,9 +333,9 @@ class PeerHandlers:
         held = self._context.store.get(state_key)
         if held is not None and versions == held.versions_to_wire():  # the same version, as in most offers
             return _KEEPS if self._is_keeper(held) else _HOLDS
-        # `offered[0]` is the version of the copy's last write, and `offered[1]` that of the copy itself.
         offered = self._context.store.precedence_of(state_key[0], *read_versions(versions))
-        (fence, _sequence) = offered[1]
+        last_write, version = offered
+        fence, _sequence = version
         idle = read_idle(versions)
         reply = judge_offer(self._context.store, state_key, offered, is_keeper=self._is_keeper)
         if reply is OfferReply.REFUSES:
@@ -352,10 +349,10 @@ class PeerHandlers:
             self._offer_if_fenced(state_key)
         if reply is OfferReply.KEEPS and held is not None:
             # Log it if the offered copy has a write that the winning one has never seen.
-            self._overwrites.check(offered[0], winner=held)
+            self._overwrites.check(last_write, winner=held)
         # `idle` is the time since the key's last use, by which its copies expire.
         if idle is not None:
-            self._context.store.touch(state_key, self._context.boot_time() - idle, version=offered[1])
+            self._context.store.touch(state_key, self._context.boot_time() - idle, version=version)
         return int(reply)
 
 

@@ -30,6 +30,7 @@ from swimring._internal.clean_tasks import start_clean
 from swimring._internal.error_codes import ErrorCode, with_code
 from swimring.errors import CallError, Overloaded, StateUnavailable
 from swimring.ownership.peers.batcher import MAX_BYTES
+from swimring.ownership.peers.messages import PutAnswer
 from swimring.ownership.peers.refused_members import is_refusal
 from swimring.rpc import TRIO
 from swimring.state import PutResult
@@ -119,20 +120,20 @@ class _Placement:
         return is_incomplete and {*self.full, *self.holders, *dict(self.refused)}.issuperset(candidates)
 
     def on_answer(self, name: str, answer: Any) -> None:
-        """Record a list that begins with a `PutResult`, the error of the request, or None for no valid answer."""
+        """Record the items of a `PutAnswer`, the error of the request, or None for no valid answer."""
         del self.asked_at[name]
-        if type(answer) is list and answer and answer[0] == _HELD:  # the usual answer avoids the slower `match`
+        if type(answer) is list and answer and answer[0] == _HELD:  # the fast path makes no object
             self.holders.append(name)
             if self.asked_at and len(self.holders) < self.copy.replicas:
                 return  # the remaining answers decide
         else:
             self.retry_at[name] = trio.current_time() + _RETRY_AFTER
-            match answer:
-                case [PutResult.FENCED, int(number), *_]:
+            match PutAnswer.read(answer):
+                case PutAnswer(PutResult.FENCED, greatest_fence=int(number)):
                     self.fenced = number
-                case [PutResult.FULL, *_] if name not in self.full:
+                case PutAnswer(PutResult.FULL) if name not in self.full:
                     self.full += (name,)
-                case CallError() if is_refusal(answer) and name not in dict(self.refused):
+                case _ if isinstance(answer, CallError) and is_refusal(answer) and name not in dict(self.refused):
                     self.refused += ((name, answer),)
                     self.retry_at[name] = math.inf
         self.changed.notify()
