@@ -4,8 +4,8 @@ Each frame begins with its length, and has at most 64 KiB, so that a peer cannot
 `Frames` sends and receives them. The member records of a large cluster need more than one frame: `parts` cuts them up,
 and `StateAssembler` puts them together again. `replays` cuts up the broadcasts that the other side has missed.
 
-A frame holds one *envelope*: a message, its sender, and some *rumours*. A rumour is the record of a member, with the
-name of its accuser if it has one. A *broadcast* is a message of the program to all members.
+A frame holds one *envelope*: a message, its sender, and some rumours. A rumour is the record of a member, with the name
+of its accuser if it has one. A *broadcast* is a message of the program to all members.
 """
 
 from __future__ import annotations
@@ -217,7 +217,7 @@ def _fill(things: list[Rumour | Summary | str]) -> Iterator[_Part]:
 def _sorted(things: list[Rumour | Summary | str]) -> _Part:
     """Return a part in which each of ``things`` is in the field for its type."""
     part = _Part()
-    places: dict[type, list[Any]] = {Rumour: part.rumours, Summary: part.digest, str: part.wanted}
+    lists: dict[type, list[Any]] = {Rumour: part.rumours, Summary: part.digest, str: part.wanted}
     for thing in things:
-        places[type(thing)].append(thing)
+        lists[type(thing)].append(thing)
     return part

@@ -11,10 +11,8 @@ Invariant: a change is applied and then reported by `_notify`, with no checkpoin
     the failure detector          `accuse`, `declare_dead`, `confirm_dead`
     the program or an operator    `update_metadata`, `leave`, `evict`
 
-A *record* describes one member, a *rumour* is a record in a message, and a *tombstone* is the record of a member that
-has died or left. Records are ordered by their *precedence*. It begins with the *generation*, which rises with each
-restart, and the *incarnation*. A *claim* is a rumour about this node, which *refutes* a wrong one by raising its
-incarnation. The *envelope* of a message has both numbers of its sender, and a hash of the record's other *contents*.
+Records are ordered by their *precedence*. It begins with the generation and the incarnation. The *envelope* of a
+message has both numbers of its sender, and a hash of the record's other *contents*.
 """
 
 from __future__ import annotations
@@ -72,7 +70,7 @@ class ObservedMembership:
         answer: set[str] = set()
         now = trio.current_time()
         news = self.membership.filter_new(rumours)
-        outdated = self._outdated_claims(news)
+        outdated = self._outdated_about_me(news)
         for rumour in news:
             change = None if id(rumour) in outdated else self.membership.apply(self._dated(rumour), now=now)
             if change is None:
@@ -83,14 +81,14 @@ class ObservedMembership:
         return answer
 
     def apply_destination(self, envelope: Envelope) -> None:
-        """Apply the destination of an envelope: a later generation of this node there is a claim about this node."""
+        """Apply the destination of an envelope: a later generation of this node there is a rumour about this node."""
         me = self.membership.me
         meant = envelope.destination
         if meant is None or meant.name != me.name or meant.generation <= me.generation:
             return
         if self._is_ahead_of_clock(meant.generation) and not self.membership.joining:
             return  # only the address in its full record shows whether that is an earlier life, or another process
-        # The envelope has no incarnation of its destination, so the claim gets 1.
+        # The envelope has no incarnation of its destination, so the rumour gets 1.
         self.apply([Rumour(member=me.as_alive(meant.generation, 1))], source=envelope.source.name)
 
     def _dated(self, rumour: Rumour) -> Rumour:
@@ -128,14 +126,14 @@ class ObservedMembership:
         return True
 
     def merge(self, shown: Sequence[Rumour], *, gone: Iterable[int] = (), source: str = "") -> bool:
-        """Apply the records of a full state of ``source``. Return whether a claim about this node had to be refuted.
+        """Apply the records of a full state of ``source``. Return whether a rumour about this node had to be refuted.
 
         ``gone`` lists for how many seconds the dead and left members among them have been gone; missing items are 0.
         """
         refuted = False
         ages = iter(gone)
         now = trio.current_time()
-        outdated = self._outdated_claims(shown)
+        outdated = self._outdated_about_me(shown)
         for rumour in shown:
             age = 0 if rumour.member.status.active else next(ages, 0)
             if id(rumour) not in outdated:
@@ -143,12 +141,12 @@ class ObservedMembership:
                 refuted |= change is not None and change.refuted
         return refuted
 
-    def _outdated_claims(self, rumours: Sequence[Rumour]) -> set[int]:
-        """Return the ids of all claims about this node but the greatest: refuting that one refutes the others."""
+    def _outdated_about_me(self, rumours: Sequence[Rumour]) -> set[int]:
+        """Return the ids of all rumours about this node but the greatest: refuting that one refutes the others."""
         me = self.membership.me.name
-        claims = [rumour for rumour in rumours if rumour.member.name == me]
-        greatest = max((claim.member.precedence for claim in claims), default=())
-        return {id(claim) for claim in claims if claim.member.precedence < greatest}
+        about_me = [rumour for rumour in rumours if rumour.member.name == me]
+        greatest = max((own.member.precedence for own in about_me), default=())
+        return {id(own) for own in about_me if own.member.precedence < greatest}
 
     def accuse(self, accused: Member) -> None:
         """Suspect ``accused`` after a failed probe."""

@@ -1,7 +1,7 @@
 """Sends datagrams to members, and fills their spare bytes with news: the *piggybacking* of SWIM.
 
-A *rumour* is the changed record of a member, and a *broadcast* is a message of the program to all members. Both wait in
-queues until they have been sent often enough. `_envelope` packs a datagram up to its *budget* of bytes, in this order:
+A *broadcast* is a message of the program to all members. Both wait in queues until they have been sent often enough.
+`_envelope` packs a datagram up to its *budget* of bytes, in this order:
 
     1. the message itself, such as a ping
     2. this node's own record, for `send_own_record`
@@ -16,7 +16,7 @@ In a cluster with a secret, the codec *seals* each datagram: it encrypts it, wit
 whose key this node lacks gets a *key hint*, an answer that is sealed with a key that this node does have.
 
 A record that calls a member suspect or dead is an *accusation*. The member refutes it by spreading a newer record of
-itself, with a higher *incarnation* number. Its *generation* is higher for each new process under its name.
+itself, with a higher incarnation number.
 """
 
 from __future__ import annotations

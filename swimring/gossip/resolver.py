@@ -24,7 +24,7 @@ _log = logging.getLogger("swimring.gossip")
 _FOUND_FOR: Final = 60.0
 _UNKNOWN_FOR: Final = 10.0
 _LOOK_UP_WITHIN: Final = 1.0
-_KEPT: Final = 4096
+_MAX_CACHED: Final = 4096
 _WAITING: Final = 64
 
 
@@ -104,7 +104,7 @@ class Resolver:
         if found is None and before is not None:
             found = before.address
         known = self._known[address] = _Known(found, until)
-        if len(self._known) > _KEPT:
+        if len(self._known) > _MAX_CACHED:
             del self._known[next(iter(self._known))]
         return known
 

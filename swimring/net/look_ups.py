@@ -14,8 +14,8 @@ from typing import Any, Final
 import trio
 
 _THREADS: Final = 32
-_KEPT: Final = 1024
-_KEPT_FOR: Final = 120.0
+_MAX_CACHED: Final = 1024
+_CACHED_FOR: Final = 120.0
 
 _Answer = list[tuple[Any, ...]]
 
@@ -38,7 +38,7 @@ class _LookUp:
 
     def is_usable(self, now: float) -> bool:
         """Return whether it runs or has an answer, and is new enough. An error is only for those who wait for it."""
-        return self._error is None and now - self.started_at <= _KEPT_FOR
+        return self._error is None and now - self.started_at <= _CACHED_FOR
 
     def result(self) -> _Answer:
         if self._error is not None:
@@ -86,7 +86,7 @@ class LookUps:
         except RuntimeError:  # the system allows no more threads
             self._threads.release_on_behalf_of(look_up)
             raise
-        if len(self._latest) >= _KEPT:
+        if len(self._latest) >= _MAX_CACHED:
             self._latest.clear()
         self._latest[host, port] = look_up
         return look_up

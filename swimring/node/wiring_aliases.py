@@ -63,7 +63,7 @@ class WiringAliases:
         self._wiring.suspect_connection(name)
 
     def places_kept(self, name: str) -> float:
-        return self._wiring.place_held_for(name)
+        return self._wiring.ranges_held_for(name)
 
     def use(self, routing: NodeRouter, *transports: Pool | Loopback, nursery: trio.Nursery) -> None:
         self._wiring.router = routing

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _DEVICES: Final = frozenset({"/dev/stdout", "/dev/stderr", "/dev/fd/1", "/dev/fd/2"})
 _CONSOLE_SINK: Final = re.compile(r"level=(\d+), sink=(?:<stdout>|<stderr>)\)")
 """In the `repr` of loguru's logger, which has no other public list of its sinks."""
-_REFUSALS_KEPT: Final = 1024
+_MAX_REFUSALS: Final = 1024
 
 _Path = tuple[logging.Handler, ...]
 """A handler of a logger, and those behind it, up to one that writes to the console."""
@@ -87,7 +87,7 @@ class _WatchedFilter:
         self._handler = handler
         self._filter = handler.filter
         self._write = write
-        self.refused = deque[object](maxlen=_REFUSALS_KEPT)
+        self.refused = deque[object](maxlen=_MAX_REFUSALS)
         """The latest records that the filter has refused, each as its `_identity`."""
 
     def __call__(self, record: logging.LogRecord) -> Any:

@@ -20,7 +20,7 @@ from swimring.net import SystemHost
 if TYPE_CHECKING:
     from swimring.net import Host
 
-KEPT: Final = 1_000
+MAX_ENTRIES: Final = 1_000
 """Entries that are kept. The oldest entry is dropped first."""
 
 
@@ -52,7 +52,7 @@ class Timeline(Instrument):
     def __init__(self, host: Host | None = None) -> None:
         """Start without entries; `host` provides the wall clock."""
         self._host = host or SystemHost()
-        self._entries: deque[Entry] = deque(maxlen=KEPT)
+        self._entries: deque[Entry] = deque(maxlen=MAX_ENTRIES)
         self._statuses: dict[str, str] = {}
         self._added = RepeatedEvent()
         self.last = 0

@@ -64,7 +64,7 @@ class AdmissionQueue(Generic[_T]):
         line = self._lines.get((service, caller))
         if line is None:
             if len(self._lines) > len(self._active) + _MOST_IDLE_LINES:
-                self._lines = {name: kept for name, kept in self._lines.items() if kept.keys}
+                self._lines = {name: other for name, other in self._lines.items() if other.keys}
             line = self._lines[service, caller] = Line()
         if not line.keys:
             self._active.append(line)

@@ -1,18 +1,18 @@
 """The order of a line that refuses no waiter: *adaptive LIFO*.
 
 Streams and reads of the storage cannot be refused, because their callers cannot repeat them. But a line that grows
-serves each waiter just before its deadline, so all places are busy and no work ends in time. The *time* of a waiter is
+serves each waiter just before its deadline, so all slots are busy and no work ends in time. The *time* of a waiter is
 the seconds from its arrival until its deadline. With a time of 5 s and work of 1 s:
 
     A has waited 3.9 s, and ends in time        the line keeps its order, however long it is
-    B has waited 4.5 s, and is cancelled        its place was *wasted*: a *spell* begins
+    B has waited 4.5 s, and is cancelled        its slot was *wasted*: a *spell* begins
     Z has just arrived, and passes C to Y       during the spell, the newest waiter goes first
     ten seconds later                           new waiters are served in order, and before those that were passed over
 
-A *place* is the permission to run, for which the line waits. A *spell* is a period of at least 10 s in which the newest
+A *slot* is the permission to run, for which the line waits. A *spell* is a period of at least 10 s in which the newest
 waiter goes first. Waiters with more than twice the time of the one that began it keep their order.
 
-Invariant: only a wasted place changes the order, and only for one spell. A waiter that was subject to a spell cannot
+Invariant: only a wasted slot changes the order, and only for one spell. A waiter that was subject to a spell cannot
 begin another. It may be late only because it was passed over, and the line would then never return to its order.
 """
 
@@ -61,12 +61,12 @@ class WaitingOrder(Generic[T]):
         waiters[waiter] = _Wait(now, deadline - now)
 
     def remove(self, waiter: T) -> None:
-        """Remove a waiter that leaves without a place."""
+        """Remove a waiter that leaves without a slot."""
         waiters = self._of_spell if waiter in self._of_spell else self._in_order
         del waiters[waiter]
 
     def pop(self, *, now: float) -> T:
-        """Remove and return the waiter that gets the next place. The line must not be empty."""
+        """Remove and return the waiter that gets the next slot. The line must not be empty."""
         oldest = next(iter(self._of_spell.values()), None)
         # The oldest waiter keeps its rank if it has far more time than the one that began the spell. If its caller has
         # put off the deadline, its wait so far is the better measure of that time.
@@ -79,7 +79,7 @@ class WaitingOrder(Generic[T]):
         return waiter
 
     def note_failure(self, *, began: float, waited: float, deadline: float, now: float) -> None:
-        """Record that a waiter leaves its place without a result. If it has wasted the place, begin a spell."""
+        """Record that a waiter leaves its slot without a result. If it has wasted the slot, begin a spell."""
         time = deadline - began
         # It has waited for over a quarter of its time, and fails when at least 90 % (`LATE`) of that time is over.
         is_wasted = waited > LONG_WAIT * time and now - began >= LATE * time

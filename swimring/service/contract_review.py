@@ -1,7 +1,7 @@
 """Compares a released contract with the service as it is now, for ``swimring contract check``.
 
-A *contract* is a module with copies of a service's types and handlers, which other teams import. Both sides are turned
-into *descriptions*, maps with a JSON schema for each parameter and result. There are three kinds of findings:
+The contract and the service are turned into *descriptions*, maps with a JSON schema for each parameter and result.
+There are three kinds of findings:
 
     a value no longer fits                  `breaks` finds it           a parameter has become required
     it fits, but its meaning has changed    `_changed_meanings`         the members of an enum have other numbers
@@ -148,9 +148,9 @@ def _doubts(declared: Mapping[str, Any], offered: Mapping[str, Any], sent: set[s
             yield Break("", reason)
     # For each input, "code" lists the classes that have code of their own: ours in the contract, theirs in the service.
     for name, ours in declared["code"].items():
-        place = name if name == ITEMS_TO_HANDLER else f"argument {name}"
+        location = name if name == ITEMS_TO_HANDLER else f"argument {name}"
         if "code" not in offered and ours["mark"] is not None:
-            yield Break(place, Doubt("a node of an earlier release ignores its mark, and may not convert it"))
+            yield Break(location, Doubt("a node of an earlier release ignores its mark, and may not convert it"))
         theirs = offered.get("code", {}).get(name)
         if theirs is None:
             continue
@@ -162,8 +162,10 @@ def _doubts(declared: Mapping[str, Any], offered: Mapping[str, Any], sent: set[s
         if not needs_mark:
             continue
         if name == ITEMS_TO_HANDLER:
-            yield Break(place, Doubt(UNCONVERTED_ITEMS))
+            yield Break(location, Doubt(UNCONVERTED_ITEMS))
         elif ours["mark"] is None:
-            yield Break(place, Doubt("the service's code for it converts only with a mark: write the contract again"))
+            yield Break(
+                location, Doubt("the service's code for it converts only with a mark: write the contract again")
+            )
         elif set(ours["mark"]) != lacking & sent:
-            yield Break(place, Doubt("its mark excepts other classes than it should: write the contract again"))
+            yield Break(location, Doubt("its mark excepts other classes than it should: write the contract again"))

@@ -1,7 +1,5 @@
 """The table of a node's copies, in the order of the ring, most of them *packed* into bytes.
 
-A *copy* is one stored version of a key's state, which this node holds as its owner or as a replica.
-
 A full garbage collection visits every object that can refer to others, and stops the event loop meanwhile. A
 `StateCopy` is two to four such objects. A byte string is not visited, and takes half the memory. So only the copies
 that were stored last are objects. Each other copy is one byte string, its *entry*, which begins with the key's position

@@ -1,7 +1,7 @@
 """Remembers the fences of keys whose copies this node has passed on to another node and then deleted.
 
-A *fence* is a number that grows with each new owner of a key. A node refuses a copy of a state that has a lower fence
-than the highest one that it knows for that key. So it needs that fence also after it has deleted its own copy:
+A node refuses a copy of a state that has a lower fence than the highest one that it knows for that key. So it needs
+that fence also after it has deleted its own copy:
 
     this node has a copy with fence 7, sends it to the next holder, and deletes it
     a delayed message brings a copy with fence 6

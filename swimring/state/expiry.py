@@ -1,7 +1,7 @@
 """Keeps a list of the deleted keys among the copies of states that a node holds.
 
-A deleted key leaves a *tombstone*, a copy that says so. Without it, an older copy on another node would bring the key
-back. `swimring.ownership.expiry` removes tombstones when that danger is over. This list spares it a search through all
+A deleted key leaves a tombstone. Without it, an older copy on another node would bring the key back.
+`swimring.ownership.expiry` removes tombstones when that danger is over. This list spares it a search through all
 copies.
 """
 

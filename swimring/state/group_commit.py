@@ -19,11 +19,10 @@ sends the result to the backend, and then calls `acknowledge`, or `refuse` if th
 cancelled needs no call: its writes stay pending, and the next commit contains them.
 
 The backend stores a `StateCopy`, which has more than the state. It has the *answers* of *transactions* (calls with
-``once=True``), so that a repeated call gets the same result. It has the key's stored timers, its *reminders*. The copy
-of a deleted key is a *tombstone*, whose state is `NO_STATE`. That is ``b""``, so ``if state:`` tests for a state.
+``once=True``), so that a repeated call gets the same result. It has the key's reminders. The state of a tombstone is
+`NO_STATE`. That is ``b""``, so ``if state:`` tests for a state.
 
-A node gets the key's last copy by a *claim*, when it opens the key. When it closes the key for the next owner, it
-stores what is not committed yet, in a *hand-off*.
+When it closes the key for the next owner, it stores what is not committed yet, in a *hand-off*.
 
 Invariants, which tests/state/test_group_commit.py checks for all orders of a few events:
 
@@ -478,7 +477,7 @@ class WriteLog:
         if state and state != working():  # another handler has changed the state without a write
             return False
         # Edits of records that are in a write cannot be taken back. So an undo needs all edits to be committed.
-        return self._records is None or self._records.last is self._records.kept
+        return self._records is None or self._records.last is self._records.committed
 
     def abandon(self) -> None:
         """Give up the undo, because no writer waits any more. The writes stay pending, and any handler may see them.

@@ -3,7 +3,7 @@
 A listing asks all nodes for their keys in one order, that of the hash ring. The *place* of a key is its position on the
 ring (8 bytes) followed by the key. So places sort as the keys are listed, and no two keys share one.
 
-The state of a key, its *copy*, can move between nodes while a page is read, and the key would then be missed:
+The copy of a key can move between nodes while a page is read, and the key would then be missed:
 
     the listing asks A        A does not have the key yet
     B sends the copy to A, and drops its own

@@ -1,8 +1,8 @@
 """The *mark*: the note in the row of a durable key that says which records and receipts belong to that state.
 
-Records, and *receipts*, the stored answers of calls with ``once=True``, are in a table of their own. They are filed
-under a *life*, an id that changes when the key is deleted. So a key that is made anew does not see the records of its
-predecessor, even before they are removed. The mark has these ids, and counters by which a reader notices a change.
+Records and receipts are in a table of their own, filed under a life. So a key that is made anew does not see the
+records of its predecessor, even before they are removed. The mark has these ids, and counters by which a reader notices
+a change.
 
 The mark is stored in disguise, as a reminder (a stored timer) that never runs. Nodes of release 0.3 know no records,
 and may save the key during a rolling upgrade. But every release keeps the reminders of a key in a save, and drops them

@@ -66,7 +66,7 @@ _HEAD: Final = struct.Struct(">QBBBBHHIIQ")
     byte    0          8          9      10          11          12          14            16         20     24
     field   position   replicas   kind   owner end   offer end   state end   answers end   sequence   base   fence
 """
-_PLACE: Final = struct.Struct(">QBB")
+_LOCATION: Final = struct.Struct(">QBB")
 """The beginning of every entry: the position, the number of replicas, and the kind."""
 _POSITION_BYTES: Final = 8
 _REPLICAS_AT: Final = 8
@@ -185,13 +185,13 @@ def pack_other(copy: StateCopy, position: int, note: RestNote | None) -> bytes:
         copy.base,
         note and list(note),
     ]
-    return _PLACE.pack(position, copy.replicas, OTHER) + encode(fields)
+    return _LOCATION.pack(position, copy.replicas, OTHER) + encode(fields)
 
 
 def unpack_other(state_key: StateKey, entry: bytes, content: Content) -> tuple[StateCopy, RestNote | None]:
     """Return the copy in a result of `pack_other`, and its note."""
-    position, replicas, _ = _PLACE.unpack_from(entry)
-    fields: list[Any] = decode(entry[_PLACE.size :])
+    position, replicas, _ = _LOCATION.unpack_from(entry)
+    fields: list[Any] = decode(entry[_LOCATION.size :])
     number, owner, sequence, written, flags, used_at, base, note = fields
     state, answers, reminders = content
     copy = StateCopy(
@@ -213,7 +213,7 @@ def unpack_other(state_key: StateKey, entry: bytes, content: Content) -> tuple[S
 
 def placeholder(position: int) -> bytes:
     """Return an entry of the kind `OBJECT`."""
-    return _PLACE.pack(position, 0, OBJECT)
+    return _LOCATION.pack(position, 0, OBJECT)
 
 
 def position_in(entry: bytes) -> int:

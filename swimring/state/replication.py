@@ -1,7 +1,6 @@
 """The rules by which a replica answers other nodes about the state of a key.
 
-Each owner of a key has a *fence*, a number above those of all earlier owners, and each copy of the state carries the
-fence of its owner. There are three requests:
+Each copy of a state carries the fence of its owner. There are three requests:
 
 - A new owner *claims* the key with its fence. If that is above all that the replica knows, the replica *promises* to
   refuse copies with a lower one. It also returns its copy, if that is newer than the claimer's.

@@ -1,14 +1,12 @@
 """What a storage needs besides `Storage`, for programs with records, ``find_by`` or workflows.
 
-`Storage` keeps one *row* for each durable key. Its *content* is the encoded state, and its *sequence* is a number that
-rises with each save. `RecordStorage` adds two things:
+The *content* of a row is the encoded state, and its *sequence* is a number that rises with each save. `RecordStorage`
+adds two things:
 
-*Records* are further values of a key, such as the messages of a chat. They are sorted by their *place*, which is their
-name and id as bytes. A record may have an *end*, the time at which it expires. Records are filed not under the key but
-under its *life*, an id that changes when the key is deleted. So a deletion need not touch millions of records. It
-writes one, the *head* of that life, with an end that has passed, and `RecordStorage.sweep_records` removes the others
-later. An import uses a head with an end in the future: it *stages* its records under a new life, which is swept if the
-import never finishes.
+A record may have an *end*, the time at which it expires. Records are filed not under the key but under its life. So a
+deletion need not touch millions of records. It writes one, the head of that life, with an end that has passed, and
+`RecordStorage.sweep_records` removes the others later. An import uses a head with an end in the future: it *stages* its
+records under a new life, which is swept if the import never finishes.
 
 *Entries* make up the indexes of ``find_by``. An entry has the indexed fields of one key's state, as bytes that sort.
 

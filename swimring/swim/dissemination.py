@@ -1,9 +1,8 @@
 """The queue of rumours: which ones a packet carries, in which order, and how often each is sent.
 
-A *rumour* is the changed record of a member, which gossip adds to its packets. At most one per member is queued, the
-newest. Each packet takes first the rumour about its receiver, so that a suspected member can refute at once. Then come
-the rumours sent least often; of those, the largest that still fits, then the newest. A rumour leaves the queue when it
-has been in as many packets as the limit says.
+At most one per member is queued, the newest. Each packet takes first the rumour about its receiver, so that a suspected
+member can refute at once. Then come the rumours sent least often; of those, the largest that still fits, then the
+newest. A rumour leaves the queue when it has been in as many packets as the limit says.
 """
 
 from __future__ import annotations
@@ -176,12 +175,12 @@ class Dissemination:
 
 def _merge(batch: _Batch, bucket: _Batch) -> None:
     """Merge ``batch`` into ``bucket``, both in order. It moves whole runs, where sorting would compare each item."""
-    done = place = 0
+    done = position = 0
     while done < len(batch):
-        place = bisect_left(bucket, batch[done].number, place, key=_number)
-        run = bisect_left(batch, bucket[place].number, done, key=_number) if place < len(bucket) else len(batch)
-        bucket[place:place] = batch[done:run]
-        place = place + run - done
+        position = bisect_left(bucket, batch[done].number, position, key=_number)
+        run = bisect_left(batch, bucket[position].number, done, key=_number) if position < len(bucket) else len(batch)
+        bucket[position:position] = batch[done:run]
+        position = position + run - done
         done = run
 
 

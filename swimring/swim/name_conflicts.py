@@ -23,7 +23,7 @@ _CONFLICT_NAMES: Final = 256
 
 
 @dataclass(slots=True)
-class _Claims:
+class _Contenders:
     """Reports about one name: a throttle for its addresses, and the number of claims left out since the last report."""
 
     reports: LogThrottle = field(
@@ -39,19 +39,19 @@ class NameConflicts:
     """
 
     def __init__(self) -> None:
-        self._claims: OrderedDict[str, _Claims] = OrderedDict()
+        self._contenders: OrderedDict[str, _Contenders] = OrderedDict()
 
-    def check(self, kept: Member, other: Member, *, now: float) -> tuple[NameConflicted, ...]:
-        """Return the event that ``other`` claims the name of ``kept`` from another address, if one is due."""
-        if kept.address == other.address:
+    def check(self, winner: Member, other: Member, *, now: float) -> tuple[NameConflicted, ...]:
+        """Return the event that ``other`` claims the name of ``winner`` from another address, if one is due."""
+        if winner.address == other.address:
             return ()
-        claims = self._claims.setdefault(kept.name, _Claims())
-        self._claims.move_to_end(kept.name)
-        if len(self._claims) > _CONFLICT_NAMES:
-            self._claims.popitem(last=False)
-        if not claims.reports.admit(now, other.address):
-            claims.suppressed += 1
+        contenders = self._contenders.setdefault(winner.name, _Contenders())
+        self._contenders.move_to_end(winner.name)
+        if len(self._contenders) > _CONFLICT_NAMES:
+            self._contenders.popitem(last=False)
+        if not contenders.reports.admit(now, other.address):
+            contenders.suppressed += 1
             return ()
-        repeated = claims.suppressed
-        claims.suppressed = 0
-        return (NameConflicted(member=kept, other=other.address, repeated=repeated),)
+        repeated = contenders.suppressed
+        contenders.suppressed = 0
+        return (NameConflicted(member=winner, other=other.address, repeated=repeated),)

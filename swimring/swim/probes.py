@@ -42,9 +42,9 @@ class ProbeOrder:
         """Insert a new member at a random place, so that not all nodes probe it at the same moment."""
         if name not in self._known:
             self._known.add(name)
-            place = self._rng.randint(0, len(self._names))
-            self._names.insert(place, name)
-            self._next += place < self._next
+            position = self._rng.randint(0, len(self._names))
+            self._names.insert(position, name)
+            self._next += position < self._next
 
     def keep(self, known: Callable[[str], object]) -> None:
         """Remove the names for which ``known`` returns nothing."""

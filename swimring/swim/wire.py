@@ -11,10 +11,9 @@ nothing. The array grows at its end: kind, sequence, source name, generation, in
 generation, rumours, then the fields of the kind, and in datagrams the hash of the sender's record. The decoders raise
 `BytesRefused` and nothing else, whatever they are given.
 
-A *rumour* is one such record, a *generation* tells the processes of one name apart, and a member raises its
-*incarnation* when its record changes. The hash of the sender's record is called ``contents`` below, and the ``body`` is
-all items after the rumours. Readers ignore further items at the end of an array, so a later version can add some.
-`_sealed` only appends the tag, and `_opened` checks it: nothing is encrypted here.
+The hash of the sender's record is called ``contents`` below, and the ``body`` is all items after the rumours. Readers
+ignore further items at the end of an array, so a later version can add some. `_sealed` only appends the tag, and
+`_opened` checks it: nothing is encrypted here.
 """
 
 from __future__ import annotations
@@ -288,10 +287,10 @@ def _contents_in(message: Message, body: Sequence[object]) -> int | None:
     return None if found is None else number(found, CHECKSUM_LIMIT, "contents")
 
 
-def _found(message: Message, body: Sequence[object], places: Mapping[type[Message], int]) -> object:
-    """Return the optional item that ``places`` locates for this kind of message; None if it is not there."""
-    place = places.get(type(message))
-    return None if place is None or len(body) <= place else body[place]
+def _found(message: Message, body: Sequence[object], positions: Mapping[type[Message], int]) -> object:
+    """Return the optional item that ``positions`` locates for this kind of message; None if it is not there."""
+    position = positions.get(type(message))
+    return None if position is None or len(body) <= position else body[position]
 
 
 def _broadcasts_in(message: Message, body: Sequence[object]) -> tuple[Broadcast, ...]:

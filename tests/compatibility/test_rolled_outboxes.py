@@ -49,7 +49,7 @@ async def test_cycles_end_within_each_release_and_between_them(each_release, tmp
 
 async def test_each_release_reads_the_saved_answers_of_the_other(each_release):
     notes = CallNotes(are_complete=True)
-    notes.put(b"a caller", 1, Note(outcome=Outcome.ANSWERED, answer=b"\x07", target=1, place=2))
+    notes.put(b"a caller", 1, Note(outcome=Outcome.ANSWERED, answer=b"\x07", target=1, key_checksum=2))
     notes.note_id_read()
     environ = {**environment(), "PYTHONPATH": str(each_release)}
     command = [sys.executable, "-P", "-c", REWRITE_NOTES]

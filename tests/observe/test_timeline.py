@@ -8,7 +8,7 @@ import trio.testing
 
 from swimring.observe import Timeline, Trips
 from swimring.observe.round_trips import MAX_MEMBERS
-from swimring.observe.timeline import KEPT
+from swimring.observe.timeline import MAX_ENTRIES
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,9 +41,9 @@ async def test_since_returns_the_entries_after_a_number() -> None:
 
 async def test_only_the_newest_entries_are_kept_with_their_numbers() -> None:
     timeline = Timeline()
-    for number in range(KEPT + 100):
+    for number in range(MAX_ENTRIES + 100):
         timeline.put("ring", "shop", str(number))
-    assert [entry.number for entry in timeline.since(0)] == list(range(101, KEPT + 101))
+    assert [entry.number for entry in timeline.since(0)] == list(range(101, MAX_ENTRIES + 101))
 
 
 async def test_waiting_ends_with_the_next_entry(autojump_clock: trio.testing.MockClock) -> None:

@@ -333,7 +333,7 @@ async def test_cached_owners_follow_the_current_ring() -> None:
     keys = [f"key {number}" for number in range(5000)]  # more than are remembered
 
     def places() -> list[tuple[Member | None, str]]:
-        return [rebalancer.place("kv", key) for key in keys]
+        return [rebalancer.locate("kv", key) for key in keys]
 
     def looked_up() -> list[tuple[Member | None, str]]:
         return [(rebalancer.owner("kv", key), rebalancer.version("kv")) for key in keys]
@@ -343,7 +343,7 @@ async def test_cached_owners_follow_the_current_ring() -> None:
     rebalancer.flush()
     assert places() == places() == looked_up()
     assert {owner and (owner.name, owner.generation) for owner, _ in places()} == {("a", 1), ("b", 2), ("c", 1)}
-    assert rebalancer.place("other", "key") == (None, rebalancer.version("other"))
+    assert rebalancer.locate("other", "key") == (None, rebalancer.version("other"))
 
 
 async def test_a_follower_gets_the_current_snapshot_then_each_one_and_then_the_end() -> None:

@@ -275,7 +275,7 @@ async def test_a_task_that_would_wait_for_its_own_lock_is_refused(network):
         async with locks.hold(node, "pool", limit=2), locks.hold(node, "pool", limit=2):
             with pytest.raises(InvalidRequest):
                 await locks.hold(node, "pool", limit=2).__aenter__()
-    assert not locks._places
+    assert not locks._held_counts
 
 
 @in_virtual_time

@@ -155,7 +155,7 @@ def test_recording_changes_no_trace(monkeypatch):
 
 
 async def test_the_files_of_a_process_keep_its_last_events_without_being_closed(tmp_path, monkeypatch):
-    monkeypatch.setattr(call_log, "KEPT", 10)
+    monkeypatch.setattr(call_log, "MAX_LOGGED", 10)
     files, log = call_log.CallFiles(str(tmp_path / "n1"), 0), call_log.CallLog()
     with contextlib.ExitStack() as undo:
         undo.callback(lambda: call_log.os.close(files._file))

@@ -19,7 +19,7 @@ from swimring.testing.exploration.search.findings import AcceptedNames, Finding
 from swimring.testing.exploration.search.judge import Judge
 from swimring.testing.exploration.search.ordinary_trials import OrdinaryTrials
 from swimring.testing.exploration.search.runs import Aftermath, Reopening, Run, Serial, StreamEnd, Timeline, Trial
-from swimring.testing.exploration.search.script import Passage, Place, Script, Site, Step, Waiting
+from swimring.testing.exploration.search.script import Action, Passage, Script, Site, Step, Waiting
 from swimring.testing.exploration.search.serial_orders import SerialOrders, outcome_of
 from swimring.testing.exploration.search.trial_loop import Passed, Search
 from swimring.testing.exploration.search.verdicts import RULES, Evidence, Severity, judge_run
@@ -75,7 +75,7 @@ def test_an_accepted_name_counts_its_trials_and_its_lost_replies():
 
 def test_a_plain_crash_needs_no_explanation():
     run = ended_with()
-    run.record.passages[CRASH.point, CRASH.number] = SimpleNamespace(place="sleep", step=None)
+    run.record.passages[CRASH.point, CRASH.number] = SimpleNamespace(action="sleep", step=None)
     assert list(reports.explain(Script(), run, run)) == []
 
 
@@ -111,12 +111,12 @@ def step_of(number, key="ada", *, sleeps_before=0):
     )  # fmt: skip
 
 
-def script_with(steps, *points, place=Place.CALL):
+def script_with(steps, *points, action=Action.CALL):
     """Return a script in which the first of ``steps`` passes each of ``points``."""
     script = Script(steps={step.id: step for step in steps}, ended=2.0)
     for point in points:
         script.passages[point, 1] = Passage(
-            point=point, number=1, place=place, site=Site(name=point), step=steps[0], test_waits=Waiting.FOR_STEP
+            point=point, number=1, action=action, site=Site(name=point), step=steps[0], test_waits=Waiting.FOR_STEP
         )
     return script
 
@@ -209,7 +209,7 @@ def test_a_fallback_is_clean_only_if_the_caller_gets_the_answer_of_a_refused_cal
 @pytest.mark.parametrize(("shows_size", "verdict"), [(False, "fails"), (True, "undecided")])
 def test_a_skew_within_one_key_fails_only_if_its_size_does_not_matter(shows_size, verdict):
     skew = PointFault(Kind.SKEW, "at the clock of pay+2", 1)
-    script = script_with([step_of(1)], skew.point, place=Place.STAMP)
+    script = script_with([step_of(1)], skew.point, action=Action.STAMP)
 
     def run_trial(trial):
         errors = [AssertionError(trial.skew if shows_size else "order")] if trial.faults else []
@@ -219,7 +219,7 @@ def test_a_skew_within_one_key_fails_only_if_its_size_does_not_matter(shows_size
 
 
 def test_an_extra_trial_that_survives_gives_no_warning():
-    script = script_with([step_of(1)], "before a commit of shop", place=Place.SAVE)
+    script = script_with([step_of(1)], "before a commit of shop", action=Action.SAVE)
 
     def run_trial(trial):
         return replace(ended_with(), trial=trial, record=script)
@@ -250,7 +250,7 @@ def search_with_a_global(script, *, broken_by, is_strict):
 
 @pytest.mark.parametrize("is_strict", [False, True])
 def test_a_last_extra_trial_that_survives_but_breaks_a_global_gets_the_blame(is_strict):
-    script = script_with([step_of(1)], "before a commit of shop", place=Place.SAVE)
+    script = script_with([step_of(1)], "before a commit of shop", action=Action.SAVE)
     search = search_with_a_global(script, broken_by="crash before a commit of shop #1", is_strict=is_strict)
     result = search.run()
     assert search.has_broken_a_global
@@ -260,8 +260,8 @@ def test_a_last_extra_trial_that_survives_but_breaks_a_global_gets_the_blame(is_
 
 
 def test_an_extra_trial_gets_no_blame_for_a_global_once_an_ordinary_one_has_passed():
-    script = script_with([step_of(1)], "before a commit of shop", place=Place.SAVE)
-    script.passages.update(script_with([step_of(1)], "after pay+2", place=Place.EXIT).passages)
+    script = script_with([step_of(1)], "before a commit of shop", action=Action.SAVE)
+    script.passages.update(script_with([step_of(1)], "after pay+2", action=Action.EXIT).passages)
     search = search_with_a_global(script, broken_by="freeze after pay+2 #1", is_strict=True)
     assert isinstance(search.run(), Passed)  # pytest's own run then fails
     assert search.extra_tried == 1

@@ -193,8 +193,8 @@ def group_findings(findings: Iterable[Finding], *, nodes: Collection[str] = ()) 
         }
         for (check, verdict, means, do), cases in groups.items()
     ]
-    places = {check: place for place, check in enumerate(_TITLES)}
-    return sorted(described, key=lambda group: (group["verdict"] != BAD, places.get(group["check"], 0)))
+    ranks = {check: rank for rank, check in enumerate(_TITLES)}
+    return sorted(described, key=lambda group: (group["verdict"] != BAD, ranks.get(group["check"], 0)))
 
 
 def _finding(check: str, verdict: str, subject: str, found: str, /, **link: str) -> Finding:

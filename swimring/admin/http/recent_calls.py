@@ -96,7 +96,7 @@ class _Samples:
             self.floor = -1.0
         slowest = self.minutes[-1]
         slowest.append(sample)
-        slowest.sort(key=lambda kept: -kept.seconds)
+        slowest.sort(key=lambda listed: -listed.seconds)
         del slowest[SLOWEST_OF_A_MINUTE:]
         if len(slowest) == SLOWEST_OF_A_MINUTE:
             self.floor = min(slowest[-1].seconds, _SHORTEST_DELAY)
@@ -114,10 +114,10 @@ class RecentCalls(Instrument):
     def _call_timed(
         self, ns: str, cmd: str, kind: str | None, seconds: float, describe: Callable[[], TimedCall]
     ) -> None:
-        kept = self._handlers.get((ns, cmd))
-        if kept is None and not self._is_offered(ns):  # the node only forwards it
+        listed = self._handlers.get((ns, cmd))
+        if listed is None and not self._is_offered(ns):  # the node only forwards it
             return
-        if kept is None or seconds > kept.floor or kind in _FAILURES or self._now() >= kept.minute_ends:
+        if listed is None or seconds > listed.floor or kind in _FAILURES or self._now() >= listed.minute_ends:
             self._add(ns, cmd, kind, seconds, describe())
 
     def _is_offered(self, ns: str) -> bool:
@@ -163,15 +163,15 @@ class RecentCalls(Instrument):
 
     def report_calls(self, of: Mapping[str, Any]) -> dict[str, list[dict[str, Any]]]:
         """Return the lists of the handler ``cmd`` of ``ns``. Each sample has its ``age``, since clocks differ."""
-        kept = self._handlers.get((str(of.get("ns")), str(of.get("cmd"))), _Samples())
+        listed = self._handlers.get((str(of.get("ns")), str(of.get("cmd"))), _Samples())
         now = self._now()
-        slow = [sample for minute in kept.minutes for sample in minute]
+        slow = [sample for minute in listed.minutes for sample in minute]
         # A finding leads here, so its calls are listed even if others were slower.
-        for sample in chain(*kept.delays.values()):
+        for sample in chain(*listed.delays.values()):
             if sample not in slow:
                 slow.append(sample)
         return {
-            "faults": [_describe(sample, now) for sample in kept.faults],
+            "faults": [_describe(sample, now) for sample in listed.faults],
             "slowest": [_describe(sample, now) for sample in slow if now - sample.ended < MINUTES * MINUTE],
         }
 
@@ -179,10 +179,10 @@ class RecentCalls(Instrument):
         """Return each phase of each handler that was long in the last minute, with the most seconds in a sample."""
         since = self._now() - MINUTE
         rows = []
-        for (ns, cmd), kept in self._handlers.items():
-            for phase, latest in kept.delays.items():
+        for (ns, cmd), listed in self._handlers.items():
+            for phase, latest in listed.delays.items():
                 delays = [sample for sample in latest if sample.ended > since]
-                recent = (sample for sample in chain(delays, *kept.minutes) if sample.ended > since)
+                recent = (sample for sample in chain(delays, *listed.minutes) if sample.ended > since)
                 seconds = max((sample.phases[phase] for sample in recent), default=0.0)
                 if len(delays) == RECURRING or seconds >= 2 * LONG[phase]:
                     rows.append({"ns": ns, "cmd": cmd, "phase": phase, "seconds": seconds})

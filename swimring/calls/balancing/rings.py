@@ -193,7 +193,7 @@ class Rings:
         name = snapshot.rings.get(service, self._empty).lookup(key)
         return None if name is None else snapshot.members[name]
 
-    def place(self, service: str, key: Key) -> tuple[Member | None, str]:
+    def locate(self, service: str, key: Key) -> tuple[Member | None, str]:
         """Return the results of `owner` and `version` from one cached look-up."""
         found = self._owners.get((service, key))
         if found is None:

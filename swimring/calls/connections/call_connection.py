@@ -15,7 +15,7 @@ Invariant: no task stays parked for an answer that cannot come. A pending call e
     `OutboundCalls`   sends calls, and keeps the pending ones
     `CallConnection`  has the `ConnectionPhase`, and passes each event of the session to a call or stream
 
-A call may have to wait in two queues: in ``capacity`` for credit and its own place, and in ``places`` for those of its
+A call may have to wait in two queues: in ``capacity`` for credit and its own slot, and in ``slots`` for those of its
 streams.
 """
 
@@ -187,7 +187,7 @@ class OutboundCalls:
         self._pending: dict[int, OutgoingCall] = {}
         self.capacity = FairQueue(event_loop)
         """Calls that wait until they may be sent."""
-        self.places = FairQueue(event_loop)
+        self.slots = FairQueue(event_loop)
         """Calls with streams that wait for others to end. That may never happen, so all other calls overtake them."""
         self.answered = 0
         """How many answers came with the last bytes that arrived."""
@@ -371,8 +371,8 @@ class OutboundCalls:
         self.answered += 1
         if call.waiter is not None:
             self._event_loop.wake(call)
-        if self.places.queue:
-            self.places.wake_first()
+        if self.slots.queue:
+            self.slots.wake_first()
 
     def on_answer(self, event: ReplyArrived | FailureArrived | CallEnded) -> None:
         """Wake the task that waits for an answer, if one does."""
@@ -380,7 +380,7 @@ class OutboundCalls:
         if call is not None:
             self.answered += 1
             call.settle(event, self._event_loop)
-        self.places.wake_first()
+        self.slots.wake_first()
 
     def on_offer(self, event: StreamsOffered) -> None:
         """Attach the streams that come with an answer, or reset them if no task holds the call open."""
@@ -402,7 +402,7 @@ class OutboundCalls:
                 call.settle(Draining(event.reason, retry_after=event.retry_after), self._event_loop)
                 self._connection.streams.on_refused(stream_ids(call_id, len(call.streams)), event.reason)
         self.capacity.wake_first()
-        self.places.wake_first()
+        self.slots.wake_first()
 
     def on_lost(self, reason: str, *, accepted: bool) -> Iterator[Step]:
         """Fail all calls, and return the steps that wake the tasks which wait for open ones.
@@ -420,7 +420,7 @@ class OutboundCalls:
                 awaited.append(call.answered)
         self._pending.clear()
         self.capacity.wake_first()
-        self.places.wake_first()
+        self.slots.wake_first()
         # A plain call has one parked task, woken above. Any number may wait for an open call, so those are woken later.
         return (answered.set for answered in awaited)
 
@@ -464,7 +464,7 @@ class OutboundCalls:
         """Wait for capacity, if there is none, and send; the caller has to flush.
 
         Raises:
-            TooManyStreams: other streams leave no place for those of the call, and none of them ends.
+            TooManyStreams: other streams leave no slot for those of the call, and none of them ends.
         """
         connection = self._connection
         session = self._session
@@ -473,7 +473,7 @@ class OutboundCalls:
         # `header_allowance` is the largest size of an ordinary header. These optional bytes come on top of it.
         more = call.options.input_note if header is None else header.later_extension or header.input_note
         size = len(body) + len(more) + header_allowance(streams)
-        if self.capacity.queue or (streams and self.places.queue) or not session.has_capacity(size, streams):
+        if self.capacity.queue or (streams and self.slots.queue) or not session.has_capacity(size, streams):
             await self._wait_capacity(size, streams)
         if not connection.usable:
             raise connection.unusable(call.key)
@@ -485,12 +485,12 @@ class OutboundCalls:
         self._pending[call.call_id] = call
 
     async def _wait_capacity(self, size: int, streams: int) -> None:
-        """Wait until a call can be sent, or the connection is not usable, or no place for its streams gets free."""
+        """Wait until a call can be sent, or the connection is not usable, or no slot for its streams gets free."""
         connection = self._connection
         session = self._session
         while True:
-            if streams and not self.places.free(lambda: session.has_places(streams)):
-                await self.places.wait_in_line(
+            if streams and not self.slots.free(lambda: session.has_places(streams)):
+                await self.slots.wait_in_line(
                     lambda: not connection.usable or session.has_places(streams),
                     gives_up=session.stall_detector(1 + streams),
                 )
@@ -498,11 +498,11 @@ class OutboundCalls:
                     return
             if not self.capacity.free(lambda: session.has_capacity(size)):
                 await self.capacity.wait_in_line(lambda: not connection.usable or session.has_capacity(size))
-            if not connection.usable or session.has_capacity(size, streams):  # another call may have taken the places
+            if not connection.usable or session.has_capacity(size, streams):  # another call may have taken the slots
                 return
 
     def _full_of_streams(self, call: OutgoingCall) -> TooManyStreams:
-        """Return the error of a call whose streams find no place, and log the first one."""
+        """Return the error of a call whose streams find no slot, and log the first one."""
         peer = self._connection.peer_name
         count = self._session.open_streams
         if not self._has_warned_of_streams:
@@ -756,9 +756,9 @@ class CallConnection:
         self._sources.start_soon(function, *args, name=name)
 
     def _wake_callers(self) -> None:
-        """Let calls look again whether there is capacity, or a place for their streams."""
+        """Let calls look again whether there is capacity, or a slot for their streams."""
         self.outbound.capacity.wake_first()
-        self.outbound.places.wake_first()
+        self.outbound.slots.wake_first()
 
     # ---------------------------------------------------------------------------------------------------- events
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 RUN: Final = "run"
 OBSERVERS: Final = (RUN, "nobody", "metrics", "tracing", "sampled")
 """Observers of the nodes: those of `swimring run`; none; Prometheus; OpenTelemetry that samples nothing, or all."""
-_KEPT_LINES: Final = 20
+_MAX_LINES: Final = 20
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -56,7 +56,7 @@ async def start_cluster(target: str, *, nodes: int, observers: str = RUN) -> Asy
         NotJoined: a node did not start. The text has the last lines of its output.
     """
     cluster = f"bench-{secrets.token_hex(3)}"
-    output = deque[str](maxlen=_KEPT_LINES)
+    output = deque[str](maxlen=_MAX_LINES)
     # The first node gets a seed at which nothing listens. Without any, it would look for other nodes on this machine.
     join = "127.0.0.1:1"
 

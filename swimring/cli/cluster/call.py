@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from swimring.service import ByteStream, StreamSource
 
 _CHUNK: Final = 64 * 1024
-_KEPT: Final = 1024 * 1024
+_MAX_BUFFERED: Final = 1024 * 1024
 """Bytes of stdin that are kept for a second attempt. No more can be sent before a node has accepted the call."""
 _SCHEMA_WITHIN: Final = 1.0
 """Seconds for which a call with --forward asks the owner for its schema, although that is probably out of reach."""
@@ -213,12 +213,12 @@ class StandardInput:
     def __init__(self, descriptor: int) -> None:
         """Read from `descriptor` when iterated."""
         self._descriptor = descriptor
-        self._kept: list[bytes] = []
+        self._buffered: list[bytes] = []
         self._size = 0
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         """Yield the chunks until the end."""
-        for chunk in list(self._kept):
+        for chunk in list(self._buffered):
             yield chunk
         while chunk := await self._read():
             yield chunk
@@ -226,10 +226,10 @@ class StandardInput:
     async def _read(self) -> bytes:
         chunk = await read_some(self._descriptor, _CHUNK)
         self._size += len(chunk)
-        if self._size <= _KEPT:
-            self._kept.append(chunk)
+        if self._size <= _MAX_BUFFERED:
+            self._buffered.append(chunk)
         else:
-            self._kept.clear()
+            self._buffered.clear()
         return chunk
 
 

@@ -115,8 +115,8 @@ class DueSurvey:
         if page.warning is not None:
             self.warnings.add(page.warning)
         for group in page.groups:
-            place = service, group.kind, group.name
-            self.groups[place] = group.joined(self.groups.get(place))
+            group_key = service, group.kind, group.name
+            self.groups[group_key] = group.joined(self.groups.get(group_key))
         return page
 
 

@@ -99,8 +99,8 @@ def check(
     else:
         for problem in (*trial.problems[:_SHOWN], *trial.warnings):
             report(f"swimring: {problem}")
-        for place in trial.repeated[:_SHOWN]:
-            report(f"swimring: between attempts: {place}")
+        for location in trial.repeated[:_SHOWN]:
+            report(f"swimring: between attempts: {location}")
         if trial.repeated_count:
             advice = "if this deploy changes the fields of an argument of their calls, let them end first"
             report(f"swimring: reminders and steps between attempts: {trial.repeated_count:,}; {advice}")
@@ -133,70 +133,72 @@ class _Trial:
         self._records: dict[str, dict[Any, Any]] = {}
         """By name, the records that were read for the next `Entry`. Their values are kept only if a check uses them."""
 
-    def take(self, line: Line | DamagedLine, place: str = "") -> None:
-        """Try one line. ``place`` precedes the texts of its problems."""
+    def take(self, line: Line | DamagedLine, location: str = "") -> None:
+        """Try one line. ``location`` precedes the texts of its problems."""
         match line:
             case Header():
-                self.check_ended(place)
+                self.check_ended(location)
                 self._service = self._services.get(line.service)
                 self._lines = 0
                 if self._service is None:
-                    self._add(f"{place}the program has no service {line.service}")
+                    self._add(f"{location}the program has no service {line.service}")
                 return
             case RecordsLine():
                 if self._service is not None and line.key.startswith(self._prefix):
-                    self._try_records(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+                    self._try_records(
+                        self._service, line, f"{location}{self._service.name}, key {key_to_line(line.key)}"
+                    )
                 return
             case End():
                 if (found := self._lines or 0) < line.keys:
-                    self._add(f"{place}the export had {line.keys:,} keys, and the file has {found:,} of them")
+                    self._add(f"{location}the export had {line.keys:,} keys, and the file has {found:,} of them")
                 self._service = self._lines = None
             case DamagedLine():
-                self._add(f"{place}{line}")
+                self._add(f"{location}{line}")
             case Entry() if self._lines is None:
-                self._add(f"{place}the header of its export is missing")
+                self._add(f"{location}the header of its export is missing")
             case Entry() if self._service is not None and line.key.startswith(self._prefix):
                 self.checked += 1
-                self._try_key(self._service, line, f"{place}{self._service.name}, key {key_to_line(line.key)}")
+                self._try_key(self._service, line, f"{location}{self._service.name}, key {key_to_line(line.key)}")
         self._records = {}
         if self._lines is not None:
             self._lines += 1
 
-    def check_ended(self, place: str) -> None:
+    def check_ended(self, location: str) -> None:
         """Check that the last export was whole."""
         if self._lines is not None:
-            self._add(f'{place}an export is cut off: its last line, {{"exported": N}}, is missing')
+            self._add(f'{location}an export is cut off: its last line, {{"exported": N}}, is missing')
 
-    def _try_key(self, service: Service, entry: Entry, place: str) -> None:
+    def _try_key(self, service: Service, entry: Entry, location: str) -> None:
         # `owned` is the `own_keys` declaration that covers this key. It has the classes of its state, reminders and
         # records.
         owned = service.owned.find(entry.key)
         if owned is None:
-            self._add(f"{place}: the program has no own_keys for this key")
+            self._add(f"{location}: the program has no own_keys for this key")
             return
         if entry.state:  # else the key is deleted, and has only reminders, for workflow runs that it has requested
-            self._try_state(service, owned, entry, place)
-        self._try_reminders(service, owned, entry, place)
+            self._try_state(service, owned, entry, location)
+        self._try_reminders(service, owned, entry, location)
 
-    def _try_state(self, service: Service, owned: OwnedKeys[Any], entry: Entry, place: str) -> None:
-        with self._trying(place):
+    def _try_state(self, service: Service, owned: OwnedKeys[Any], entry: Entry, location: str) -> None:
+        with self._trying(location):
             # `unknown` has the stored fields that the new class lacks, which a node keeps and writes again.
             state, unknown = owned.load(entry.state)
             # This declaration allows keys without a state, and None stands for that.
             if state is None and owned.form.missing:
                 return
             if (size := len(owned.dump(state, unknown))) > MAX_STATE_BYTES:
-                self._add(f"{place}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
+                self._add(f"{location}: the state grows to {size:,} bytes, and at most {MAX_STATE_BYTES:,} are stored")
             # The key is a workflow run. A pending step that was tried already will be tried again.
             if isinstance(state, RunState):
                 for pending in state.pending.values():
                     if pending.tries:
-                        self._add_repeated(f"{place}, {pending.title}")
+                        self._add_repeated(f"{location}, {pending.title}")
             # The state may be of an older version of its class. Check that its upgrade fits the indexes of `find_by`.
             if owned.indexes is not None:
                 problems, warnings = owned.indexes.check_upgrades(lambda: owned.form.load(entry.state))
                 for problem in problems:
-                    self._add(f"{place}: {problem}")
+                    self._add(f"{location}: {problem}")
                 self.warnings |= dict.fromkeys(f"{service.name}: {warning}" for warning in warnings)
             for function in owned.checks:
                 function(state)
@@ -204,14 +206,14 @@ class _Trial:
                 for with_records in owned.record_checks:
                     with_records(entry.key, state, {name: self._records.get(name, {}) for name in owned.record_kinds})
         for name in sorted(self._records.keys() - owned.record_kinds.keys()):
-            self._add(f"{place}: the program does not declare its records {name}")
+            self._add(f"{location}: the program does not declare its records {name}")
 
-    def _try_reminders(self, service: Service, owned: OwnedKeys[Any], entry: Entry, place: str) -> None:
+    def _try_reminders(self, service: Service, owned: OwnedKeys[Any], entry: Entry, location: str) -> None:
         for reminder in read_reminders(entry.reminders, now=0.0):
-            reminder_place = f"{place}, reminder {reminder.name} {reminder.id}".rstrip()
+            reminder_location = f"{location}, reminder {reminder.name} {reminder.id}".rstrip()
             if reminder.attempt and not isinstance(service, Workflows):  # the reminder of a run makes no calls itself
-                self._add_repeated(reminder_place)
-            with self._trying(reminder_place):
+                self._add_repeated(reminder_location)
+            with self._trying(reminder_location):
                 if owned.reminder_handler(reminder.name) is None:
                     raise SwimringError("the program has no handler for it")
                 data = owned.load_reminder_data(reminder.name, reminder.data)
@@ -220,24 +222,24 @@ class _Trial:
                     with _as_in_a_call():
                         owned.reminder_checks[reminder.name](data)
 
-    def _try_records(self, service: Service, line: RecordsLine, place: str) -> None:
+    def _try_records(self, service: Service, line: RecordsLine, location: str) -> None:
         owned = service.owned.find(line.key)
         for name, id_, value in line.records:
             loaded = self._records.setdefault(name, {})
             if owned is not None and name in owned.record_kinds:
-                with self._trying(f"{place}, record {id_!r} of {name}"):
+                with self._trying(f"{location}, record {id_!r} of {name}"):
                     form = owned.record_kinds[name].form
                     record, unknown = form.restore(value)
                     form.dump(record, unknown)
                     if owned.record_checks:
                         loaded[id_] = record
         for _, answer, _ in line.receipts:
-            with self._trying(f"{place}, receipt"):
+            with self._trying(f"{location}, receipt"):
                 _try_answer(service, answer)
 
     @contextmanager
-    def _trying(self, place: str) -> Iterator[None]:
-        """Record the error and the warnings of a block as problems of ``place``.
+    def _trying(self, location: str) -> Iterator[None]:
+        """Record the error and the warnings of a block as problems of ``location``.
 
         Constraints on values are not enforced here, since a node also opens a stored value that breaks a newer one.
         """
@@ -246,17 +248,17 @@ class _Trial:
             try:
                 yield
             except Exception as error:  # noqa: BLE001 - constructors and checks are code of the program
-                self._add(f"{place}: {error if isinstance(error, SwimringError) else repr(error)}")
+                self._add(f"{location}: {error if isinstance(error, SwimringError) else repr(error)}")
         for warning in dict.fromkeys(warnings):  # a state may have thousands of objects of one class
-            self._add(f"{place}: {warning}")
+            self._add(f"{location}: {warning}")
         for kind, name in upgrades.left_out:  # no problem, since an upgrade may reset a field on purpose
             loss = f"an upgrade of {kind.__name__} does not return the field {name}, so its stored values are lost"
             self.warnings[f"warning: {loss}"] = None
 
-    def _add_repeated(self, place: str) -> None:
+    def _add_repeated(self, location: str) -> None:
         self.repeated_count += 1
         if self.repeated_count <= _LISTED_IN_JSON:
-            self.repeated.append(place)
+            self.repeated.append(location)
 
     def _add(self, problem: str) -> None:
         self.count += 1

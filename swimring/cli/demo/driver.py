@@ -44,7 +44,7 @@ _STOP_WITHIN = 5.0
 _MEND_ROUNDS = 20  # how often lost files are sent again, at most
 _INTERRUPTED = 130  # the usual exit status after Ctrl-C
 _SERVICE = "swimring.cli.demo.word_count:app"
-_KEPT_LINES = 50
+_MAX_LINES = 50
 _SECRETS: Final = ("SWIMRING_SECRET_FILE", "SWIMRING_SECRET")
 """The only settings that the nodes take from the environment: the commands suggested afterwards have them, too."""
 
@@ -111,7 +111,7 @@ class _Ring:
 @asynccontextmanager
 async def _ring(cluster: str) -> AsyncIterator[_Ring]:
     """Run the nodes while the block runs. At its end they are drained, and killed after 5 s."""
-    output: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=_KEPT_LINES))
+    output: defaultdict[str, deque[str]] = defaultdict(lambda: deque(maxlen=_MAX_LINES))
 
     def command(name: str) -> list[str]:
         # An empty `--config` keeps out the settings file of the current folder, which belongs to another service.

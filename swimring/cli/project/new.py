@@ -127,9 +127,9 @@ def repository_url(source: str) -> str | None:
     # Others can fetch the commit only if it was pushed, that is if a branch of `origin` contains it.
     if found is None or not _git(folder, "for-each-ref", "--contains=HEAD", "refs/remotes/origin"):
         return None
-    scheme, user, place = found.groups()
+    scheme, user, location = found.groups()
     login = f"{user}@" if user and scheme == "ssh" else ""  # over HTTP even the user may be a token
-    return f"git+{scheme}://{login}{place}@{_git(folder, 'rev-parse', 'HEAD')}"
+    return f"git+{scheme}://{login}{location}@{_git(folder, 'rev-parse', 'HEAD')}"
 
 
 def _git(folder: Path, *arguments: str) -> str:

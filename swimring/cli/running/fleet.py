@@ -124,8 +124,8 @@ async def open_fleet(
 
 def clean_environment(environment: Mapping[str, str] = os.environ, *, keep: Collection[str] = ()) -> dict[str, str]:
     """Return `environment` without settings of swimring, except those in `keep` and the choice of the codec."""
-    kept = {NATIVE_VARIABLE, *keep}
-    return {name: value for name, value in environment.items() if not name.startswith("SWIMRING_") or name in kept}
+    inherited = {NATIVE_VARIABLE, *keep}
+    return {name: value for name, value in environment.items() if not name.startswith("SWIMRING_") or name in inherited}
 
 
 class RestartBackoff:

@@ -110,8 +110,8 @@ def _without_validators(annotation: object) -> object:
     if get_origin(annotation) is not Annotated:
         return annotation
     hint, *marks = get_args(annotation)
-    kept = [one for one in marks if not is_validator(one)]
-    return Annotated[(hint, *kept)] if kept else hint
+    remaining = [one for one in marks if not is_validator(one)]
+    return Annotated[(hint, *remaining)] if remaining else hint
 
 
 def _needs_init_var(hint: object) -> bool:

@@ -86,8 +86,8 @@ def _drifts(whole: Validator, wire: dict[str, Any], loaded: object, name: str, p
     try:
         again = whole.load({**wire, name: item})
         second = read(again)
-        is_kept = second == first or not differs(getattr(again, name), getattr(loaded, name))
-        if is_kept or read(loaded) != first:  # two readings differ if a property reads a clock
+        is_stable = second == first or not differs(getattr(again, name), getattr(loaded, name))
+        if is_stable or read(loaded) != first:  # two readings differ if a property reads a clock
             return False
         object.__setattr__(again, name, part.load(wire[name]))
         return read(again) != second  # a setter without an effect converts nothing

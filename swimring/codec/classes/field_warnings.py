@@ -50,7 +50,7 @@ def warn_of_confused(kind: type, other: type, where: str) -> None:
         _log.warning(text, where, kind.__name__, other.__name__, extra={"event": "field.confused"})
 
 
-def warn_of_kept(kind: type, names: Iterable[str]) -> None:
+def warn_of_preserved(kind: type, names: Iterable[str]) -> None:
     """Warn that fields keep their stored values, although the constructor would change them."""
     text = (
         "keeps its stored value, which its class would convert again. If the value is converted already, this warning "

@@ -1,8 +1,7 @@
 """Runs pydantic's validators in annotations outside of models, for web input that has not passed them yet.
 
-A *contract* is a module with copies of a service's types and handlers, which other programs import. The copies have no
-code. So if a web server offers ``name: Annotated[str, AfterValidator(strip)]`` from a contract, it cannot strip the
-name. The node that has the real handler compiles the annotation with `validated`.
+The copies have no code. So if a web server offers ``name: Annotated[str, AfterValidator(strip)]`` from a contract, it
+cannot strip the name. The node that has the real handler compiles the annotation with `validated`.
 """
 
 from __future__ import annotations

@@ -4,9 +4,9 @@ A constructor may refuse values, change them, or not take some fields at all. Ev
 hashes a password must take effect only once. So a reader may have to *set back* a field: after the constructor has run,
 it assigns the value that was written.
 
-An object is written as a map of its fields, the *wire value*. Entries whose names begin with ``$`` are *notes* from the
-writer to the reader. A *hidden* field is one that the constructor does not take, such as one with ``init=False``. There
-are three rules:
+An object is written as a map of its fields. Entries whose names begin with ``$`` are *notes* from the writer to the
+reader. A *hidden* field is one that the constructor does not take, such as one with ``init=False``. There are three
+rules:
 
 1. Input from a web client goes through the constructor once. It cannot set hidden fields or notes.
 2. An object that the program has built comes back equal, or is refused where it is written. The writer runs the
@@ -23,7 +23,7 @@ The second run is for values without a note, which an earlier class or an earlie
 
 A dataclass that is the argument of a call is written without hidden fields and notes, because older nodes would refuse
 them. It gets the second run, too. The exception is a caller that has only a copy of the class without its code, from a
-*contract* module. No constructor has converted that argument yet, so it is treated like web input.
+contract module. No constructor has converted that argument yet, so it is treated like web input.
 
 `ObjectValidator.load` has three steps: `_read` loads each field, `_make` runs the constructor, and `_set_back` undoes
 the changes that must not count. `ObjectValidator.dump` writes the fields, and `_rebuild` tries a load as rule 2 says.
@@ -83,7 +83,7 @@ from swimring.codec.values.validator import (
 from swimring.errors import LocalProtocolError
 
 from .field_code import PlainModel, Rebuild, object_reader, writer
-from .field_warnings import log_unstable, warn_of_kept, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
+from .field_warnings import log_unstable, warn_of_preserved, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
 from .lost_attributes import LostAttributes, may_compare_attributes
 from .upgrades import UpgradedMap, newer_version, version_of
 
@@ -526,13 +526,13 @@ class ObjectValidator:
         # The second run gets the stored value of a field that is noted, or that only the run with defaults has changed.
         as_stored = [name for name in changed if name in noted or name not in first]
         back = self._changed_again(made, parts, changed, as_stored)
-        kept = [name for name in back if name in first and name not in noted]
+        preserved = [name for name in back if name in first and name not in noted]
         # The change of a noted field is kept only if the constructor has also upgraded a field without a note.
         # Otherwise a class that gains a flag `is_hashed` would hash each stored hash again.
         if all(name in noted or name in back for name in changed):
-            kept += [name for name in changed if name not in back and name not in parts.unparsed]
+            preserved += [name for name in changed if name not in back and name not in parts.unparsed]
             back = changed
-        warn_of_kept(self._type.kind, (name for name in kept if name not in parts.declared))
+        warn_of_preserved(self._type.kind, (name for name in preserved if name not in parts.declared))
         return made, changed, back
 
     def _changed_again(

@@ -431,20 +431,20 @@ def _named_tuple(kind: type[Any], fields: _Fields, form: Form) -> Validator:
     def restore(items: list[Any]) -> object:
         """Keep the items that ``__new__`` would convert at each load, as the reader of a dataclass does."""
         made = kind(*items)
-        kept = list(made)
+        preserved = list(made)
         # An item that `__new__` changes once and then leaves alone, as by `lower()`, is taken as changed. One that it
         # changes again, as by hashing, is put back to its stored value.
-        changed = [at for at, item in enumerate(items) if differs(kept[at], item)]
+        changed = [at for at, item in enumerate(items) if differs(preserved[at], item)]
         try:
             again = kind(*made) if changed else made
-            back = [at for at in changed if differs(again[at], kept[at])]
+            back = [at for at in changed if differs(again[at], preserved[at])]
         except Exception:  # noqa: BLE001 - it refuses its own result, so it has converted once too often
             back = changed
         if not back:
             return made
         for at in back:
-            kept[at] = items[at]
-        restored = tuple.__new__(kind, kept)
+            preserved[at] = items[at]
+        restored = tuple.__new__(kind, preserved)
         getattr(restored, "__dict__", {}).update(getattr(made, "__dict__", {}))
         return restored
 

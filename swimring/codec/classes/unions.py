@@ -1,7 +1,6 @@
 """Validators of unions, which have to find the member that a received value belongs to.
 
-A *wire value* is the plain data that is sent: scalars, lists and dicts. It does not name its class. So a union selects
-the member in one of two ways:
+A wire value does not name its class. So a union selects the member in one of two ways:
 
     alternatives    by the type of the wire value          int | str | list[int]
     tagged          by a *tag*, a field with a `Literal`    Cat | Dog, with ``kind: Literal["cat"]`` in Cat

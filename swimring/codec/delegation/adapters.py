@@ -141,9 +141,9 @@ def _with_own_marks(annotation: Any) -> Any:
         return annotation
     hint, *marks = get_args(annotation)
     discriminators = [one.discriminator for one in marks if is_field_info(one) and one.discriminator]
-    kept = [pydantic.Field(discriminator=one) for one in discriminators[-1:]]
+    preserved = [pydantic.Field(discriminator=one) for one in discriminators[-1:]]
     for one in marks:
         is_of_compiler = is_field_info(one) or is_from(type(one), "annotated_types") or is_from(one, "swimring")
         if not is_of_compiler:
-            kept.append(one)
-    return Annotated[(hint, *kept)] if kept else hint
+            preserved.append(one)
+    return Annotated[(hint, *preserved)] if preserved else hint

@@ -336,8 +336,10 @@ def _copy(part: Any, alter: Callable[[dict[str, Any], dict[str, Any]], dict[str,
         return part
     if not _is_schema(part):
         return {name: _copy(entry, alter) for name, entry in part.items()}
-    kept = {name: entry for name, entry in part.items() if name not in {"ref", "serialization"}}
-    copied = alter(part, {name: entry if name in NO_SCHEMAS else _copy(entry, alter) for name, entry in kept.items()})
+    remaining = {name: entry for name, entry in part.items() if name not in {"ref", "serialization"}}
+    copied = alter(
+        part, {name: entry if name in NO_SCHEMAS else _copy(entry, alter) for name, entry in remaining.items()}
+    )
     return copied | {"ref": part["ref"]} if "ref" in part else copied
 
 
@@ -363,8 +365,8 @@ def _strip_code(part: dict[str, Any]) -> dict[str, Any]:
         case "call":
             return dict(part["arguments_schema"])
         case "default":
-            kept = {name: entry for name, entry in part.items() if not name.startswith("default_factory")}
-            return kept | {"default": None, "validate_default": False}
+            remaining = {name: entry for name, entry in part.items() if not name.startswith("default_factory")}
+            return remaining | {"default": None, "validate_default": False}
         case "set" | "frozenset":  # it would call the __hash__ of its items
             return part | {"type": "list"}
         case _:

@@ -7,11 +7,11 @@ What pydantic writes cannot be stored unchecked, because it may come back as ano
 
 The invariant: each value is read back when it is written, and refused unless it comes back as it is.
 
-A value is first written by `Writer`, which makes the same plain data (the *wire value*) as a compiled validator would.
-So stored values stay readable if the next version of a library moves a type between pydantic and the compiler. Only if
-that form does not come back do pydantic's serializers write the value. Each object in it then gets the entry
-`PYDANTIC`, by which the validator of a compiled class knows to pass the map to this module. Such entries of swimring,
-whose names begin with ``$``, are called *notes*.
+A value is first written by `Writer`, which makes the same wire value as a compiled validator would. So stored values
+stay readable if the next version of a library moves a type between pydantic and the compiler. Only if that form does
+not come back do pydantic's serializers write the value. Each object in it then gets the entry `PYDANTIC`, by which the
+validator of a compiled class knows to pass the map to this module. Such entries of swimring, whose names begin with
+``$``, are called *notes*.
 
 A `Form` says what a value is used for: as an argument, a result, a stored state, or the input of a hash. A union that
 *backtracks* tries several members for one value, which can take very long, so that work is counted in steps (`spend`)

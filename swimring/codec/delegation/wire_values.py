@@ -1,4 +1,4 @@
-"""Turns the values that pydantic validates into *wire values*, the plain data that is encoded as CBOR.
+"""Turns the values that pydantic validates into wire values.
 
 These values have an annotation that swimring's compiler has no rule for. So `Writer` goes by the class of each value
 alone. It makes the same data as a compiled validator would, so that either can read what the other has stored.

@@ -107,7 +107,7 @@ class Comparison:
                 continue
             # One member that fits is enough. If none does, report the closest.
             found = min((self._cached(one, other) for other in able), key=len)
-            yield from ((path + place, reason) for place, reason in found)
+            yield from ((path + subpath, reason) for subpath, reason in found)
             if self._is_input and not found and kind_of(one) == "dict":
                 # A union adds its tags to what it writes. A single model leaves out a tag that has its default.
                 missing = sorted(tags - _tags(sent) - _always_sent(one))
@@ -182,19 +182,19 @@ class Comparison:
         # The schema of the fields that the reader does not declare: True takes any, False none.
         further = read.get("additionalProperties", True)
         for name in ours | theirs:
-            place = f".{name}"
+            subpath = f".{name}"
             if name not in ours and not self._is_input:
-                yield place, "callers read it, but the handler does not send it"
+                yield subpath, "callers read it, but the handler does not send it"
             elif name in theirs or further is not False:
                 sent = ours.get(name, written.get("additionalProperties", True))
-                yield from self.misfits(sent, theirs.get(name, further), place)
+                yield from self.misfits(sent, theirs.get(name, further), subpath)
             elif self._is_input:
-                yield place, "callers can send it, but the handler does not take it"
+                yield subpath, "callers can send it, but the handler does not take it"
             if name in read.get("required", ()) and name not in written.get("required", ()):
                 if self._is_input:
-                    yield place, "the handler needs it, but callers can leave it out"
+                    yield subpath, "the handler needs it, but callers can leave it out"
                 elif name in ours and written.get("omitsFields"):
-                    yield place, "callers need it, but the handler can leave it out"
+                    yield subpath, "callers need it, but the handler can leave it out"
 
     def _further_fields(self, written: JsonSchema, read: JsonSchema) -> Iterator[Misfit]:
         """Compare the entries of maps, and the fields that a class does not declare."""

@@ -1,7 +1,7 @@
 """The marks that stand in a contract for code of the service, and the search for such code.
 
-A *contract* is a generated module that callers import in place of the service. It has copies of the service's classes,
-without their code. Suppose that ``Login.__post_init__`` hashes a password:
+A contract has copies of the service's classes, without their code. Suppose that ``Login.__post_init__`` hashes a
+password:
 
 1. A caller makes ``Login("tulip")`` from its copy, which hashes nothing, and sends it.
 2. The service assumes that the caller's constructor has run. To avoid hashing twice, it keeps the value as it was sent.

@@ -14,8 +14,7 @@ The comparison uses keywords that swimring adds to its schemas: ``members`` has 
 no difference. ``masked`` marks a value that web clients do not get as it is, and ``omitsDefaults`` a pydantic model,
 which leaves fields that were not given out of an argument.
 
-A *contract* is a generated module that describes a service, and that its callers import. A *roll* replaces the
-processes of a program one by one.
+A *roll* replaces the processes of a program one by one.
 """
 
 from __future__ import annotations

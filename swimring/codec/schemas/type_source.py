@@ -4,9 +4,9 @@ A copy has the fields, defaults, bounds and upgrades of its class, and no method
 a model: it leaves fields that were not given out of an argument, and a handler may act on that. A dataclass would send
 its defaults instead.
 
-The result is a *contract*: a module that other teams import to call a service. Classes of the standard library, of
-swimring, of pydantic and of the *shared* modules, which the user names with ``--import``, are imported instead of
-copied. Where a copy lacks code that matters, its annotation gets a text as a mark, such as `SERIALIZED`.
+The result is a contract. Classes of the standard library, of swimring, of pydantic and of the *shared* modules, which
+the user names with ``--import``, are imported instead of copied. Where a copy lacks code that matters, its annotation
+gets a text as a mark, such as `SERIALIZED`.
 
 The invariant: text of the program stays text. Each string passes `quoted` or `docstring`, each name `is_bare`, and each
 value `TypeSource.value`. Otherwise the key ``"x: int = launch() #"`` of a TypedDict would run when callers import it.

@@ -1,8 +1,8 @@
 """Converts values to JSON and back, for JSON Schemas, the command line and web programs.
 
-Nodes exchange *wire values*: the plain data that CBOR can carry. Unlike JSON, that includes bytes, datetimes, decimals
-and UUIDs. `json_form` writes those as text. The way back needs the JSON Schema of the value, since only the schema says
-whether "00ff" is a text or two bytes: `JsonReader` recognises each of these types by its ``pattern``.
+Nodes exchange wire values. Unlike JSON, that includes bytes, datetimes, decimals and UUIDs. `json_form` writes those as
+text. The way back needs the JSON Schema of the value, since only the schema says whether "00ff" is a text or two bytes:
+`JsonReader` recognises each of these types by its ``pattern``.
 
 In the code, the *members* of a schema are the alternatives of its ``anyOf``, or else the schema itself.
 """

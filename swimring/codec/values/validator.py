@@ -1,8 +1,7 @@
 """Validators: compiled annotations that convert values from and to their wire form.
 
-A *wire value* is the plain data that is encoded as CBOR: scalars, lists and dicts. `load` checks values from the
-network, `dump` values of this program. Both raise `ShapeError`, which names the place of the wrong value. The functions
-of a `Validator` are closures, compiled once, that need no look-up of types.
+`load` checks values from the network, `dump` values of this program. Both raise `ShapeError`, which names the place of
+the wrong value. The functions of a `Validator` are closures, compiled once, that need no look-up of types.
 
 One annotation has different rules as an argument, a result or a stored state. A `Form` holds the options for one such
 use, and the constants below it name the usual ones. A *model* is a class of pydantic, whose own validators run when it

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from swimring.rpc import NodeRouter
     from swimring.swim import Member
 
-KEPT: Final = 64
+MAX_CACHED: Final = 64
 """Members whose details are cached, at most 64 KiB each. The least recently used one is dropped first."""
 
 
@@ -32,7 +32,7 @@ class MetadataCache:
     def __init__(self, mine: Details) -> None:
         """``mine`` are the details of this node."""
         self.mine = mine
-        self._kept: OrderedDict[bytes, Details] = OrderedDict()
+        self._cached: OrderedDict[bytes, Details] = OrderedDict()
         self._fetching: dict[tuple[str, bytes], trio.Lock] = {}
 
     async def fetch(self, member: Member, router: NodeRouter) -> Details:
@@ -48,22 +48,22 @@ class MetadataCache:
         digest = member.metadata.details
         if not digest:
             return Details()
-        if (kept := self._known(digest)) is not None:
-            return kept
+        if (cached := self._known(digest)) is not None:
+            return cached
         async with self._one_at_a_time(member.name, digest):
-            if (kept := self._known(digest)) is not None:
-                return kept
+            if (cached := self._known(digest)) is not None:
+                return cached
             out = outgoing({"ns": NAMESPACE, "cmd": "details"}, idempotent=True)
             found = Details.from_wire(await router.request_at(member.name, out))
-            self._kept[found.digest] = found  # its own hash: they may be newer than the record
-            while len(self._kept) > KEPT:
-                self._kept.popitem(last=False)
+            self._cached[found.digest] = found  # its own hash: they may be newer than the record
+            while len(self._cached) > MAX_CACHED:
+                self._cached.popitem(last=False)
             return found
 
     def _known(self, digest: bytes) -> Details | None:
-        if digest in self._kept:
-            self._kept.move_to_end(digest)
-        return self._kept.get(digest)
+        if digest in self._cached:
+            self._cached.move_to_end(digest)
+        return self._cached.get(digest)
 
     @asynccontextmanager
     async def _one_at_a_time(self, name: str, digest: bytes) -> AsyncIterator[None]:

@@ -84,13 +84,13 @@ class Operations:
         """
         with suppress(NodeClosed):
             # `hold` is the setting `restart_hold`: the seconds for which the others reserve the place of this node.
-            if self.settling.share < FULL_SHARE and self._serving_state.current.hold and await self._place_was_held():
+            if self.settling.share < FULL_SHARE and self._serving_state.current.hold and await self._ranges_were_held():
                 await self.settling.take_everything()
             while True:
                 await self.settling.run()
                 await self._uncordoned.wait()
 
-    async def _place_was_held(self) -> bool:
+    async def _ranges_were_held(self) -> bool:
         """Return whether the other members have reserved this node's place on the rings. The first answer decides."""
         me = self._gossiper.me.name
         others = [member for member in self._rebalancer.snapshot.members.values() if member.name != me]

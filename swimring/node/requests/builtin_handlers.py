@@ -100,7 +100,7 @@ def builtin_service(facts: Node, keys: Keys | None = None, operations: Node | No
     @service.on("kept", idempotent=True)
     async def kept(request: Request, name: str) -> float:
         """Return for how many seconds the place of that member is still held. The member asks when it is back."""
-        return 0.0 if operations is None else wiring_of(operations).place_held_for(name)
+        return 0.0 if operations is None else wiring_of(operations).ranges_held_for(name)
 
     return service
 

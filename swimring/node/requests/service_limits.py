@@ -3,7 +3,7 @@
 A service, or a single handler, can declare three kinds, and an operator can override the first two at run time:
 
     ``rate``       calls a second, for example for each caller      above it, a call is refused
-    ``at_once``    handlers that run at the same time               a call waits until one of these *places* is free
+    ``at_once``    handlers that run at the same time               a call waits until one of these *slots* is free
     ``breaker``    a circuit breaker, for a handler that fails      while it is open, calls are refused
 
 A call first passes `ServiceLimits.admit`, which refuses it or counts it, and never waits. `ServiceLimits.run` then
@@ -27,7 +27,7 @@ from swimring._internal.log_throttle import LogThrottle
 from swimring.errors import Blocked, CircuitOpen, Overloaded
 from swimring.mux import error_kind
 from swimring.policies import LATE, CircuitBreaker, OverloadProof, RateLimit
-from swimring.rpc.workers.places import Places
+from swimring.rpc.workers.slots import Slots
 from swimring.service import REMINDER_COMMAND, CallLimits
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
     from swimring.policies import Rate
     from swimring.rpc import IncomingCall
-    from swimring.rpc.workers.places import Wait
+    from swimring.rpc.workers.slots import Wait
     from swimring.service import BaseEndpoint, LimitOverrides, Service
 
 _BREAKER_WINDOW: Final = 20
@@ -50,11 +50,11 @@ _BLOCKED_FOR: Final = 1.0
 _log = logging.getLogger("swimring.node")
 
 
-class _Places(Places):
+class _Slots(Slots):
     """A semaphore for handlers, whose queue does not let every waiter run out of time under overload.
 
     A plain call that has waited too long is refused. A call with streams cannot be repeated, so it is never refused.
-    Instead, when such a call has got its place too late to finish, the newest waiters go first for a while.
+    Instead, when such a call has got its slot too late to finish, the newest waiters go first for a while.
 
     `IncomingCall.wait_in_line` does the waiting, and uses ``proof`` and `end` for that.
     """
@@ -62,7 +62,7 @@ class _Places(Places):
     def __init__(self, limit: str) -> None:
         super().__init__()
         self.limit: Final = limit
-        """What a refusal names as its cause: "handler", or "load" for the places of the whole service."""
+        """What a refusal names as its cause: "handler", or "load" for the slots of the whole service."""
         self.proof = OverloadProof()
         """Collects the evidence that waiters are late, from which it follows when they are refused."""
 
@@ -70,7 +70,7 @@ class _Places(Places):
         self.release()
 
     async def hold(self, call: IncomingCall, block: ExitStack) -> None:
-        """Hold a place until the end of ``block``, without a checkpoint if one is free; raises `Overloaded`."""
+        """Hold a slot until the end of ``block``, without a checkpoint if one is free; raises `Overloaded`."""
         wait = None
         if not self.take_nowait():
             wait = await call.wait_in_line(self, partial(self.take, deadline=call.deadline), self.limit)
@@ -93,7 +93,7 @@ class _HandlerLimits:
 
     def __init__(self, limits: CallLimits, rng: random.Random) -> None:
         self.at_once: Final = limits.at_once
-        self.places: Final = _Places("handler")
+        self.slots: Final = _Slots("handler")
         self.rate: Final = None if limits.rate is None else RateLimit(limits.rate)
         failures = _BREAKER_WINDOW // 2 + 1
         self.breaker: Final = (
@@ -120,7 +120,7 @@ class ServiceLimits:
         """The seconds after which a call that still waits is refused, if there is such a limit."""
         self.has_any = False
         """Whether calls have to pass `admit` and `run`."""
-        self._places = _Places("load")
+        self._slots = _Slots("load")
         self._rates: dict[str | None, RateLimit] = {}
         """By the pattern of the callers' names, the longest first. None stands for the rate of the whole service."""
         self._handlers: dict[BaseEndpoint[...], _HandlerLimits] = {}
@@ -136,15 +136,15 @@ class ServiceLimits:
                 self._handlers[endpoint] = _HandlerLimits(limits, self._rng)
         self.queue_for = declared.queue_for if overrides.queue_for is None else overrides.queue_for
         # In `at_once` and `rates`, the key None stands for the whole service.
-        self._places.resize(overrides.at_once.get(None, declared.at_once) or math.inf)
+        self._slots.resize(overrides.at_once.get(None, declared.at_once) or math.inf)
         for endpoint, handler in self._handlers.items():
             at_once = handler.at_once if endpoint.cmd is None else overrides.at_once.get(endpoint.cmd, handler.at_once)
-            handler.places.resize(at_once or math.inf)
+            handler.slots.resize(at_once or math.inf)
         rates: dict[str | None, Rate] = {} if declared.rate is None else {None: declared.rate}
         rates |= overrides.rates
-        kept = {peers: limit for peers, limit in self._rates.items() if limit.rate == rates.get(peers)}
+        unchanged = {peers: limit for peers, limit in self._rates.items() if limit.rate == rates.get(peers)}
         self._rates = {
-            peers: kept.get(peers) or RateLimit(rates[peers])
+            peers: unchanged.get(peers) or RateLimit(rates[peers])
             for peers in sorted(rates, key=lambda peers: (-len(peers or ""), peers or ""))
         }
         self.has_any = bool(rates or overrides.at_once or declared.at_once or self._service.handler_limits)
@@ -185,10 +185,10 @@ class ServiceLimits:
     async def run(
         self, call: IncomingCall, endpoint: BaseEndpoint[...], invoke: Callable[[], Awaitable[object]]
     ) -> object:
-        """Run the handler by ``invoke`` when it has its places. Reminders need none.
+        """Run the handler by ``invoke`` when it has its slots. Reminders need none.
 
         Raises:
-            Overloaded: the call has waited too long for a place.
+            Overloaded: the call has waited too long for a slot.
             CircuitOpen: the breaker of its handler has opened meanwhile.
             Exception: the handler raised it.
         """
@@ -199,16 +199,16 @@ class ServiceLimits:
         with ExitStack() as taken:
             # The place of the handler comes first, so that a call that waits for it holds no place of the service. A
             # stream takes no place of the service: streams that wait for a lock would keep out the call to release it.
-            for places in (handler.places,) if call.streams else (handler.places, self._places):
-                if places.total != math.inf:
-                    await places.hold(call, taken)
+            for slots in (handler.slots,) if call.streams else (handler.slots, self._slots):
+                if slots.total != math.inf:
+                    await slots.hold(call, taken)
             if handler.breaker is None:
                 value = await invoke()
             else:
                 value = await _run_behind(handler, call, endpoint, invoke)
-            if call.streams and handler.places.total != math.inf:
+            if call.streams and handler.slots.total != math.inf:
                 # Streams that arrive together begin in one iteration of the event loop. If their handler never waits,
-                # each would find a free place, and no queue would form in which the newest could go first.
+                # each would find a free slot, and no queue would form in which the newest could go first.
                 await trio.lowlevel.cancel_shielded_checkpoint()
             return value
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from swimring.errors import Overloaded
-from swimring.node.failure_log import PlaceLimit
+from swimring.node.failure_log import SiteLimit
 from swimring.service import REMINDER_COMMAND
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ class StallCheck:
         self.reports: Final = reports
         self._rings = rings
         self._me = me
-        self._log_limit = PlaceLimit()
+        self._log_limit = SiteLimit()
 
     def admit(self, call: IncomingCall) -> None:
         """Check that ``call`` may begin.

@@ -9,9 +9,9 @@ current: Final[ContextVar[tuple[object, str]]] = ContextVar("swimring_handling",
 """Where that is, and the name of the service. `enter_service` sets it, and `Wiring.enter_handler` for each call."""
 
 
-def enter_service(place: object, service: str) -> None:
-    """Let this context be that of ``service`` on the node whose services share ``place``, for as long as it lives."""
-    current.set((place, service))  # never reset: each call and each resource has its own context
+def enter_service(holder: object, service: str) -> None:
+    """Let this context be that of ``service`` on the node whose services share ``holder``, for as long as it lives."""
+    current.set((holder, service))  # never reset: each call and each resource has its own context
 
 
 def calling_service() -> str:
@@ -19,7 +19,7 @@ def calling_service() -> str:
     return current.get()[1]
 
 
-def service_at(place: object) -> str | None:
+def service_at(holder: object) -> str | None:
     """Return the service of this context; None if it belongs to no service, or to another node."""
     at, service = current.get()
-    return service if at is place else None
+    return service if at is holder else None

@@ -20,7 +20,7 @@ import trio
 
 from swimring._internal.platforms import blocked_signals, library_folders
 from swimring.net import SystemHost
-from swimring.node.failure_log import PlaceLimit, is_framework
+from swimring.node.failure_log import SiteLimit, is_framework
 from swimring.ownership import Activation
 from swimring.ownership.activation.first_state import FirstState
 from swimring.ownership.activation.opening import AsyncInitial
@@ -72,7 +72,7 @@ class LoopWatch:
         self._loop_thread = threading.get_ident()
         self._schedule = Path(f"/proc/self/task/{threading.get_native_id()}/schedstat")
         # Bounds the warnings about each line of code.
-        self._limit = PlaceLimit()
+        self._limit = SiteLimit()
         # Ends a wait of the thread: the loop has answered, or the thread shall stop.
         self._wake = threading.Event()
         self._answered = self._stopping = False
@@ -155,14 +155,14 @@ class LoopWatch:
         frame = sys._current_frames().get(self._loop_thread)  # noqa: SLF001 - the documented way
         if frame is None or _is_idle(frame):
             return
-        culprit, place, line, function = _describe(frame)
+        culprit, location, line, function = _describe(frame)
         del frame  # or it would live as long as this call
-        if self._limit.admit((place, line), now=asked) is None:
+        if self._limit.admit((location, line), now=asked) is None:
             self._report_to_members()
             return
         text = "%s has blocked the event loop for %.1f s, in %s, %s:%d: %s"
         advice = _STARVED if is_starved else "await instead, or use trio.to_thread.run_sync"
-        _log.warning(text, culprit, waited, function, place, line, advice, extra={"event": "loop.blocked"})
+        _log.warning(text, culprit, waited, function, location, line, advice, extra={"event": "loop.blocked"})
         self._report_to_members()
         if self._answered:
             took = self._host.boot_time() - asked

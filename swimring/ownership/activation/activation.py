@@ -7,9 +7,9 @@
       TurnTable       has its lock. One for the node
 
 The usual phases are *claiming*, *loading* (only if no state is stored), *serving*, *moving* and *closed*. The key first
-claims a *lease*, the right to serve it, from the other nodes or from the database. When it moves, its running calls may
-finish, and then its state is handed to the next owner. From the base class come ``lease``, ``log``, which tracks the
-writes of the state, and ``kept``, which has the state object and commits it.
+claims a lease from the other nodes or from the database. When it moves, its running calls may finish, and then its
+state is handed to the next owner. From the base class come ``lease``, ``log``, which tracks the writes of the state,
+and ``kept``, which has the state object and commits it.
 
 A node may have 100,000 idle keys, and each object costs time in every garbage collection. So an idle key is one object:
 `LeasedKey` is a base class and no part, and the last three rows hold nothing for a key without calls.

@@ -1,7 +1,7 @@
 """The open keys that have a ``forget_after``, and *expire* when they were not used for that long (case *expired key*).
 
-A key is *open* while this node serves it. It then has an `Activation`, and a *lease*, the right to serve it, whose
-*fence* is a number that rises with each owner. ``owned`` is the ``own_keys`` declaration to which the key belongs.
+A key is *open* while this node serves it. It then has an `Activation`, and a lease. ``owned`` is the ``own_keys``
+declaration to which the key belongs.
 
 Each call is a use, except that of a follower: a handler that only iterates over ``own.changes()``.
 

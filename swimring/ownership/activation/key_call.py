@@ -23,8 +23,8 @@ One kind of call answers without a lease. While another node runs a reminder of 
 key's row, and claiming the lease would end that reminder. So if only reads wait, the claim raises `RowReserved` with
 the content of the row, and they run on that: `_answer_from_row`.
 
-An *activation* is a key that is open on this node. Its *lease* is this node's right to serve it, ``kept`` is its
-working state, and ``log`` has the writes that wait for their commit. A *reminder* is a stored timer of the key.
+An *activation* is a key that is open on this node. ``kept`` is its working state, and ``log`` has the writes that wait
+for their commit.
 """
 
 from __future__ import annotations

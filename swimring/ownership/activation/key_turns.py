@@ -1,6 +1,6 @@
 """A fair lock for each key, which lets one handler run at a time.
 
-A *turn* is one holding of that lock. Waits for a turn are watched for deadlocks and for slow handlers.
+Waits for a turn are watched for deadlocks and for slow handlers.
 
 Each turn has a positive number that no other turn of the cluster has. `NO_TURN` stands for none. Whoever gets a number
 has to `end` it. Ending it twice, or ending `NO_TURN`, does no harm.

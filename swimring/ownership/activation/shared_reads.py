@@ -1,7 +1,7 @@
 """Calls of an open key that take no turn: handlers and reminders that are registered with ``shared=True``.
 
-Other handlers of a key run one at a time: each waits for the key's lock, its *turn*. A shared handler does not wait. It
-sees the state that was the last committed one when it began, and never the object that other handlers change.
+Other handlers of a key run one at a time: each waits for its turn. A shared handler does not wait. It sees the state
+that was the last committed one when it began, and never the object that other handlers change.
 
 That allows two mistakes. If a shared handler changes what it sees, that change is lost. And a change that another
 handler makes without a checkpoint is not committed, so shared handlers miss it. So do *followers*, which iterate over

@@ -36,7 +36,7 @@ class TurnAges:
         if self._now() >= self._sampled_at + SAMPLE_INTERVAL:
             self._sample(self._now())
 
-    def count_skipped(self, seconds: float, _kept: object) -> None:
+    def count_skipped(self, seconds: float, _renewed: object) -> None:
         """Take a sample dated before the ``seconds`` that a simulation has skipped, since each turn is that old."""
         self._sample(self._now() - seconds)
 

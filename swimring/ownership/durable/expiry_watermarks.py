@@ -101,12 +101,12 @@ class ExpiryWatermarks:
         """
         return min(owned.limits.ignore_after, now - self._of(owned).time)
 
-    def purge_after(self, owned: OwnedKeys[Any], *, now: float, kept_for: float) -> float:
-        """Return the age from which such a row has been expired for ``kept_for`` seconds."""
+    def purge_after(self, owned: OwnedKeys[Any], *, now: float, delay: float) -> float:
+        """Return the age from which such a row has been expired for ``delay`` seconds."""
         watermark = self._of(owned)
-        # The row has to be older than the watermark, and ``kept_for`` beyond the lifetime under which it expired.
-        by_watermark = max(now - watermark.time, watermark.lifetime + kept_for)
-        return min(owned.limits.ignore_after + kept_for, by_watermark)
+        # The row has to be older than the watermark, and ``delay`` beyond the lifetime under which it expired.
+        by_watermark = max(now - watermark.time, watermark.lifetime + delay)
+        return min(owned.limits.ignore_after + delay, by_watermark)
 
     def earlier_lifetime(self, owned: OwnedKeys[Any], *, now: float) -> float:
         """Return the longest lifetime that was lowered in the last eight days; 0 if none was."""

@@ -1,8 +1,7 @@
 """Reads the records and receipts of durable keys for an export, and stores them for an import. It opens no key.
 
-*Records* are values that a key stores beside its state, and *receipts* are the old answers of its ``once=True`` calls.
-Each of the two sets is stored under an id, its *life*, and is sorted by a byte string, the *place* of each item. The
-key's row has a `Mark`, which names both lives and counts the appends and the other edits.
+The records of a key have one life, and its receipts another. The key's row has a `Mark`, which names both lives and
+counts the appends and the other edits.
 
 An export reads the state of a key first, and its records afterwards. It leaves out what was appended in between, and
 learns from the mark in the row whether anything else has changed. If the primary database fails in between, the records
@@ -10,8 +9,7 @@ come from a standby, which may not have those of the state yet. The mark in the 
 
 An import must not destroy a key before all of its replacement is stored and checked. So it *stages* the records under a
 new life that no row names, and one save then switches the key to that life. A background sweep deletes such unnamed
-lives. The import holds it off with a *claim*: a record before all others of the life, its *head*, which expires a day
-after the import's last step.
+lives. The import holds it off with the head of the life, which expires a day after the import's last step.
 """
 
 from __future__ import annotations
@@ -45,7 +43,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-CLAIM_LASTS: Final = 86_400.0
+STAGING_LASTS: Final = 86_400.0
 """Seconds for which staged records last after each step of their import. No save is in flight for that long."""
 _SHOWN: Final = 10
 """The number of records that `read_last` returns."""
@@ -164,11 +162,11 @@ class RecordTransfer:
 
     # ---------------------------------------------------------------------------------------------------------- import
 
-    async def claim(self, state_key: StateKey) -> bytes:
+    async def begin_staging(self, state_key: StateKey) -> bytes:
         """Return a new life in which records can be staged."""
         unique = f"{self._context.me} {self._context.wall_ms()} {self._rng.getrandbits(128)}"
         life = hashlib.blake2b(unique.encode(), digest_size=LIFE_SIZE).digest()
-        await self._run(partial(self._storage.write_heads, state_key[0], {life: state_key[1]}, CLAIM_LASTS))
+        await self._run(partial(self._storage.write_heads, state_key[0], {life: state_key[1]}, STAGING_LASTS))
         return life
 
     async def stage(
@@ -179,10 +177,10 @@ class RecordTransfer:
         records: Sequence[tuple[str, RecordId, bytes]],
         receipts: Sequence[tuple[bytes, bytes, float]],
     ) -> None:
-        """Store records and receipts under a claimed life, and renew the claim.
+        """Store records and receipts under a staged life, and renew its head.
 
         Raises:
-            InvalidRequest: a record does not fit its type, or the claim has ended.
+            InvalidRequest: a record does not fit its type, or the head has expired.
         """
         now = self._context.wall_ms() / 1000
         receipt_life = receipts_of(life)
@@ -196,7 +194,9 @@ class RecordTransfer:
             for call, answer, end in receipts
             if call and end > now
         }
-        stage = partial(self._storage.stage_records, state_key, life, [*edits.values(), *lasting.values()], CLAIM_LASTS)
+        stage = partial(
+            self._storage.stage_records, state_key, life, [*edits.values(), *lasting.values()], STAGING_LASTS
+        )
         if not await self._run(stage):
             # "Its line" is the line of the export file that has the key's state, and that completes its import.
             raise InvalidRequest("the records of this key have waited too long for its line: import it again")
@@ -206,10 +206,10 @@ class RecordTransfer:
         await self._run(partial(self._storage.stage_records, state_key, life, [], 0.0))
 
     async def check(self, owned: OwnedKeys[Any], state_key: StateKey, life: bytes, count: int) -> None:
-        """Renew the claim of a life, and check that it has ``count`` records.
+        """Renew the head of a life, and check that it has ``count`` records.
 
         Raises:
-            InvalidRequest: it has not, or the claim has ended.
+            InvalidRequest: it has not, or the head has expired.
         """
         await self.stage(owned, state_key, life, [], [])
         found = 0

@@ -1,8 +1,5 @@
 """Reserved rows: how a node tells from a row that a reminder of its key may be running at another node.
 
-A *reminder* is a stored timer of a key. A node serves a key under a *lease*, whose *fence* is a number that grows with
-each new owner, together with that node's name.
-
 Both sides of a network partition serve a durable key, by taking its row in the database from each other. If each side
 ran a reminder that it finds due, a long job would begin anew at each take, and never end. So while the handler of a
 reminder runs (an attempt), its owner saves the row every few seconds, with a due time that lies `ATTEMPT_LASTS` ahead.
@@ -15,7 +12,7 @@ A scan finds the row only when the saves have stopped. A call may take it earlie
 the reservation ends. No column marks a reservation: it shows in the difference between these two times.
 
 A reminder's count ``lost`` is raised before each attempt, and taken back after it, so it counts the attempts in which
-the node has died. After three of them the reminder is *parked*: it runs again only after long pauses.
+the node has died. After three of them the reminder is parked.
 
 This file only judges rows. The life of a reservation:
 

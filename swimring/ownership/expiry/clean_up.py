@@ -1,8 +1,8 @@
 """Removes deleted and expired data from the database: the *purge* deletes rows of keys, and the *sweep* records.
 
 A key that is deleted or has expired (has "ended") keeps its row for eight days, because a repeated call may still need
-the answers that are saved there. Records are the values that a key stores beside its state. They are stored under an
-id, their *life*, which the row names. They may be millions, so they are deleted in the background, a page at a time.
+the answers that are saved there. Records are the values that a key stores beside its state. They are stored under a
+life, which the row names. They may be millions, so they are deleted in the background, a page at a time.
 
 One member does both for a service, the owner of its empty key, so the load on the database does not grow with the
 nodes. It sweeps by itself. But it only finds the rows to purge, and sends them to their owners: only the owner knows
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from swimring.service import OwnedKeys
     from swimring.storage import Row
 
-KEPT_AFTER_END: Final = RECEIPT_LASTS
+PURGE_DELAY: Final = RECEIPT_LASTS
 """Seconds for which the row of a deleted or expired key stays: as long as its stored answers (receipts) last."""
 PURGE_INTERVAL: Final = 3_600.0
 SWEEP_INTERVAL: Final = 60.0
@@ -86,7 +86,7 @@ class CleanUp:
         return backlog
 
     async def purge(self) -> None:
-        """Delete the rows of keys that ended `KEPT_AFTER_END` ago, until cancelled."""
+        """Delete the rows of keys that ended `PURGE_DELAY` ago, until cancelled."""
         # The first round comes after a minute, so that nodes which never run for an hour purge, too.
         await trio.sleep(PURGE_INTERVAL / 60)
         while True:
@@ -215,11 +215,11 @@ class CleanUp:
     def _ended(self, owned: OwnedKeys[Any]) -> Ended:
         watermarks = self._client.watermarks
         now = self._context.boot_time()
-        unused_for = watermarks.purge_after(owned, now=now, kept_for=KEPT_AFTER_END)
+        unused_for = watermarks.purge_after(owned, now=now, delay=PURGE_DELAY)
         # A lifetime that is not announced never reaches the watermark, so each restart would delay the purge anew.
         if not lacks_lifetime(owned, self._context.peers.own_member):
-            unused_for = max(unused_for, watermarks.earlier_lifetime(owned, now=now) + KEPT_AFTER_END)
-        return Ended(deleted_for=KEPT_AFTER_END, unused_for=unused_for)
+            unused_for = max(unused_for, watermarks.earlier_lifetime(owned, now=now) + PURGE_DELAY)
+        return Ended(deleted_for=PURGE_DELAY, unused_for=unused_for)
 
 
 def _life_of(row: Row) -> bytes:

@@ -3,9 +3,8 @@
     LeaseHolder     the code that runs under the lease: the handlers of the key, or the block of a ``node.own``
     StateBackend    stores the state of the key: on replicas in the memory of other nodes, or in a database
 
-A lease begins with a *claim*, in which the backend fetches the latest state and chooses a *fence*: a number above those
-of all earlier owners, by which their writes are refused. When the lease ends, its fence is void, and nothing more is
-stored under it. A *copy* is one stored state with its fence. `LeaseTable` decides when leases begin and end.
+A lease begins with a claim, in which the backend fetches the latest state and chooses a fence. When the lease ends, its
+fence is void, and nothing more is stored under it. `LeaseTable` decides when leases begin and end.
 
 A *checkpoint* stores a new copy. Its *version* is its fence and its number under that fence. In the states `HOLDING`,
 open or moving to another node, the fence may be used. `FENCED` adds UNCONFIRMED: this process has paused, and has yet

@@ -1,17 +1,16 @@
 """The records and the receipts of one open durable key, from a handler's edit until the database has saved it.
 
-*Records* are values that a key stores beside its state, in a table of their own. They are stored under a random-looking
-id, their *life*, and the key's row names that id in its `Mark`. So a key deletes all its records at once by naming
-another life, and a background task removes the old ones later.
+A key's row names the life of its records in its `Mark`. So a key deletes all its records at once by naming another
+life, and a background task removes the old ones later.
 
 A save must write exactly the edits that were made before its state was encoded, although handlers go on editing.
-`RecordLog` lists the edits, and a `Point` is a position in that list. This module pairs each state with its point.
-One pair passes `begin_commit`, `edits_for`, `note_saved` and `acknowledge`, in this order. A *copy* is one saved
-version of the key, and `NO_STATE` the state of a deleted one.
+`RecordLog` lists the edits, and a `Point` is a position in that list. This module pairs each state with its point. One
+pair passes `begin_commit`, `edits_for`, `note_saved` and `acknowledge`, in this order. `NO_STATE` is the state of a
+deleted key.
 
-A *receipt* is the answer of a ``once=True`` call that has become too old to stay in the row. It still lets a late
-repetition be recognised. Receipts are stored like records, but under a second life, which survives the deletion of the
-key. Each expires after `RECEIPT_LASTS`. The subclass `RowRecords` reads stored records and receipts.
+A receipt lets a late repetition be recognised. Receipts are stored like records, but under a second life, which
+survives the deletion of the key. Each expires after `RECEIPT_LASTS`. The subclass `RowRecords` reads stored records and
+receipts.
 """
 
 from __future__ import annotations
@@ -117,7 +116,7 @@ class OpenRecords(RecordKeeper):
     def unsaved_bytes(self) -> int:
         """About the size of the edits in the next save."""
         receipts = sum(len(answer) for _, answer in self._unsaved_receipts.values())
-        return self.newest.point.position - self.log.kept.position + receipts
+        return self.newest.point.position - self.log.committed.position + receipts
 
     def note_saved(self, snapshot: Snapshot) -> None:
         """Note that the storage has committed ``snapshot``."""
@@ -152,7 +151,7 @@ class OpenRecords(RecordKeeper):
     @property
     def acknowledged(self) -> Point:
         """The point up to which the edits are committed and visible to readers."""
-        return self.log.kept
+        return self.log.committed
 
     async def wait_acknowledged(self) -> bool:
         """Wait until `acknowledged` advances; raise `OwnershipLost` if the key is moving."""

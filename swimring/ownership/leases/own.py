@@ -5,9 +5,9 @@
         ...
         await own.checkpoint(progress)
 
-When the key moves to another node, the block is cancelled. `Own` is what the block gets. It holds the key's *lease*,
-this node's right to serve the key, and the lease table calls its `end_soon` when the key has to move, and `ended` when
-the lease is void. The key's *budget* is the time that a cancelled block has for a last checkpoint.
+When the key moves to another node, the block is cancelled. `Own` is what the block gets. It holds the key's lease, and
+the lease table calls its `end_soon` when the key has to move, and `ended` when the lease is void. The key's *budget* is
+the time that a cancelled block has for a last checkpoint.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The leases of a process that has paused. `swimring.ownership.recovery` describes the mechanism and names its cases.
 
-A *lease* is a node's right to serve one key. Its *fence* is a number that rises with each new owner, which *claims* the
-key from the other nodes. A lease is MOVING while its key is being handed to the next owner.
+A lease is MOVING while its key is being handed to the next owner.
 
 A computation, a garbage collection or a suspended machine can stop the event loop for so long that the other nodes
 declare this one dead. A node that only paused does not notice its own death:
@@ -156,7 +155,7 @@ class Pauses:
         self.notice()
         self._detector.heartbeat(self._context.boot_time())
 
-    def excuse_gap(self, _seconds: float, _kept: object) -> None:
+    def excuse_gap(self, _seconds: float, _renewed: object) -> None:
         """Record a heartbeat after time that a simulation has skipped. It is no pause: no other node has run in it.
 
         The arguments are those of each `OnSkip` callback.
@@ -246,6 +245,6 @@ class Pauses:
 def _log_recovery(leases: list[Lease], paused_for: float) -> None:
     if not leases:
         return
-    kept = sum(lease.is_held for lease in leases)
+    still_held = sum(lease.is_held for lease in leases)
     text = "this process paused for %.1f s: %d open keys stay here, %d may have been opened by other nodes"
-    _log.warning(text, paused_for, kept, len(leases) - kept, extra={"event": "key.frozen"})
+    _log.warning(text, paused_for, still_held, len(leases) - still_held, extra={"event": "key.frozen"})

@@ -1,10 +1,9 @@
 """The leases of one node: when it may serve a key, and when it has to stop. The idea is a lease with a fencing token.
 
 The ring names the owner of each key, but gossip reaches the nodes at different times. For a moment, two nodes can each
-find themselves the owner. So the ring only allows a node to *claim* a key. The claim closes the key at its earlier
-owners, and yields a *fence*: a number above all earlier ones, by which replicas or the database refuse the earlier
-owners. A `StateBackend` makes the claim. A `LeaseHolder` runs under the lease: an `Activation`, which serves calls, or
-the block of a `Node.own`.
+find themselves the owner. So the ring only allows a node to claim a key. The claim closes the key at its earlier
+owners, and yields a fence. A `StateBackend` makes the claim. A `LeaseHolder` runs under the lease: an `Activation`,
+which serves calls, or the block of a `Node.own`.
 
 Invariant: a node has at most one lease for each key, and stores or answers only under a lease that it `holds`.
 

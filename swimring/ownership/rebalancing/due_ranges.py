@@ -1,8 +1,7 @@
 """The ranges of the ring whose copies have to be transferred, and how a change of the ring yields them.
 
-A *copy* is the stored state of one key, and its *keepers* are the nodes that should have it: the owner and the
-replicas. A *point* is a position on the ring at which the owner changes. Between two neighbouring points, all keys have
-the same keepers. So one look-up in the ring serves all of them, and a range that is due takes no memory for each key.
+A *point* is a position on the ring at which the owner changes. Between two neighbouring points, all keys have the same
+keepers. So one look-up in the ring serves all of them, and a range that is due takes no memory for each key.
 
 The store divides its copies into *parts*, each of which covers a range of positions. It has each copy as a byte string,
 its *entry*, which begins with the position. A range is ``(start, end)`` without the end, and `CIRCLE` is the end of the

@@ -43,7 +43,7 @@ class Lanes:
     """For each peer, a *lane*: a queue of requests of its own, so that a slow peer delays only its own requests."""
 
     def __init__(self) -> None:
-        self._places: dict[str, trio.Semaphore] = {}
+        self._slots: dict[str, trio.Semaphore] = {}
         self._bytes = Counter[str]()
 
     @property
@@ -54,17 +54,17 @@ class Lanes:
     @asynccontextmanager
     async def enter(self, peer: str, *, size: int) -> AsyncIterator[None]:
         """Wait for a place in the lane of ``peer``, in order to send ``size`` bytes, at least one."""
-        if peer not in self._places:
-            self._places[peer] = trio.Semaphore(LANE_WIDTH)
+        if peer not in self._slots:
+            self._slots[peer] = trio.Semaphore(LANE_WIDTH)
         self._bytes[peer] += size
         try:
-            async with self._places[peer]:
+            async with self._slots[peer]:
                 yield
         finally:
             self._bytes[peer] -= size
             if not self._bytes[peer]:
                 del self._bytes[peer]
-                del self._places[peer]
+                del self._slots[peer]
 
 
 class Bandwidth:

@@ -2,9 +2,9 @@
 
 Each copy is one byte string, its *entry*, which begins with its version. A parcel has either *whole* entries, or only
 their beginnings as an *offer*. So a copy here has the same version exactly if its entry begins with the one that was
-sent. The *keepers* of a copy are the nodes that should have it by the ring: the owner, and then the replicas. The
-sender drops its copy when they have confirmed theirs. A parcel is sorted in the order of the ring, so copies with the
-same keepers are neighbours in it: a *run*. A node *drains* when it hands all its keys to others in order to leave.
+sent. The sender drops its copy when they have confirmed theirs. A parcel is sorted in the order of the ring, so copies
+with the same keepers are neighbours in it: a *run*. A node *drains* when it hands all its keys to others in order to
+leave.
 
 The receiver only compares and stores bytes. For whatever needs more, such as a decision between two versions, it
 answers `Answer.SINGLY`, and the sender then transfers that key by itself. The handler never waits, so nothing changes
@@ -174,7 +174,7 @@ class ParcelReceiver:
     def _record_uses(self, copies: PackedCopies, answers: bytes, ages: Sequence[float]) -> None:
         """Take over the last uses of the keys that this node has kept. The sender may drop its record of them."""
         # The age 0 means that the key does not expire at the sender. Each item is the key's age, or 0 to skip it.
-        are_news = [is_kept and age for is_kept, age in zip(have_answer(answers, Answer.KEPT), ages, strict=True)]
+        are_news = [was_here and age for was_here, age in zip(have_answer(answers, Answer.KEPT), ages, strict=True)]
         if any(are_news):
             now = self._context.boot_time()
             held = self._store.pack_held(copies.where(are_news))

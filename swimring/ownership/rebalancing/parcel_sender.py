@@ -1,9 +1,9 @@
 """Sends the stored states (copies) of many keys at once to other nodes, after a change of the ring.
 
-The *keepers* of a copy are the nodes that should have it by the ring: the owner, and then the replicas. Its *targets*
-are those of them that have to confirm it to this node. A *parcel* is one message with the copies of up to 1,024 keys,
-each as a byte string (its *entry*) that is never decoded. Only *plain* copies fit: small states without reminders that
-are not deleted. These others, and each copy that a target cannot simply accept, go *singly*, through `SingleTransfer`.
+The *targets* of a copy are the keepers that have to confirm it to this node. A *parcel* is one message with the copies
+of up to 1,024 keys, each as a byte string (its *entry*) that is never decoded. Only *plain* copies fit: small states
+without reminders that are not deleted. These others, and each copy that a target cannot simply accept, go *singly*,
+through `SingleTransfer`.
 
 A change of the ring makes ranges of positions *due*. One loop goes around the ring, takes the copies in these ranges,
 and gathers those with the same targets into parcels. Each parcel gets a task:
@@ -357,11 +357,11 @@ class ParcelSender:
             if are_small or not replicas:  # without replicas, the next owner rarely has a copy
                 confirmed, _ = await self._ask(name, copies, whole=True)
                 return confirmed
-            kept, wanted = await self._ask(name, copies, whole=False)
+            present, wanted = await self._ask(name, copies, whole=False)
             if not wanted:
-                return kept
+                return present
             brought, _ = await self._ask(name, wanted, whole=True)
-        confirmed_keys = {*kept.keys, *brought.keys}
+        confirmed_keys = {*present.keys, *brought.keys}
         return copies.where([key in confirmed_keys for key in copies.keys])
 
     async def _ask(self, name: str, copies: PackedCopies, *, whole: bool) -> tuple[PackedCopies, PackedCopies]:

@@ -1,9 +1,8 @@
 """Moves stored states (copies) to the nodes that should have them, key by key.
 
 This serves the keys whose copies have changed, and those that the bulk transfer cannot handle, which sends many small
-copies in one *parcel*. The *keepers* of a copy are the nodes that should have it by the ring: the owner, and then the
-replicas. Its *targets* are those of them that have to confirm it to this node. The keys wait in a `TransferQueue`, and
-one task works it off:
+copies in one *parcel*. The *targets* of a copy are the keepers that have to confirm it to this node. The keys wait in a
+`TransferQueue`, and one task works it off:
 
 1. It offers the versions of a batch of keys to their targets (``offer``).
 2. It sends the copies that a target lacks (``replicate``).
@@ -24,8 +23,7 @@ ten seconds, the copy is *declined*, and that is recorded for the drain.
 
 A node *drains* when it hands off all its keys in order to leave. A ``state_key`` is the pair of a service and a key.
 
-A copy has a *fence*, a number that rises with each new lease on its key, so that nodes can refuse an earlier owner's
-copy. Waits use Trio's clock. The expiry of copies uses ``boot_time``, which also advances while the machine sleeps.
+Waits use Trio's clock. The expiry of copies uses ``boot_time``, which also advances while the machine sleeps.
 """
 
 from __future__ import annotations
@@ -283,7 +281,7 @@ class SingleTransfer:
                 self._call_counts.pop(state_key, None)
             if state_key in batch.unconfirmed:
                 self._queue.add_rejected(state_key, now=trio.current_time())
-            elif self._is_in_place(state_key, now=now):
+            elif self._is_where_it_belongs(state_key, now=now):
                 self._queue.settle(state_key)
             elif self._context.rings.sequence != rings_sequence:
                 # The key was taken away while its batch waited for others. A parcel would move the copy, and leave the
@@ -292,7 +290,7 @@ class SingleTransfer:
         self._wakeup.set()
         self._shared.on_progress()
 
-    def _is_in_place(self, state_key: StateKey, *, now: float) -> bool:
+    def _is_where_it_belongs(self, state_key: StateKey, *, now: float) -> bool:
         """Return whether this node has no copy of the key left that belongs on other nodes only.
 
         If it has, as while the key is still open here, the key stays unsettled. An expired copy does not count.

@@ -7,8 +7,7 @@ it is the usual answer. Only the other members are asked about each key, by ``su
 `swimring.ownership.leases.pauses` notices the pause, holds back all calls, and acts on the result.
 
 The answer to ``presence`` says for how many seconds the member has known this node as alive. It also names *newcomers*,
-members that have joined during the pause, and that have to be asked too. A *fence* identifies one opening of a
-key.
+members that have joined during the pause, and that have to be asked too.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ the encoded state, and a *commit* stores the last write with the key's reminders
 
 ``lost`` counts the attempts during which the node has died. It is raised in advance, because a node that dies cannot
 record it, and each orderly end takes it back. At three, the reminder is suspected of causing the crashes, and is
-*parked*: suspended for a long time.
+parked.
 
 With ``one_at_a_time=False``, other calls of the key run during each of these steps, and may remove the reminder or set
 it anew. So after each wait, `Attempt._still_set` looks it up again.

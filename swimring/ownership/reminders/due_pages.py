@@ -1,7 +1,6 @@
 """Reads the rows of durable keys whose reminders are due soon. One node of a service reads them for all.
 
-A *durable* key stores its state in a row of a database, and a *reminder* is a timer that is stored with it. A scan
-reads the due rows a *page* at a time.
+A scan reads the due rows a *page* at a time.
 
 The database cannot select rows by their owner. If each node read all due rows, its work would grow with the nodes. So
 each node asks the *reader*, which is the owner of a fixed key, for its *share* of a page: the rows whose keys lie in
@@ -57,7 +56,7 @@ _READER: Final = b"swimring.due"
 
 
 class DueRow(NamedTuple):
-    """A row that is due in ``due_in`` seconds, with its *fence*: the number and the owner of its key's lease."""
+    """A row that is due in ``due_in`` seconds, with its fence."""
 
     key: bytes
     due_in: float
@@ -170,24 +169,24 @@ class DuePages:
 
     async def _shared_page(self, service: str, after: bytes | None, *, since: float) -> _Page:
         """Return a page whose read began at ``since`` or later; raises `StorageError`."""
-        place = service, after
+        page_key = service, after
         while True:
             async with self._reading[service]:  # the nodes ask at about the same time
                 self._drop_old_pages()
-                page = self._pages.get(place)
+                page = self._pages.get(page_key)
                 if page is not None and page.began_at >= since:
                     return page
                 pause = 0.0 if page is None else page.began_at + _READ_INTERVAL - self._context.boot_time()
                 if pause <= 0:
-                    self._pages.pop(place, None)  # so that the pages stay in the order of their age
-                    page = self._pages[place] = await self._read_page(service, after)
+                    self._pages.pop(page_key, None)  # so that the pages stay in the order of their age
+                    page = self._pages[page_key] = await self._read_page(service, after)
                     return page
             await trio.sleep(max(pause, 0.001))  # a shorter pause may be lost in the rounding of a clock
 
     def _drop_old_pages(self) -> None:
         now = self._context.boot_time()
         newest = list(self._pages.items())[-_MOST_PAGES:]
-        self._pages = {place: page for place, page in newest if now < page.read_at + PAGE_LASTS}
+        self._pages = {page_key: page for page_key, page in newest if now < page.read_at + PAGE_LASTS}
 
     async def _read_page(self, service: str, after: bytes | None) -> _Page:
         # While a reminder runs, its owner keeps the row due `ATTEMPT_LASTS` ahead. Looking that far also finds the rows

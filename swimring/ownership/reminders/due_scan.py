@@ -13,8 +13,7 @@ The rows come in pages, which `DuePages` may take from a cache. The first two re
 begins after the scan does.
 
 A *declaration*, in the variable ``owned``, is one ``own_keys`` of the program. Each has a *timetable* in `DueKeys`,
-with the times at which its keys are to be opened. The *fence* in a row is the name of its last owner, and a number that
-rises with each new one.
+with the times at which its keys are to be opened.
 
 `DueScan.run` starts the scans, `_read_pages` is one scan, and `_enter_rows` puts a page into the timetable.
 """

@@ -1,8 +1,8 @@
 """The claim of a key in memory: how the node that the ring names becomes its only owner, and finds the latest state.
 
 Two nodes may have different rings for a moment, so the ring alone cannot make an owner. The new owner first chooses a
-*fence*, a number that rises with each owner of the key. It then asks every node that may hold a *copy* of the key's
-state for a *promise* to refuse lower fences, as in the first phase of Paxos:
+fence. It then asks every node that may hold a copy of the key's state for a *promise* to refuse lower fences, as in the
+first phase of Paxos:
 
     new owner                                    each node that may hold the key
     "claim with fence 8; I have version V"  -->  closes the key if it is open there, and refuses copies below fence 8

@@ -1,8 +1,7 @@
 """Keys in memory: the owner sends each checkpoint to its replicas. This is primary-backup replication with fencing.
 
 The state has to survive the crash of its owner, without a database and without a leader of the cluster. So the next
-nodes on the ring hold *copies*, and a new owner collects them. Each period of ownership is a *lease*, and has a
-*fence*, a number above those of all earlier ones:
+nodes on the ring hold copies, and a new owner collects them. Each lease has a higher fence than all earlier ones:
 
     claim    ask all nodes that may hold a copy; each returns its copy, and *promises* to refuse lower fences
     commit   store a copy here, send it to the replicas, and wait for their answers

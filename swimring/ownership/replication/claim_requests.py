@@ -1,7 +1,7 @@
 """Sends the requests of claims, and repeats each until its peer has replied or is gone.
 
-To *claim* a key, its new owner sends a fence, a number above those of earlier owners, to each node that may hold a copy
-of the state. That node closes the key, promises to refuse lower fences, and returns its copy if that is newer.
+To claim a key, its new owner sends a fence to each node that may hold a copy of the state. That node closes the key,
+promises to refuse lower fences, and returns its copy if that is newer.
 
 A change of the ring moves many keys at once, so the claims of many keys share one message to each peer. The peer has
 one of three answers for each key:

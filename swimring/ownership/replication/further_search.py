@@ -1,9 +1,9 @@
 """Decides which further members a claim asks, if the usual ones may not have the newest copy of a key's state.
 
-The new owner of a key *claims* it: it asks the nodes that may hold a copy. It finds them by its *history*, the hash
-rings of the last minute. But the history may have a `Gap`, as when this node is young or was cut off. To ask all
-members then is always right, but costs a thousand requests for one key in a cluster of a thousand. A claim that asks
-too few treats its key as new, and no error shows that.
+The new owner of a key claims it: it asks the nodes that may hold a copy. It finds them by its *history*, the hash rings
+of the last minute. But the history may have a `Gap`, as when this node is young or was cut off. To ask all members then
+is always right, but costs a thousand requests for one key in a cluster of a thousand. A claim that asks too few treats
+its key as new, and no error shows that.
 
 Two things keep the search narrow:
 
@@ -18,10 +18,10 @@ No claim waits for a round, since rounds fail just while the rings change. It on
 large service requests one even before its first claim (`FurtherSearch.prepare`). After a round, a new key needs only
 its replicas (`FurtherSearch.for_new_key`).
 
-A *fence* is the number under which an owner has opened a key. Any fence that a node knows proves that the key is not
-new. A member is *overdue* while it announces that it has copies which belong elsewhere, so it has to be asked whatever
-the rings say. Rounds are requested only if they are *shared*: one leader makes them for all members, as it does in a
-service of more than `FEW_MEMBERS` whose releases all support that.
+Any fence that a node knows proves that the key is not new. A member is *overdue* while it announces that it has copies
+which belong elsewhere, so it has to be asked whatever the rings say. Rounds are requested only if they are *shared*:
+one leader makes them for all members, as it does in a service of more than `FEW_MEMBERS` whose releases all support
+that.
 """
 
 from __future__ import annotations

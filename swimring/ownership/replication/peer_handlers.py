@@ -1,8 +1,7 @@
 """Answers the requests of other nodes about keys in memory: who may serve a key, and who stores its state.
 
-A *copy* is one stored state of a key. Its *keepers* are the nodes that should have it by the ring: the owner, and then
-the replicas. It carries the *fence* of the owner that made it, a number that rises with each new owner. Of two copies,
-the one with the greater *precedence* wins, which is the pair (version of the last write, version of the copy).
+Of two copies, the one with the greater *precedence* wins, which is the pair (version of the last write, version of the
+copy).
 
     request      sent by                  this node
     claim(s)     a key's new owner        closes the key, *promises* to refuse lower fences, returns a newer copy
@@ -14,8 +13,8 @@ the one with the greater *precedence* wins, which is the pair (version of the la
 A claim with the number `CLOSE` in place of a fence only closes the key. The field ``records`` has gossip records of
 members. They are merged first, so that both nodes decide by the same ring.
 
-A key is *open* on the node that serves it, which has a *lease* for it. A *holder* is any node that has a copy, keeper
-or not. A *checkpoint* is an owner's write of a new copy. A node *drains* when it hands all its keys over to leave.
+A *holder* is any node that has a copy, keeper or not. A *checkpoint* is an owner's write of a new copy. A node *drains*
+when it hands all its keys over to leave.
 
 A sender drops its own copy once the keepers have confirmed theirs. So this node confirms only a copy that it will keep.
 """

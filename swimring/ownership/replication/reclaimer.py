@@ -1,9 +1,9 @@
 """Claims keys again whose copies other nodes refuse because of an abandoned claim.
 
-To open a key, its owner *claims* it with a new *fence*, a rising number, and other nodes promise to refuse copies of
-the state with a lower one. If the claim is abandoned after that (the ring changed, or the claimer crashed), the promise
-stays. The copy could then be transferred to no node until the next call of the key, which may never come. So the owner
-claims the key itself and closes it at once, which puts the copy under a new fence.
+To open a key, its owner claims it with a new fence, and other nodes promise to refuse copies with a lower one. If the
+claim is abandoned after that (the ring changed, or the claimer crashed), the promise stays. The copy could then be
+transferred to no node until the next call of the key, which may never come. So the owner claims the key itself and
+closes it at once, which puts the copy under a new fence.
 
 A refusal can also show that the key is open here without its latest state, or under a fence that others refuse. The key
 is then closed, so that it is claimed again. A copy's *precedence* is the pair (version of its last write, own version),

@@ -1,13 +1,13 @@
 """Sends each new state of a key to other nodes, and waits until enough hold it: a *sloppy quorum*, as in Dynamo.
 
-A *copy* is one saved state of a key, and says how many other nodes have to hold it. These *replicas* are the nodes
-behind the key's owner on the hash ring. The *candidates* are the replicas, and a few spare nodes behind them:
+A copy says how many other nodes have to hold it. These *replicas* are the nodes behind the key's owner on the hash
+ring. The *candidates* are the replicas, and a few spare nodes behind them:
 
     owner                        replica B        replica C        spare D
     copy ----------------------> holds it         is silent
     after 0.5 s, the same copy ----------------------------------> holds it: two nodes do, so the write returns
 
-A copy carries the *fence* of its owner, a number that rises with each new owner of the key. A node can answer:
+A node can answer:
 
     HELD        it has stored the copy
     FENCED      it has seen a later fence, so this node is not the owner any more, and the write fails

@@ -1,6 +1,6 @@
 """Tracks a rolling deploy that turns ``durable`` on for keys in memory, and decides what is safe meanwhile.
 
-During that deploy, the *roll*, old nodes keep a key's state in memory, and updated ones in a *row* of the database. A
+During that deploy, the *roll*, old nodes keep a key's state in memory, and updated ones in a row of the database. A
 member *differs* while it still runs the old program. Each member gossips which keys it declares durable: its
 `Announcement`. The migration uses dual writes:
 
@@ -13,11 +13,10 @@ Step 3 cannot be undone, so a member that differs still counts while it is dead.
 same, updated members copy rows back into memory for it. If it reaches none of them, it begins a key from nothing, a
 *blank* state, and `Rollout.outranks` keeps that state from replacing the row.
 
-A *declaration*, in the variable ``owned``, is one ``own_keys`` of the program. A *copy* is one stored state of a key,
-and to *claim* a key in memory is to ask the members for their copies when the key is opened.
+A *declaration*, in the variable ``owned``, is one ``own_keys`` of the program.
 
-A member that *lags* is one that differs, and `LaggingMembers` tracks them for one declaration. A *tombstone* is the
-copy that records a deletion. A member with a higher *generation* has started later.
+A member that *lags* is one that differs, and `LaggingMembers` tracks them for one declaration. A member with a higher
+*generation* has started later.
 
 This file only observes and answers questions. `rollout_backend` does the reading and writing.
 """

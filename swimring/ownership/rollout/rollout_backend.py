@@ -1,12 +1,11 @@
 """Reads and writes durable keys while ``durable`` is turned on in a running cluster: a migration by dual writes.
 
-Members with the old program hold the same keys in memory, and never read a *row* of the database. So during that
-deploy, the *roll*, a key has to be found in both places, and written to both. When all members are updated, the keys
-leave memory. This file has a section for each of these steps. Outside of a roll, it does what `DurableBackend` does.
+Members with the old program hold the same keys in memory, and never read a row of the database. So during that deploy,
+the *roll*, a key has to be found in both places, and written to both. When all members are updated, the keys leave
+memory. This file has a section for each of these steps. Outside of a roll, it does what `DurableBackend` does.
 
-A key is opened by a *claim* in memory, or by a *take* of its row. Both set a *fence*, a number above those of all
-earlier owners. Of two versions of a key, the one with the later *last write*, a fence and a sequence number, normally
-wins.
+A key is opened by a claim in memory, or by a *take* of its row. Both set a new fence. Of two versions of a key, the one
+with the later *last write*, a fence and a sequence number, normally wins.
 
     a member *differs*    it still runs the old program
     ``stored``, ``held``  the content of a key's row, and its copy in memory

@@ -1,9 +1,9 @@
 """Finds keys that wait for each other, and refuses one call of the cycle: *edge chasing* (Chandy, Misra, Haas, 1983).
 
-A handler holds the *turn* of its key, the key's lock, while it calls another key. Two calls in opposite directions then
-wait forever, and no node sees the whole cycle. But each turn has a number that is unique in the cluster, and each call
-carries the numbers of the turns that wait for it: it *holds* them. So once a second, a turn that keeps such calls
-waiting sends a *probe* to the turns that they hold, which pass it on to the turns that wait for them:
+A handler holds the turn of its key while it calls another key. Two calls in opposite directions then wait forever, and
+no node sees the whole cycle. But each turn has a number that is unique in the cluster, and each call carries the
+numbers of the turns that wait for it: it *holds* them. So once a second, a turn that keeps such calls waiting sends a
+*probe* to the turns that they hold, which pass it on to the turns that wait for them:
 
     key a, turn 9                          key b, turn 4
     a call that holds turn 4 waits         a call that holds turn 9 waits

@@ -106,10 +106,10 @@ class FilterTree(Generic[V]):
 
     def add(self, filter_: str, value: V) -> None:
         """Find ``value`` for each topic that ``filter_`` matches."""
-        place = self._root
+        branch = self._root
         for level in filter_.split("/"):
-            place = place.following.setdefault(level, _Level())
-        place.values[value] = None
+            branch = branch.following.setdefault(level, _Level())
+        branch.values[value] = None
 
     def remove(self, filter_: str, value: V) -> None:
         """Undo `add`."""
@@ -119,23 +119,25 @@ class FilterTree(Generic[V]):
             path.append(path[-1].following[level])
         path[-1].values.pop(value, None)
         for level in reversed(levels):
-            place = path.pop()
-            if place.values or place.following:
+            branch = path.pop()
+            if branch.values or branch.following:
                 return
             del path[-1].following[level]
 
     def find(self, topic: str) -> KeysView[V]:
         """Return the values of all filters that match ``topic``, each once."""
         found: dict[V, None] = {}
-        places = [self._root]
+        branches = [self._root]
         for level in topic.split("/"):
-            for place in places:
-                found |= _values_of("#", place)
-            places = [place.following[name] for place in places for name in (level, "+") if name in place.following]
-        for place in places:
-            found |= place.values | _values_of("#", place)
+            for branch in branches:
+                found |= _values_of("#", branch)
+            branches = [
+                branch.following[name] for branch in branches for name in (level, "+") if name in branch.following
+            ]
+        for branch in branches:
+            found |= branch.values | _values_of("#", branch)
         return found.keys()
 
 
-def _values_of(level: str, place: _Level[V]) -> dict[V, None]:
-    return place.following[level].values if level in place.following else {}
+def _values_of(level: str, branch: _Level[V]) -> dict[V, None]:
+    return branch.following[level].values if level in branch.following else {}

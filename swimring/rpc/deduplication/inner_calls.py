@@ -322,7 +322,7 @@ class AttemptCalls:
             generation=generation,
             meaning=derived.meaning_hash,
             target=target_of(call),
-            place=key_checksum(call),
+            key_checksum=key_checksum(call),
         )
         put(in_doubt)  # stays if the call is cancelled
         try:

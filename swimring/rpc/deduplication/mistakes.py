@@ -116,5 +116,5 @@ def target_of(call: OutgoingCall) -> int:
 
 
 def key_checksum(call: OutgoingCall) -> int:
-    """Return `Note.place`, the checksum of a call's service and key."""
+    """Return `Note.key_checksum`, the checksum of a call's service and key."""
     return zlib.crc32(encode([call.ns, call.key]))

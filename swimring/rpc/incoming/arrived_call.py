@@ -74,7 +74,7 @@ class ArrivedCall(OpenCall):
     declare: Declare | None
     """Describes the errors that the service declares, so that the caller can raise them as their own type."""
     scope: trio.CancelScope | None
-    """Cancels the handler while it runs, and later a wait for the places of its reply's streams."""
+    """Cancels the handler while it runs, and later a wait for the slots of its reply's streams."""
     encoded_answer: bytes | None
     """The frame of the reply, or the record of a failure."""
     timing: CallTiming | None

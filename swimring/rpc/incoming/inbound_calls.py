@@ -532,7 +532,7 @@ class IncomingCall(ArrivedCall):
         """Send the answer if it has credit; return False if it has to wait."""
         if self._stage is not _ANSWERING:
             return True
-        if self._reply_streams is not None:  # its streams need places, and their sources may have to be closed
+        if self._reply_streams is not None:  # its streams need slots, and their sources may have to be closed
             return False
         # The fast path: a value, for a caller that is there, with no stream to end after it.
         if self.stored is _VALUE and not (self.streams or self.is_lost or self.cast):

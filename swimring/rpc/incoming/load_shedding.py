@@ -49,7 +49,7 @@ _Refusal = TypeVar("_Refusal", bound=Overloaded | CircuitOpen)
 
 
 class WaitingLine(Protocol[_T_contra]):
-    """A line in which calls wait before their handler: the turns of a key, or the places of ``at_once``."""
+    """A line in which calls wait before their handler: the turns of a key, or the slots of ``at_once``."""
 
     @property
     def proof(self) -> OverloadProof:

@@ -197,9 +197,9 @@ class WaitingAnswer:
             call.scope = None
 
     async def wait_capacity(self) -> None:
-        """Wait until the answer has credit, and places for its streams."""
-        # Credit and places come back independently, and other answers may take the one while this waits for the other.
-        while not (self._unread.credit.free(self._has_credit) and self._has_places()):
+        """Wait until the answer has credit, and slots for its streams."""
+        # Credit and slots come back independently, and other answers may take the one while this waits for the other.
+        while not (self._unread.credit.free(self._has_credit) and self._has_slots()):
             if self._call.timing is not None:
                 self._call.timing.enter("wait")
             # Too many answers already wait in memory. This one is dropped, unless the peer is still reading.
@@ -208,19 +208,19 @@ class WaitingAnswer:
                     return
                 dropped = Overloaded("the answer was dropped: too many on this connection wait to be read")
                 self._fail(dropped)
-            if self._has_places():
+            if self._has_slots():
                 await self._unread.wait_in_line(self._unread.credit, self._call.answer_size, self._has_credit)
-                if self._has_places():
+                if self._has_slots():
                     return
                 continue
-            await self._wait_places()
+            await self._wait_slots()
 
     async def _wait_while_read(self) -> bool:
         """Wait for credit as long as the peer reads earlier answers; return whether this one can be sent."""
         assert self._call.encoded_answer is not None
         size = self._call.answer_size
-        # This answer is beyond the bound of memory, so it may wait only for what comes soon. Places may never come.
-        if self._unread.has_stopped_reading() or not self._has_places():
+        # This answer is beyond the bound of memory, so it may wait only for what comes soon. Slots may never come.
+        if self._unread.has_stopped_reading() or not self._has_slots():
             return False
         if self._call.stored is Answer.VALUE:
             self._call.encoded_answer, size = self._unread.share(self._call.encoded_answer)
@@ -229,20 +229,20 @@ class WaitingAnswer:
         await self._unread.wait_in_line(
             self._unread.credit, size, self._has_credit, gives_up=self._unread.has_stopped_reading
         )
-        return self._has_credit() and self._has_places()
+        return self._has_credit() and self._has_slots()
 
-    async def _wait_places(self) -> None:
-        """Wait for places for the streams of the answer. If no other stream ends, the answer is a refusal."""
+    async def _wait_slots(self) -> None:
+        """Wait for slots for the streams of the answer. If no other stream ends, the answer is a refusal."""
         connection = self._call.connection
         gives_up = connection.session.stall_detector(self._streams)
         with trio.CancelScope() as self._call.scope:  # streams may never end, so all other answers overtake it
-            places = connection.outbound.places
-            await self._unread.wait_in_line(places, self._call.answer_size, self._has_places, gives_up=gives_up)
+            slots = connection.outbound.slots
+            await self._unread.wait_in_line(slots, self._call.answer_size, self._has_slots, gives_up=gives_up)
         self._call.scope = None
         self._unread.release()
         if self._call.stored is Answer.UNWANTED:  # the caller has reset its items during the wait
             self._fail(unwanted_error())
-        elif not self._has_places():
+        elif not self._has_slots():
             reason = f"{connection.session.open_streams} streams with {connection.peer_name} are open"
             text = f"the answer was dropped: {reason}, as many as its limits.streams allows"
             self._fail(TooManyStreams(text))
@@ -251,7 +251,7 @@ class WaitingAnswer:
         """Return True after the loss of the connection, too: no credit comes then, and the wait has to end."""
         return self._call.is_lost or self._call.connection.session.has_credit(self._call.answer_size)
 
-    def _has_places(self) -> bool:
+    def _has_slots(self) -> bool:
         # In each of these cases the answer opens no stream.
         if not self._streams or self._call.is_lost or self._call.cancelled or self._call.failed:
             return True

@@ -112,7 +112,7 @@ class NodeRoutes(Routes):
             self.check_open()
         if call.key is None or call.streams:
             return self._connected_without_key(call)
-        owner, version = self.view.place(call.ns, call.key)
+        owner, version = self.view.locate(call.ns, call.key)
         if owner is None:
             return None, None, version
         name = owner.name

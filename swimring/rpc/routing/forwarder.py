@@ -51,7 +51,7 @@ def refuse_unless_owner(view: Rebalancer, me: str, header: CallHeader | Incoming
     """
     if header.key is None or header.hops == DIRECT:
         return
-    owner, _version = view.place(header.ns, header.key)
+    owner, _version = view.locate(header.ns, header.key)
     if (owner is not None and owner.name == me) or not view.offering(header.ns):
         return
     instead = f"{owner.name} does" if owner else "no member takes keys"

@@ -189,10 +189,10 @@ class Indexes:
         problems = []
         for kind, version, name in trace.changed:
             try:
-                is_kept = entries_with(UpgradeTrace(undo=(kind, version, name))) == entries
+                is_unchanged = entries_with(UpgradeTrace(undo=(kind, version, name))) == entries
             except LocalProtocolError:  # the field has got another type
-                is_kept = not (issubclass(self.kind, kind) and name in self._names)
-            if not is_kept:
+                is_unchanged = not (issubclass(self.kind, kind) and name in self._names)
+            if not is_unchanged:
                 found = f"version {version} of {kind.__name__} declares keeps_indexes"
                 problems.append(f"{found}, but its change of {name} changes a value of find_by")
         warning = (

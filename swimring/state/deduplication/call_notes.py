@@ -14,7 +14,7 @@ Invariant: notes that have left a call out, for lack of space, say so: see `Call
 The stored form is CBOR. Each release has added items at the end of the two lists, and skips those that it lacks:
 
     [has_all, [note, ...], is_id_read]
-    note = [id, outcome, answer, generation, meaning, target, place]
+    note = [id, outcome, answer, generation, meaning, target, key checksum]
     id   = the bytes hash, and the number without its generation in decimal digits
 """
 
@@ -29,13 +29,13 @@ from swimring.codec import decode, encode
 from swimring.errors import RemoteProtocolError
 
 MAX_NOTES_BYTES: Final = 4 * 1024
-"""The notes of one reminder or step, without their `Note.meaning`, `Note.target` and `Note.place`."""
+"""The notes of one reminder or step, without their `Note.meaning`, `Note.target` and `Note.key_checksum`."""
 _NOTE_BYTES: Final = 12
 """The most that CBOR adds to the id and the answer of a note."""
 _MOST_NOTES: Final = 512
 """Notes in memory, which are more than fit into `MAX_NOTES_BYTES`. An attempt may make calls for hours."""
 _DEFAULTS: Final = (b"", None, None)
-"""For the last items of a note, which earlier releases have not stored: meaning, target, place."""
+"""For the last items of a note, which earlier releases have not stored: meaning, target, key checksum."""
 
 
 class Outcome(IntEnum):
@@ -63,7 +63,7 @@ class Note:
     """Its meaning hash, if it has one."""
     target: int | None = None
     """A checksum of its handler and key, only for a warning. Release 0.4 stores neither this nor `meaning`."""
-    place: int | None = None
+    key_checksum: int | None = None
     """A checksum of its service and key, only for a warning. Releases up to 0.8 do not store it."""
 
 
@@ -141,9 +141,9 @@ class CallNotes:
         """Return whether an earlier attempt has made a call to ``target`` that may count, and this one has not."""
         return any(note.target == target for note in self._unrepeated.values())
 
-    def has_left_out(self, place: int) -> bool:
-        """As `lacks_repetition`, but compare `Note.place`: look for a call to the same key, by whichever handler."""
-        return any(note.place == place for note in self._unrepeated.values())
+    def has_left_out(self, key_checksum: int) -> bool:
+        """As `lacks_repetition`, but compare `Note.key_checksum`: look for a call of any handler for that key."""
+        return any(note.key_checksum == key_checksum for note in self._unrepeated.values())
 
     def note_id_read(self) -> None:
         """Set `is_id_read`."""
@@ -180,7 +180,7 @@ class CallNotes:
             if size > allowed:
                 break
             entries.append(
-                [note_id, int(note.outcome), note.answer, note.generation, note.meaning, note.target, note.place]
+                [note_id, int(note.outcome), note.answer, note.generation, note.meaning, note.target, note.key_checksum]
             )
         has_all = self._has_all and len(entries) == len(self._notes)
         if self.is_id_read:
@@ -196,7 +196,7 @@ def _decode_note(entry: object) -> tuple[bytes, Note]:
         raise ValueError("a note is no list of at least 4 items")
     note_id, outcome, answer, generation, *later = entry
     later += _DEFAULTS[len(later) :]
-    meaning, target, place, *_ = later
+    meaning, target, key_checksum, *_ = later
     checks = {
         "name": isinstance(note_id, bytes) and len(note_id) > CALLER_ID_SIZE,
         "outcome": type(outcome) is int and outcome in list(Outcome),
@@ -204,7 +204,7 @@ def _decode_note(entry: object) -> tuple[bytes, Note]:
         "generation": type(generation) is int and 0 <= generation < MAX_GENERATIONS,
         "second hash": isinstance(meaning, bytes),
         "target": target is None or type(target) is int,
-        "place": place is None or type(place) is int,
+        "key checksum": key_checksum is None or type(key_checksum) is int,
     }
     for item, is_valid in checks.items():
         if not is_valid:
@@ -215,7 +215,12 @@ def _decode_note(entry: object) -> tuple[bytes, Note]:
         except RemoteProtocolError as error:
             raise ValueError(f"the answer of a note cannot be decoded: {error}") from error
     note = Note(
-        outcome=Outcome(outcome), answer=answer, generation=generation, meaning=meaning, target=target, place=place
+        outcome=Outcome(outcome),
+        answer=answer,
+        generation=generation,
+        meaning=meaning,
+        target=target,
+        key_checksum=key_checksum,
     )
     return note_id, note
 

@@ -20,8 +20,8 @@ An answer is dropped when a later call of its caller acknowledges it, by a ``low
     NAMED                        its *digest*: its ``caller``, kept for     if its digest is found
                                  the rest of `KEPT_FOR`
 
-A *receipt* is a forgotten answer that a durable key has moved into its database. Receipts are missing for what the key
-has forgotten while it was in memory, or on a node of release 0.3, which stores none:
+Receipts are missing for what the key has forgotten while it was in memory, or on a node of release 0.3, which stores
+none:
 
     ---------------- missing_until ---------------- forgotten_at ---------------- now
     answers are lost                 are receipts                  are in the table

@@ -7,8 +7,7 @@ A statement that is cancelled returns at once. Its thread goes on until the dead
 driver also sends to the server. So its write may still happen.
 
 A *shard* is one replica set of a sharded database, and a *router* (mongos) passes each statement to the shards with its
-ids. A key is *closed* while no node has it in memory. A periodic scan finds the closed keys with a due *reminder* (a
-stored timer).
+ids. A key is *closed* while no node has it in memory. A periodic scan finds the closed keys with a due reminder.
 """
 
 from __future__ import annotations
@@ -228,7 +227,7 @@ class Connection:
         try:
             limiter = threads_for("storage connections")
             url, fingerprint = await trio.to_thread.run_sync(read_files, abandon_on_cancel=True, limiter=limiter)
-            if url.place != old.url.place:
+            if url.location != old.url.location:
                 raise ConfigError("storage_file", url.name, "other hosts or another database need a restart")
             if fingerprint != old.fingerprint:
                 new, _, _ = await _connect(url, creates=False)

@@ -1,6 +1,6 @@
 """The layout of the collection ``swimring_states``, which has both rows and records.
 
-A durable key has one *row*, with its state, and may have *records*, further values that are saved together with it:
+A durable key has one row, and may have records that are saved together with it:
 
     row      space     the service and the cluster
              key       which key it is

@@ -1,7 +1,6 @@
 """Writes and deletes records without a transaction: the row is their write-ahead log.
 
-A durable key has one *row*, the document with its state, and any number of *records*, each a document of its own. One
-save has to change them all or none.
+The row of a key is one document, and each of its records is another. One save has to change them all or none.
 
 MongoDB keeps the locks of a transaction between round trips, so a node that died in one would keep a whole batch of
 keys from their next owners for a minute. A save therefore changes one document, the row. That contains the *intent*:
@@ -16,9 +15,9 @@ the edits of records that belong to this save. They are applied afterwards::
 Invariant: a take or a scan returns the content of a row only when its records can be read. An edit has the sequence of
 its save as its version, and never replaces a later one. So any node can apply it, twice or late.
 
-A document's ``space`` names its service and cluster, and a record's ``place`` is its name and id within the key. All
-records of a key belong to one *life*, which ends when the key is deleted. `sweep` deletes documents once the time in
-their ``ends`` has passed. Besides records that expire, there are three kinds:
+A document's ``space`` names its service and cluster, and a record's ``place`` is its name and id within the key.
+`sweep` deletes documents once the time in their ``ends`` has passed. Besides records that expire, there are three
+kinds:
 
     tombstone   a deleted record. It has no place and no value, and keeps the version so that a late edit loses
     head        stands for an ended life, and has the place "". The sweep deletes all records of that life

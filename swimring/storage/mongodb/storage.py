@@ -1,13 +1,12 @@
 """The storage for durable keys in MongoDB. `Storage` and `RecordStorage` say what each method has to do.
 
-Each durable key has one document, its *row*, with its state and the *fence* of its owner. A new owner *takes* the row
-by raising that fence, and a *save* replaces the row only if it still has the fence of the saving node. So an owner that
+Each durable key has one document, its row, with its state and the fence of its owner. A new owner *takes* the row by
+raising that fence, and a *save* replaces the row only if it still has the fence of the saving node. So an owner that
 has been replaced can overwrite nothing.
 
-The key's *records* are further documents. To change them together with the row without a transaction, a save writes
-their edits into the row, as its *intent*, and applies them afterwards. So each take first finishes the intent that a
-dead owner may have left. Records are filed under a *life*, an id that changes when the key is deleted. The *head* of a
-life is a record that says when all of them may be removed. *Entries* are a row's values in the indexes of ``find_by``.
+The key's records are further documents. To change them together with the row without a transaction, a save writes their
+edits into the row, as its *intent*, and applies them afterwards. So each take first finishes the intent that a dead
+owner may have left. *Entries* are a row's values in the indexes of ``find_by``.
 
 A cluster of MongoDB may divide the documents among servers, its *shards*. A *space* is the field that all documents of
 one service share. A row's *sequence* is the number of its last save.

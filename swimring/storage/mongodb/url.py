@@ -53,9 +53,9 @@ class MongoUrl:
             raise ConfigError("storage", shown, f"the name of the database is missing: {advice}")
         self.text = text
         self.database = parts["database"]
-        self.place = f"{parts['hosts']}/{parts['database']}"
+        self.location = f"{parts['hosts']}/{parts['database']}"
         user = f"{parts['user']}@" if parts["user"] else ""
-        self.name = f"{parts['scheme']}{user}{self.place}"
+        self.name = f"{parts['scheme']}{user}{self.location}"
         self.options = [option for option in re.split("[&;]", parts["options"] or "") if option]
 
     def fingerprint(self) -> bytes:

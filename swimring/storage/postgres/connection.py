@@ -75,7 +75,7 @@ _ROUND_TRIP_PER_READ: Final = 0.0002
 
 The farther the server is, the more a shared round trip saves. One read takes the server a few times as long as this.
 """
-_ROUND_TRIPS_KEPT: Final = 32
+_MAX_ROUND_TRIPS: Final = 32
 """The shortest of so many round trips is taken as the true one. The others may include waits for the processor."""
 
 _BINARY: Final = pq.Format.BINARY
@@ -106,7 +106,7 @@ class Connection:
         self._is_unreplicated = False
         """Whether the last commit has ended without the confirmation of the standby: see `_on_notice`."""
         self._is_closed = False
-        self._round_trips = deque[float](maxlen=_ROUND_TRIPS_KEPT)
+        self._round_trips = deque[float](maxlen=_MAX_ROUND_TRIPS)
         """The seconds that the last pipelines have taken, without the time of the server as far as that is known."""
         self.sent_at: float | None = None
         """When the statement was sent whose answer has not been read to its end."""

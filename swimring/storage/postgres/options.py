@@ -48,7 +48,7 @@ _REPLACEMENTS: Final = {
 }
 """Advice for options that only the URLs of other drivers have."""
 _HOSTS: Final = ("host", "hostaddr", "port")
-_PLACE: Final = (*_HOSTS, "dbname", "service")
+_LOCATION: Final = (*_HOSTS, "dbname", "service")
 """The options that say which database is meant."""
 _REFUSAL: Final = re.compile(r"password|authentication|does not exist|pg_hba|permission denied|not permitted|invalid")
 """Words in libpq's message which show that the credentials, the rights or the options are wrong."""
@@ -82,18 +82,18 @@ class ConnectionOptions:
         except ConfigError as error:
             self._warn(f"{error}; the node keeps the credentials that it has")
             return [self.working]
-        place = _place_of(self.working)
-        if fresh is not None and _place_of(fresh) == place:
+        working_location = _location_of(self.working)
+        if fresh is not None and _location_of(fresh) == working_location:
             self._warned = ""
             return [fresh] if fresh == self.working else [fresh, self.working]
         other = location if fresh is None else _name_of(fresh)
         self._warn(f"storage_file names {other}, but the node keeps using {self.name} until it is restarted")
         # The file may have changed the password as well, so its other options are tried at the old place.
-        rest = {name: value for name, value in (fresh or self.working).items() if name not in _PLACE}
-        at_old_place = rest | place
-        if at_old_place == self.working:
+        rest = {name: value for name, value in (fresh or self.working).items() if name not in _LOCATION}
+        at_old_location = rest | working_location
+        if at_old_location == self.working:
             return [self.working]
-        return [self.working, at_old_place]
+        return [self.working, at_old_location]
 
     def _warn(self, text: str) -> None:
         if text != self._warned:
@@ -132,8 +132,8 @@ def is_refusal(reason: str) -> bool:
     return _REFUSAL.search(re.sub(r"""(?<!\w)(["']).*?\1""", "", reason)) is not None
 
 
-def _place_of(options: Options) -> Options:
-    return {name: options[name] for name in _PLACE if name in options}
+def _location_of(options: Options) -> Options:
+    return {name: options[name] for name in _LOCATION if name in options}
 
 
 def _read_options(url: str) -> Options:

@@ -11,9 +11,8 @@ Besides its row in ``swimring_states``, a key can have rows in two further table
 A save must change all three tables or none, in one round trip. So `with_records` extends the statement that saves a
 batch of states, and the added parts write only for the rows that this statement has accepted.
 
-A deleted key may leave millions of records. They are not deleted with it. Its life gets a *head* instead: a record
-whose place is empty, so that it sorts first. Once the time in a head's column ``ends`` has passed, the *sweep* removes
-the other records of that life, a page at a time.
+A deleted key may leave millions of records. They are not deleted with it. Its life gets a head instead. Once the time
+in a head's column ``ends`` has passed, the *sweep* removes the other records of that life, a page at a time.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Durable keys in PostgreSQL, for nodes on several machines: the tables and the statements.
 
-Each key has one row, with its state and the *fence* of its owner: a number and a name that grow with each new owner. A
-node that opens a key *takes* the row by raising its fence. A *save* changes a row only if it still has the fence of the
-saving node, so an owner that has been replaced can overwrite nothing. ``due`` is the time of the key's next reminder.
+Each key has one row, with its state and the fence of its owner. A node that opens a key *takes* the row by raising its
+fence. A *save* changes a row only if it still has the fence of the saving node, so an owner that has been replaced can
+overwrite nothing. ``due`` is the time of the key's next reminder.
 
 Takes and saves come in batches, each of which is one statement. There ``b`` is the batch, which arrives as one array
 for each column, and ``s`` is the stored row. `Primary` finds the server, and runs each statement as a transaction.
@@ -89,7 +89,7 @@ _WITH_ROW_SECURITY: Final = """SELECT name
     FROM unnest(ARRAY['swimring_states', 'swimring_records', 'swimring_entries']) AS name
     WHERE row_security_active(to_regclass(name)::oid)"""
 
-DUE_KEPT_WITHIN: Final = 0.1
+DUE_TOLERANCE: Final = 0.1
 """Seconds by which the ``due`` of a save may differ from the stored one, which then stays.
 
 Each save gives an unchanged reminder a slightly different time, since statements take time. A new value adds an entry
@@ -132,7 +132,7 @@ _SAVE: Final = f"""INSERT INTO swimring_states AS old
         OR coalesce((SELECT s.sequence >= follows FROM swimring_states s WHERE {_ITS_ROW} FOR UPDATE), may_insert)
     ON CONFLICT (cluster, service, key) DO UPDATE SET sequence = excluded.sequence, present = excluded.present,
         used = excluded.used, content = excluded.content,
-        due = CASE WHEN abs(date_part('epoch', excluded.due - old.due)) <= {DUE_KEPT_WITHIN}
+        due = CASE WHEN abs(date_part('epoch', excluded.due - old.due)) <= {DUE_TOLERANCE}
             THEN old.due ELSE excluded.due END
     WHERE (old.fence, old.owner) = (excluded.fence, excluded.owner) AND old.sequence <= excluded.sequence
     RETURNING service, key"""

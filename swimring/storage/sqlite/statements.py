@@ -1,6 +1,6 @@
 """The tables and the SQL of the storage in SQLite. `Storage` and `RecordStorage` say what each method has to do.
 
-    ``swimring_states``    one row for each durable key: its state, and the *fence* of its owner
+    ``swimring_states``    one row for each durable key: its state, and the fence of its owner
     ``swimring_records``   the *records* of the keys: further values beside their states, each at a ``place``
     ``swimring_entries``   the entries of the indexes of ``find_by``, by which keys are searched
 

@@ -101,7 +101,7 @@ async def own_database(url: str) -> AsyncIterator[str]:
 
 def _with_search_path(url: str, schema: str) -> str:
     """Append the search path to the ``options`` of ``url``: of two settings, the server takes the later."""
-    place, _, query = url.partition("?")
+    location, _, query = url.partition("?")
     others = []
     options = os.environ.get("PGOPTIONS", "")
     for pair in filter(None, query.split("&")):
@@ -111,7 +111,7 @@ def _with_search_path(url: str, schema: str) -> str:
         else:
             others.append(pair)
     options = quote(f"{options} -csearch_path={schema}".lstrip(), safe="")
-    return f"{place}?{'&'.join([*others, f'options={options}'])}"
+    return f"{location}?{'&'.join([*others, f'options={options}'])}"
 
 
 def _execute(url: str, statement: str) -> Any:

@@ -87,7 +87,7 @@ async def open_real_cluster(
     if name is None:
         name = NAME_IN_BOTH_WORLDS if faults else "real"
     async with AsyncExitStack() as stack:  # in this order: the processes have ended before their schema is dropped
-        place = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swimring-real-")))
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="swimring-real-")))
         stack.callback(seed_of_processes.reset, seed_of_processes.set(seed))
         if storage is not None:
             isolate = own_database if is_mongodb(storage) else own_schema
@@ -96,9 +96,9 @@ async def open_real_cluster(
         if faults:
             create = partial(RelayedCluster, await stack.enter_async_context(open_relay(seed)))
         async with trio.open_nursery() as nursery:
-            cluster = create(nursery, name=name, seed=seed, secret=secret, seal=seal, place=place)
+            cluster = create(nursery, name=name, seed=seed, secret=secret, seal=seal, place=folder)
             cluster.storage = storage or cluster.storage
-            stack.callback(cluster.call_log.read_files, place)
+            stack.callback(cluster.call_log.read_files, folder)
             try:
                 yield cluster
             finally:

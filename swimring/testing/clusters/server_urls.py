@@ -23,7 +23,7 @@ _PORTS: Final = {
     "http": 80,
     "ws": 80,
 }
-_OTHER_PLACES: Final = frozenset({"host", "hostaddr", "port", "service"})
+_OTHER_LOCATIONS: Final = frozenset({"host", "hostaddr", "port", "service"})
 """Options of libpq that replace the host and port of a URL. With them a node would bypass the relay."""
 
 
@@ -46,7 +46,7 @@ class ServerUrl:
             raise _refusal(url, setting)
         self.is_postgresql = parts.scheme in {"postgresql", "postgres"}
         options = [unquote(pair.partition("=")[0]) for pair in parts.query.split("&")]
-        if self.is_postgresql and _OTHER_PLACES.intersection(options):
+        if self.is_postgresql and _OTHER_LOCATIONS.intersection(options):
             raise ConfigError(setting, hide_password(url), "a URL without host, hostaddr, port or service in its query")
         self.address = Address(host, port)
         start = len(f"{parts.scheme}://") if parts.scheme else 0

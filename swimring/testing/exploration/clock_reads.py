@@ -30,7 +30,7 @@ from swimring.testing.runtime.task_gate import current_host
 
 from .durations_in_source import calculates_durations
 from .search.faults import CLOCK
-from .search.script import NO_ANSWER, Place, Site
+from .search.script import NO_ANSWER, Action, Site
 
 if TYPE_CHECKING:
     from collections.abc import Hashable
@@ -98,13 +98,13 @@ class ClockReads:
         self._behind[task] = 0.0
         if previous is None or read.at - previous.at > within:
             return 0.0
-        place = _place_of(read, previous, lines)
-        if place is None:
+        action = _action_of(read, previous, lines)
+        if action is None:
             return 0.0
         point = CLOCK + name_lines(lines[-1:])
         run.points.lines.setdefault(point, lines[-1:])
         # The fault of this run, if it is to begin at this point.
-        due = run.pass_point(point, place, Site(name=point, lines=lines))
+        due = run.pass_point(point, action, Site(name=point, lines=lines))
         if due is not None:
             self._injector.begin(due)
             self._behind[task] = read.at - previous.at + run.trial.skew
@@ -119,11 +119,11 @@ class ClockReads:
         return None
 
 
-def _place_of(read: _Read, previous: _Read, lines: Lines) -> Place | None:
+def _action_of(read: _Read, previous: _Read, lines: Lines) -> Action | None:
     """Return the kind of point that ``read`` is; None if its clock is to agree with that of the ``previous`` one."""
     if read.host != previous.host or read.key != previous.key:
-        return Place.CLOCK
+        return Action.CLOCK
     could_have_moved = read.key is not None and read.step != previous.step
     if could_have_moved and not calculates_durations(lines):
-        return Place.STAMP
+        return Action.STAMP
     return None

@@ -94,13 +94,13 @@ class ReplacementClient:
     def _run(self, item: pytest.Item, nextitem: pytest.Item | None) -> list[pytest.TestReport]:
         config = item.config
         if self._process is None:
-            place = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="swimring-explore-"))
+            folder = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="swimring-explore-"))
             # After ``--``, the added options would be paths.
             arguments = [str(argument) for argument in config.invocation_params.args if argument != "--"]
             arguments.append("--swimring-replacement")
             if config.pluginmanager.hasplugin("logging"):  # a log file of this run must not be emptied
                 arguments.append("--log-file-mode=a")
-            self._process = self._cleanup.enter_context(start_pytest(config, arguments, Path(place)))
+            self._process = self._cleanup.enter_context(start_pytest(config, arguments, Path(folder)))
             self._cleanup.callback(self._process.kill)
             self._cleanup.callback(self._process.communicate)  # at the end of its input, it tears down its fixtures
         send_line(self._process, json.dumps([_name_of(item), _name_of(nextitem)]))

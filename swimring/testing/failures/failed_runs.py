@@ -100,10 +100,10 @@ def _signature(error: BaseException) -> str:
         return f"rule {error.name}"
     if isinstance(error, Deadlock):
         return f"deadlock {error.waits[:1]}"
-    places = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
-    own = [place for place in places if not place[0].startswith(_LIBRARIES)]
+    locations = [(frame.f_code.co_filename, line) for frame, line in traceback.walk_tb(error.__traceback__)]
+    own = [location for location in locations if not location[0].startswith(_LIBRARIES)]
     # The last place, where the error was raised, counts even in a library.
-    return f"{type(error).__qualname__} {own} {places[-1:]}"
+    return f"{type(error).__qualname__} {own} {locations[-1:]}"
 
 
 def follow_up(

@@ -126,25 +126,25 @@ class _Lanes:
 
     def bar(self, kind: str, text: str, began: float, ended: float, y: int) -> str:
         ended = min(ended, self.ended)
-        place = f'x="{self._x(began)}" width="{max((ended - began) * self._scale, 0.1):.4f}%" y="{y}" height="16"'
-        bar = f'<rect class="{kind}" {place}><title>{began:.3f} to {ended:.3f} s: {escape(text)}</title></rect>'
+        position = f'x="{self._x(began)}" width="{max((ended - began) * self._scale, 0.1):.4f}%" y="{y}" height="16"'
+        bar = f'<rect class="{kind}" {position}><title>{began:.3f} to {ended:.3f} s: {escape(text)}</title></rect>'
         # The inner `svg` cuts the label off at the end of the bar.
-        return bar if kind == "life" else f'{bar}<svg {place}><text x="3" y="12">{escape(text)}</text></svg>'
+        return bar if kind == "life" else f'{bar}<svg {position}><text x="3" y="12">{escape(text)}</text></svg>'
 
     def dot(self, kind: str, text: str, time: float, y: int) -> str:
         title = f"<title>{time:.3f} s: {escape(text)}</title>"
         return f'<circle class="{kind}" cx="{self._x(time)}" cy="{y}" r="3">{title}</circle>'
 
     def line(self, kind: str, text: str, start: tuple[float, int], end: tuple[float, int]) -> str:
-        place = f'x1="{self._x(start[0])}" y1="{start[1]}" x2="{self._x(end[0])}" y2="{end[1]}"'
-        return f'<line class="{kind}" {place}><title>{start[0]:.3f} s: {escape(text)}</title></line>'
+        position = f'x1="{self._x(start[0])}" y1="{start[1]}" x2="{self._x(end[0])}" y2="{end[1]}"'
+        return f'<line class="{kind}" {position}><title>{start[0]:.3f} s: {escape(text)}</title></line>'
 
     def mark(self, label: str, text: str, time: float, lane: str | None, *, below: bool = True) -> str:
         """Draw a ring with a label around the call that begins at ``time``."""
         y = self.top.get(lane or _FAULTS, _AXIS) + 30
         anchor = "end" if time > self.ended / 2 else "start"  # the label stays inside of the picture
-        place = f'x="{self._x(time)}" y="{y + (21 if below else -12)}" text-anchor="{anchor}"'
-        return f'{self.dot("blamed", text, time, y)}<text class="blamed" {place}>{escape(label)}</text>'
+        position = f'x="{self._x(time)}" y="{y + (21 if below else -12)}" text-anchor="{anchor}"'
+        return f'{self.dot("blamed", text, time, y)}<text class="blamed" {position}>{escape(label)}</text>'
 
     def label(self, text: str, time: float, y: int) -> str:
         return f'<text x="{self._x(time)}" dx="5" y="{y}">{escape(text)}</text>'

@@ -35,21 +35,21 @@ def hash_seed(*, default: str = "") -> dict[str, str]:
     return {"PYTHONHASHSEED": seed} if seed else {}
 
 
-def start_worker(item: pytest.Item, more: Sequence[str], place: Path) -> subprocess.Popen[str]:
-    """Start pytest for ``item`` alone, with the options of this run and ``more``; its files go to the new ``place``."""
+def start_worker(item: pytest.Item, more: Sequence[str], folder: Path) -> subprocess.Popen[str]:
+    """Start pytest for ``item`` alone, with the options of this run and ``more``; its files go to a new ``folder``."""
     config = item.config
-    place.mkdir()
+    folder.mkdir()
     _, _, inside = item.nodeid.partition("::")
     options = [argument for argument in config.invocation_params.args if argument not in config.args]
-    return start_pytest(config, [*map(str, options), f"{item.path}::{inside}", *more, "-q"], place)
+    return start_pytest(config, [*map(str, options), f"{item.path}::{inside}", *more, "-q"], folder)
 
 
-def start_pytest(config: pytest.Config, arguments: Sequence[str], place: Path) -> subprocess.Popen[str]:
-    """Start pytest with ``arguments`` in the folder where this run began; its files go to ``place``."""
+def start_pytest(config: pytest.Config, arguments: Sequence[str], folder: Path) -> subprocess.Popen[str]:
+    """Start pytest with ``arguments`` in the folder where this run began; its files go to ``folder``."""
     command = [sys.executable, "-m", "pytest", *arguments]
-    command += ["--basetemp", str(place / "tmp")]  # pytest empties this folder when it starts
+    command += ["--basetemp", str(folder / "tmp")]  # pytest empties this folder when it starts
     if hasattr(config, "cache"):
-        command += ["-o", f"cache_dir={place / 'cache'}"]
+        command += ["-o", f"cache_dir={folder / 'cache'}"]
     if hasattr(config.option, "numprocesses"):  # xdist is loaded, under whatever name
         command += ["-n", "0"]  # whatever the other options and `addopts` say: this process is a worker already
     return subprocess.Popen(  # noqa: S603 - this interpreter, with the arguments of this process

@@ -79,15 +79,16 @@ class Reduction:
         None to reject it.
         """
         # With None in it, one test skips both a rejected variant and one that was kept before.
-        kept: set[Scenario | None] = {None, scenario}
+        needed: set[Scenario | None] = {None, scenario}
         before = None
         while before != scenario:
             before = scenario
             for stage in stages:
                 while found := next(
-                    (candidate for candidate in map(judge, self._ahead(stage(scenario))) if candidate not in kept), None
+                    (candidate for candidate in map(judge, self._ahead(stage(scenario))) if candidate not in needed),
+                    None,
                 ):
-                    kept.add(scenario := found)
+                    needed.add(scenario := found)
                     yield scenario
 
     def _ahead(self, candidates: Iterable[Scenario]) -> Iterator[Scenario]:

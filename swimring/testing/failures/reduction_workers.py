@@ -117,9 +117,9 @@ def open_workers(item: pytest.Item, *, seed: int, budget: float) -> Iterator[Wor
     count = max(1, item.config.getoption("swimring_processes") or free_processors())
     options = ["--swimring-reduce", f"--swimring-seed={seed}", "--swimring-seeds=1"]
     processes: list[subprocess.Popen[str]] = []
-    with tempfile.TemporaryDirectory(prefix="swimring-reduce-") as place, contextlib.ExitStack() as undo:
+    with tempfile.TemporaryDirectory(prefix="swimring-reduce-") as folder, contextlib.ExitStack() as undo:
         for number in range(count):
-            processes.append(undo.enter_context(start_worker(item, options, Path(place, str(number)))))
+            processes.append(undo.enter_context(start_worker(item, options, Path(folder, str(number)))))
             undo.callback(processes[-1].kill)
         workers = Workers(processes)
         for seconds, action in ((budget, workers.out_of_time.set), (budget + _GRACE, workers.kill)):

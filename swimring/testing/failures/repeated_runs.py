@@ -118,9 +118,9 @@ def first_difference(
 def _first_other_byte(first: Event | None, second: Event | None) -> int:
     """Return the first place at which the bytes of two events differ; 0 if there is none."""
     if first is not None and second is not None:
-        for place, (byte, other_byte) in enumerate(zip(first[2], second[2], strict=False)):
+        for offset, (byte, other_byte) in enumerate(zip(first[2], second[2], strict=False)):
             if byte != other_byte:
-                return place
+                return offset
     return 0
 
 

@@ -47,26 +47,26 @@ class Share:
     first: int
     step: int
     end: int
-    place: Path
+    folder: Path
 
     @classmethod
     def read(cls, text: str) -> Self:
         """Parse the result of `__str__`."""
-        first, step, end, place = text.split(",", 3)
-        return cls(first=int(first), step=int(step), end=int(end), place=Path(place))
+        first, step, end, folder = text.split(",", 3)
+        return cls(first=int(first), step=int(step), end=int(end), folder=Path(folder))
 
     def __str__(self) -> str:
-        return f"{self.first},{self.step},{self.end},{self.place}"
+        return f"{self.first},{self.step},{self.end},{self.folder}"
 
     @property
     def result(self) -> Path:
         """The file for the result of this process."""
-        return self.place / f"{self.first}.json"
+        return self.folder / f"{self.first}.json"
 
     @property
     def lowest_failure(self) -> int:
         """The lowest seed that has failed in any process so far, else `end`."""
-        return min((int(path.suffix[1:]) for path in self.place.glob("failed.*")), default=self.end)
+        return min((int(path.suffix[1:]) for path in self.folder.glob("failed.*")), default=self.end)
 
 
 # ------------------------------------------------------------------------------------------ the process of the user
@@ -102,8 +102,8 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
     count = min(len(seeds), processes or free_processors())
     if count < 1:
         raise ConfigError("--swimring-seeds", len(seeds), "at least one seed, and one process")
-    with tempfile.TemporaryDirectory(prefix="swimring-sweep-") as place:
-        shares = [Share(first=seed, step=count, end=seeds.stop, place=Path(place)) for seed in seeds[:count]]
+    with tempfile.TemporaryDirectory(prefix="swimring-sweep-") as folder:
+        shares = [Share(first=seed, step=count, end=seeds.stop, folder=Path(folder)) for seed in seeds[:count]]
         with ThreadPoolExecutor(count) as pool:
             running = [pool.submit(_run_process, item, share) for share in shares]
             outputs = [each.result() for each in as_completed(running)]
@@ -137,7 +137,7 @@ def free_processors() -> int:
 
 
 def _run_process(item: pytest.Item, share: Share) -> str:
-    with start_worker(item, ["--swimring-share", str(share)], share.place / f"of.{share.first}") as worker:
+    with start_worker(item, ["--swimring-share", str(share)], share.folder / f"of.{share.first}") as worker:
         return worker.communicate()[0]
 
 
@@ -172,7 +172,7 @@ def sweep_share(
         traces.append((seed, trace()))
         if any(report.failed for report in reports):
             failed = seed
-            (share.place / f"failed.{seed}").touch()
+            (share.folder / f"failed.{seed}").touch()
             break
     hook = item.config.hook
     written = [hook.pytest_report_to_serializable(config=item.config, report=report) for report in reports]

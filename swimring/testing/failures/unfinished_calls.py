@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from swimring.testing.runtime.call_log import CallLog
 
 _MOST_CALLS: Final = 8
-_MOST_PLACES: Final = 4
+_MOST_LOCATIONS: Final = 4
 _RECENT: Final = 1.0
 """Virtual seconds before the failure in which a time-out counts. The test's clean-up lies between the two."""
 
@@ -29,11 +29,11 @@ def unfinished_calls(log: CallLog) -> list[str]:
     if not counts:
         return []
     lines = [f"calls without an answer when the test failed, at {log.failed_at:.3f} s:"]
-    for (title, *places), count in list(counts.items())[:_MOST_CALLS]:
+    for (title, *locations), count in list(counts.items())[:_MOST_CALLS]:
         if count > 1:
             title += f" ({count} times)"
         lines.append(f"    {title}")
-        lines += [f"        waits in {place}" for place in places[:_MOST_PLACES]]
+        lines += [f"        waits in {location}" for location in locations[:_MOST_LOCATIONS]]
     if hidden := sum(list(counts.values())[_MOST_CALLS:]):
         lines.append(f"    and {hidden} more")
     return [*lines, ""]

@@ -21,9 +21,9 @@ from .sweep_summary import count_fault
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
 
-_KEPT_FAULTS: Final = 200
-_KEPT_EVENTS: Final = 50
-_KEPT_FOR_PICTURE: Final = 5_000
+_MAX_FAULTS: Final = 200
+_MAX_EVENTS: Final = 50
+_MAX_IN_PICTURE: Final = 5_000
 """Periods and attempts that are kept, from which a picture of the run can be drawn."""
 _SHOWN: Final = 12
 _COLUMNS: Final = 6
@@ -107,11 +107,11 @@ class History:
     def __init__(self, *, began: float = 0.0) -> None:
         """Begin an empty history whose time zero is ``began`` on Trio's clock."""
         self._began = began
-        self._faults: deque[Happening] = deque(maxlen=_KEPT_FAULTS)
+        self._faults: deque[Happening] = deque(maxlen=_MAX_FAULTS)
         self._events: dict[str, deque[Happening]] = {}
-        self.periods: deque[Period] = deque(maxlen=_KEPT_FOR_PICTURE)
+        self.periods: deque[Period] = deque(maxlen=_MAX_IN_PICTURE)
         """The last 5,000 lives, pauses and faults that last, in the order in which they began."""
-        self.attempts: deque[Attempt] = deque(maxlen=_KEPT_FOR_PICTURE)
+        self.attempts: deque[Attempt] = deque(maxlen=_MAX_IN_PICTURE)
         """The last 5,000 attempts of calls, if the cluster is `SimCluster.watched`."""
         self._open: dict[tuple[str, str], Period] = {}
         self._in_force = 0
@@ -154,7 +154,7 @@ class History:
 
     def note(self, node: str, text: str) -> None:
         """Record an event of ``node``."""
-        events = self._events.setdefault(node, deque(maxlen=_KEPT_EVENTS))
+        events = self._events.setdefault(node, deque(maxlen=_MAX_EVENTS))
         events.append(Happening(at=trio.current_time() - self._began, node=node, text=text))
 
     def begin(self, kind: str, node: str, text: str) -> Period:

@@ -91,6 +91,6 @@ class RepeatedCalls(Instrument):
         return self._unanswered.get((ns, key_bytes(key)))
 
     def _forget_old(self) -> None:
-        oldest_kept = trio.current_time() - _REPEATED_WITHIN
-        while self._unanswered and next(iter(self._unanswered.values())).at < oldest_kept:
+        oldest = trio.current_time() - _REPEATED_WITHIN
+        while self._unanswered and next(iter(self._unanswered.values())).at < oldest:
             self._unanswered.popitem(last=False)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 from .determinism_guard import allow
 from .task_gate import host_of
 from .timers import end_of_sleep, task_of
-from .watchdog import place_of
+from .watchdog import location_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -92,7 +92,7 @@ class SlowWait:
             self._really_began = _real_time()
         if (seconds := _real_time() - self._really_began) < _COUNT_AFTER:
             return
-        self._obstacles.update(dict.fromkeys(self._places(timers()), 1) or [reason])
+        self._obstacles.update(dict.fromkeys(self._locations(timers()), 1) or [reason])
         if seconds >= EXPLAIN_AFTER:
             self._has_explained = True
             with allow("printing changes nothing in the simulation"):
@@ -102,16 +102,16 @@ class SlowWait:
         """Return whether the test is past its first virtual hour, or in a sleep of at least an hour."""
         return now >= self._first_hour_ends or (end_of_sleep(self._task) or 0.0) - self._began >= HOUR - _ROUNDING
 
-    def _places(self, timers: Iterable[tuple[float, Timer]]) -> Iterator[str]:
+    def _locations(self, timers: Iterable[tuple[float, Timer]]) -> Iterator[str]:
         """Yield the line at which each timer waits, and record its end."""
         for due, timer in timers:
             if (task := task_of(timer)) is not None:
-                place = place_of(task)[1]
-                series = self._series[place].setdefault(host_of(task) or "the test", _Series(due, due))
+                location = location_of(task)[1]
+                series = self._series[location].setdefault(host_of(task) or "the test", _Series(due, due))
                 if due > series.last:
                     series.last = due
                     series.gaps = series.gaps + 1
-                yield place
+                yield location
 
     def _progress(self, now: float) -> str:
         end = end_of_sleep(self._task)

@@ -90,11 +90,11 @@ class Marks:
         self._waits = {upkeep: wait for upkeep, wait in self._waits.items() if not is_killed(wait.task)}
         return list(self._waits.values())
 
-    def announce(self, seconds: float, kept: Collection[LeaseId]) -> None:
+    def announce(self, seconds: float, renewed: Collection[LeaseId]) -> None:
         """Tell the blocks of `OnSkip` that ``seconds`` were skipped, and which leases count as renewed meanwhile."""
         self._listeners = {listener: task for listener, task in self._listeners.items() if not is_killed(task)}
         for listener in self._listeners:
-            listener.callback(seconds, kept)
+            listener.callback(seconds, renewed)
 
 
 def all_timers(clock: VirtualClock) -> Iterator[tuple[float, Timer]]:

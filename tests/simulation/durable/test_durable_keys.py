@@ -270,7 +270,7 @@ async def write_after_a_purge(cluster, counters):
 
 @pytest.mark.parametrize("planted", [False, True])
 def test_a_lease_that_had_a_row_does_not_bring_it_back(planted, monkeypatch):
-    monkeypatch.setattr(clean_up, "KEPT_AFTER_END", 20)
+    monkeypatch.setattr(clean_up, "PURGE_DELAY", 20)
     monkeypatch.setattr(clean_up, "PURGE_INTERVAL", 30)
     if planted:
         monkeypatch.setattr(storage_client, "_may_insert", lambda *_, **__: True)

@@ -132,7 +132,7 @@ def test_staged_records_outlast_sweeps_and_passes_and_count_only_from_the_switch
 
 @pytest.mark.parametrize("is_abandoned", [True, False], ids=["abandoned", "claim ended"])
 def test_the_records_of_an_import_that_has_stopped_are_swept_and_replace_nothing(is_abandoned, monkeypatch):
-    monkeypatch.setattr(record_transfer, "CLAIM_LASTS", 100.0)
+    monkeypatch.setattr(record_transfer, "STAGING_LASTS", 100.0)
 
     async def scenario(cluster, chats, node):
         await say(node, chats, "ab")

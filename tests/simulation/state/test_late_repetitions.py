@@ -322,7 +322,7 @@ async def test_receipts_end_and_their_table_stays_flat_under_churn(cluster, monk
         await trio.sleep(15)
         counts.append(stored_records(cluster))
     assert 15 <= min(counts[40:]) <= max(counts) <= 30
-    assert RECEIPTS_LAST < clean_up.KEPT_AFTER_END
+    assert RECEIPTS_LAST < clean_up.PURGE_DELAY
 
 
 async def test_a_node_without_the_table_warns_once_and_follows_the_rule_for_keys_in_memory(cluster, caplog):

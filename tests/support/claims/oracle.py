@@ -128,7 +128,7 @@ class ClaimOracle:
             gap = search.gap(service)
             others = self._members_of(me)
             for key in self._state_keys:
-                if key in me.leases or me.rings.place(*key)[0] is not me.rings.member(me.me):
+                if key in me.leases or me.rings.locate(*key)[0] is not me.rings.member(me.me):
                     continue
                 near = search.near(key, self._replicas, gap)
                 if near is not None:

@@ -127,7 +127,7 @@ class Heartbeat:
                     watched.note_awaited()
         self._is_running = False
 
-    def _excuse_gap(self, _seconds: float, _kept: object) -> None:
+    def _excuse_gap(self, _seconds: float, _renewed: object) -> None:
         for watched in self._watched_tries():
             watched.excuse_gap()
 

@@ -26,8 +26,7 @@ state again after its last await.
 
 An `Invocation` is one call of the workflow's function, with the operations that it waits for. A *signal* is a message
 from outside to a run. If a wait for one has timed out, `LateSignals` briefly holds its senders back, since the run may
-be about to end. An execution runs in a *reminder*, a stored timer of the run's key, and `Places` counts those of a
-service.
+be about to end. An execution runs in the run's reminder, and `RunSlots` counts those of a service.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ if TYPE_CHECKING:
     from swimring.recipes.workflows.run_state import Entry, OpenRun, RunStatusName
 
     from .step_tasks import StepTasks
-    from .suspension import Places
+    from .suspension import RunSlots
 
 MAX_TIMERS: Final = 500
 """Sleeps and waits of one run at the same time."""
@@ -98,7 +97,7 @@ class Execution:
         *,
         rules: Rules,
         steps: StepTasks,
-        places: Places,
+        slots: RunSlots,
         was_cut_off: bool,
     ) -> None:
         """``was_cut_off`` says that the last attempt of the run's reminder has not returned, as after a crash."""
@@ -108,7 +107,7 @@ class Execution:
         self._wakeup = run.node.event_loop.wakeup()
         self._journal = Journal(run, was_cut_off=was_cut_off)
         self._tries = Tries(run, rules, self._journal, steps, on_result=self._wakeup.wake, on_error=self._abort)
-        self._suspension = Suspension(run, self._journal, places, wake=self._wakeup.wake)
+        self._suspension = Suspension(run, self._journal, slots, wake=self._wakeup.wake)
         self.late_signals: Final = LateSignals()
         self.has_news = False
         self._invocation = self._new_invocation(0)  # the replay replaces it if only another order of tasks fits

@@ -7,8 +7,8 @@ records beside the state, from which a later execution replays the workflow.
 The methods of `Journal` change only the key in memory, and `Journal.checkpoint` commits all changes at once. A commit
 has a bounded size, so the class also counts the bytes that wait for one.
 
-A run is executed by its *reminder*, a timer that is stored with the key. Each time that it fires is an *attempt*. A
-reminder whose attempts keep ending with the death of their node is *parked*: it is held back, as it may be the cause.
+A run is executed by its reminder. Each time that it fires is an *attempt*. A reminder whose attempts keep ending with
+the death of their node is *parked*: it is held back, as it may be the cause.
 """
 
 from __future__ import annotations

@@ -1,29 +1,29 @@
 """Decides whether a workflow run that has nothing to do stays in memory, or is suspended.
 
-A node executes at most ``at_once`` runs; each takes a *place*. A suspended run is only stored, and takes none. But to
+A node executes at most ``at_once`` runs; each takes a *slot*. A suspended run is only stored, and takes none. But to
 go on it needs a *replay*: its function is called again with the results that its journal has stored. So a run stays for
-a short wait, unless all places are taken. A *stuck* run is one that waits for an operator. An
+a short wait, unless all slots are taken. A *stuck* run is one that waits for an operator. An
 *execution* is one stay of a run in memory, from its replay until it ends or is suspended.
 
 The hard case is a Trio time limit, such as ``with trio.move_on_after(30): await event.wait()``. It is not stored, and
 begins anew in each replay, so in a suspended run the limit would never end. When it ends, the run has to be stuck,
 since the journal cannot record that the function has gone on because of it. There are two ways to notice that end:
 
-    the run stays         Trio ends the limit on time. Runs with long limits may take only half of the places for that
+    the run stays         Trio ends the limit on time. Runs with long limits may take only half of the slots for that
     the run is suspended  the time since its last progress is subtracted from the limit that the replay began anew
 
-A run that stays *gives way* when the last place is taken: it is suspended until its limit would have ended. The node
+A run that stays *gives way* when the last slot is taken: it is suspended until its limit would have ended. The node
 remembers that moment. Otherwise the run would wake on a quiet node, stay, and wait for its whole limit once more.
 
 `Suspension.decide` takes the first row that fits:
 
     the run                                          is                    what is left of its limit
-    goes on within `STAY`, and a place is free       kept in memory
+    goes on within `STAY`, and a slot is free       kept in memory
     has no limit                                     suspended
     has given way in an earlier execution            suspended             until the remembered moment
-    has a short limit, or half the places are free   kept in memory        Trio ends it
+    has a short limit, or half the slots are free   kept in memory        Trio ends it
     has stayed for this limit, and now gives way     suspended             what Trio says, which is exact
-    has found no place to stay                       suspended             what Trio says, less the time suspended
+    has found no slot to stay                       suspended             what Trio says, less the time suspended
 
 In each row that suspends, a run with nothing left of its limit is stuck instead.
 """
@@ -68,13 +68,13 @@ class LimitEnd:
     position: Position
 
 
-class Places:
+class RunSlots:
     """The runs of one service whose reminder is running on this node. The dispatcher of reminders bounds them."""
 
     def __init__(self, at_once: int) -> None:
         self._at_once = at_once
         self._left_events: dict[str, trio.Event] = {}
-        """By run that has a place, the event that is set when it leaves."""
+        """By run that has a slot, the event that is set when it leaves."""
         self._offers: dict[str, Callable[[], None]] = {}
         """By run that stays only for a time limit, what wakes its execution."""
         self._limit_ends: dict[str, LimitEnd] = {}
@@ -86,11 +86,11 @@ class Places:
 
     @property
     def are_half_free(self) -> bool:
-        """Whether a run may keep its place for a long time."""
+        """Whether a run may keep its slot for a long time."""
         return len(self._left_events) <= self._at_once / 2
 
     def event_of_leaving(self, run_id: str) -> trio.Event | None:
-        """Return the event that is set when a run leaves its place; None if it has none."""
+        """Return the event that is set when a run leaves its slot; None if it has none."""
         return self._left_events.get(run_id)
 
     @contextmanager
@@ -111,7 +111,7 @@ class Places:
                 self._offers.pop(run_id, None)
 
     def offer(self, run_id: str, wake: Callable[[], None]) -> None:
-        """Call ``wake`` once when the last place is taken, so that the run can give way."""
+        """Call ``wake`` once when the last slot is taken, so that the run can give way."""
         self._offers[run_id] = wake
 
     def keep_limit_end(self, run_id: str, end: LimitEnd) -> None:
@@ -128,14 +128,14 @@ class Places:
 class Suspension:
     """Decides for one execution."""
 
-    def __init__(self, run: OpenRun, journal: Journal, places: Places, *, wake: Callable[[], None]) -> None:
+    def __init__(self, run: OpenRun, journal: Journal, slots: RunSlots, *, wake: Callable[[], None]) -> None:
         """``wake`` makes the execution call `decide` again."""
         self._run = run
         self._journal = journal
-        self._places = places
+        self._slots = slots
         self._wake = wake
         self._execution_began = run.now()
-        self._earlier_limit_end = places.take_limit_end(run.id)
+        self._earlier_limit_end = slots.take_limit_end(run.id)
         """Set if an earlier execution has given way. `decide` hands it on to the next one."""
         self._stayed_at: Position | None = None
         """The position at which the run has last stayed for a time limit."""
@@ -148,7 +148,7 @@ class Suspension:
         Raises:
             Stuck: a Trio time limit would have ended if the run had stayed.
         """
-        longest_stay = 0.0 if self._places.are_all_taken else STAY
+        longest_stay = 0.0 if self._slots.are_all_taken else STAY
         if pause <= longest_stay:
             return None
         limit = invocation.seconds_to_time_limit()
@@ -159,10 +159,10 @@ class Suspension:
         if earlier is not None and earlier.position == position:  # it has given way, and its limit runs on
             left = min(limit, earlier.moment - self._run.now())
             self._keep_limit_end(left, position)
-        elif limit <= STAY or self._places.are_half_free:
+        elif limit <= STAY or self._slots.are_half_free:
             invocation.watch_time_limits()
             self._stayed_at = position
-            self._places.offer(self._run.id, self._wake)
+            self._slots.offer(self._run.id, self._wake)
             return None
         elif self._stayed_at == position:  # it gives way
             left = limit
@@ -175,7 +175,7 @@ class Suspension:
 
     def _keep_limit_end(self, left: float, position: Position) -> None:
         if left > 0:  # a run that is stuck begins its limit anew after a ``retry``
-            self._places.keep_limit_end(self._run.id, LimitEnd(self._run.now() + left, position))
+            self._slots.keep_limit_end(self._run.id, LimitEnd(self._run.now() + left, position))
 
     def _seconds_suspended(self) -> float:
         """Return the time from the last outcome or new operation to this execution; 0 if this execution has had one."""

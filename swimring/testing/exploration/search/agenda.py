@@ -132,13 +132,13 @@ class Agenda:
         """Remove the trials whose first fault ``is_needless``, and return these faults."""
         dropped = []
         for family, queue in self._queues.items():
-            kept = []
+            remaining = []
             for candidate in queue:
                 if is_needless(candidate.faults[0]):
                     dropped.append(candidate.faults[0])
                 else:
-                    kept.append(candidate)
-            self._queues[family] = kept
+                    remaining.append(candidate)
+            self._queues[family] = remaining
         return dropped
 
     def halve_share(self, family: Family) -> None:

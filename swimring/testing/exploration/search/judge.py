@@ -25,7 +25,7 @@ from .faults import Check
 from .overlap_judge import OverlapJudge
 from .reports import failure_of
 from .runs import StreamEnd
-from .script import Place
+from .script import Action
 from .symptoms import suggests_bug
 from .verdicts import Evidence, Judgement, Verdict, judge_run
 
@@ -109,7 +109,7 @@ class Judge:
         other = self._run_trial(run.trial.further_behind())
         ends_alike = bool(other.errors) and (failure_of(other), other.compared) == (failure_of(run), run.compared)
         # At a `STAMP`, both times were read for one key.
-        if run.passage.place is Place.STAMP and not ends_alike:
+        if run.passage.action is Action.STAMP and not ends_alike:
             return judge_run(run, Evidence.DURATION_WITHIN_ONE_KEY)
         if other.may_calculate_durations or not ends_alike:
             return judge_run(run, Evidence.MAYBE_A_DURATION)

@@ -7,7 +7,7 @@ before a trial, a run with a fault, reaches that call. If the test calls `pay` t
     point     "at pay+2": the name of a spot at which a fault can begin, here an ``await`` in the handler
     Passage   the first time that this point is passed, during step 1; and the second time, during step 2
     Site      the source lines of that ``await``
-    Place     what happens there, such as `Place.SLEEP`
+    Action    what happens there, such as `Action.SLEEP`
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _SLOWEST_OVERLAP: Final = 15.0
 """The most seconds for which a race holds a step back, so that work in the background can run."""
 
 
-class Place(StrEnum):
+class Action(StrEnum):
     """What the program does at a point."""
 
     SLEEP = "sleep"
@@ -69,7 +69,7 @@ class Place(StrEnum):
     """The same, if both reads are for one key, which could have moved to another machine in between."""
 
 
-AWAITS: Final = frozenset({Place.SLEEP, Place.SOCKET, Place.AWAITED_CALL, Place.AWAIT})
+AWAITS: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAITED_CALL, Action.AWAIT})
 
 
 class Caller(StrEnum):
@@ -167,7 +167,7 @@ class Passage:
 
     point: str
     number: int
-    place: Place
+    action: Action
     site: Site
     step: Step | None
     """The last call that the test has begun."""

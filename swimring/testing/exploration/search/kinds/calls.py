@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.faults import Kind, PointFault
-from swimring.testing.exploration.search.script import Caller, Place, Waiting
+from swimring.testing.exploration.search.script import Action, Caller, Waiting
 
 from .passages import catches_errors, is_reply_to_test
 from .trial_kind import TrialKind
@@ -36,7 +36,7 @@ class Refuse(TrialKind):
     family = Family.FAILED_CALLS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if _can_disturb(passage, Place.CALL):
+        if _can_disturb(passage, Action.CALL):
             yield self._trial(passage, _tier_of_error(passage))
         if _is_opening(passage):
             tier = Tier.LIKELY if catches_errors(passage.site) else Tier.POSSIBLE
@@ -57,7 +57,7 @@ class Outage(TrialKind):
     family = Family.FAILED_CALLS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if not _can_disturb(passage, Place.CALL):
+        if not _can_disturb(passage, Action.CALL):
             return
         overtaker = script.overtaker(passage)
         if not overtaker:
@@ -74,18 +74,18 @@ class Lose(TrialKind):
     family = Family.FAILED_CALLS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if _can_disturb(passage, Place.CALL) and catches_errors(passage.site):
+        if _can_disturb(passage, Action.CALL) and catches_errors(passage.site):
             yield self._trial(passage, Tier.POSSIBLE)
-        if _can_disturb(passage, Place.REPLY):
+        if _can_disturb(passage, Action.REPLY):
             yield self._trial(passage, _tier_of_error(passage))
-        if _can_disturb(passage, Place.CAST):
+        if _can_disturb(passage, Action.CAST):
             yield self._trial(passage, Tier.LIKELY)
         is_of_step = is_reply_to_test(passage) and passage.test_waits is not Waiting.FOR_OTHER
         if is_of_step and catches_errors(passage.site):  # the test repeats its call, as a client does
             yield self._trial(passage, Tier.LIKELY)
 
     def describe(self, failed: Run, script: Script) -> Iterator[str]:
-        if failed.passage.place is Place.REPLY:
+        if failed.passage.action is Action.REPLY:
             yield _NO_REPLY
 
 
@@ -96,7 +96,7 @@ class Break(TrialKind):
     family = Family.FAILED_CALLS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if _can_disturb(passage, Place.STREAM):
+        if _can_disturb(passage, Action.STREAM):
             yield self._trial(passage, Tier.LIKELY)
 
 
@@ -106,7 +106,7 @@ class _LateSocket(TrialKind):
     family = Family.FAILED_CALLS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if _can_disturb(passage, Place.SOCKET):
+        if _can_disturb(passage, Action.SOCKET):
             yield self._trial(passage, Tier.LIKELY if catches_errors(passage.site) else Tier.POSSIBLE)
 
 
@@ -134,19 +134,19 @@ class Delay(TrialKind):
             if overtaker:
                 yield self._trial(passage, Tier.LIKELY, until=overtaker, family=Family.OPENINGS)
             yield self._trial(passage, Tier.LIKELY, family=Family.OPENINGS)
-        if not _can_disturb(passage, Place.SLEEP, Place.AWAIT, Place.CALL, Place.REPLY, Place.CAST):
+        if not _can_disturb(passage, Action.SLEEP, Action.AWAIT, Action.CALL, Action.REPLY, Action.CAST):
             return
         has_time_limit = passage.limit < math.inf
-        may_time_out = has_time_limit or passage.place is Place.SLEEP
+        may_time_out = has_time_limit or passage.action is Action.SLEEP
         yield self._trial(passage, Tier.LIKELY if may_time_out else Tier.UNLIKELY)
         if overtaker:
             test_goes_on = has_time_limit or _is_in_background(passage)
             yield self._trial(passage, Tier.LIKELY if test_goes_on else Tier.UNLIKELY, until=overtaker)
 
     def describe(self, failed: Run, script: Script) -> Iterator[str]:
-        if failed.passage.place is Place.REPLY:
+        if failed.passage.action is Action.REPLY:
             yield _NO_REPLY
-        if failed.passage.place is Place.CALL:
+        if failed.passage.action is Action.CALL:
             yield "the request arrives late, even if its caller has given up by then"
 
 
@@ -193,22 +193,22 @@ class Abandon(TrialKind):
 def _can_cancel(passage: Passage) -> bool:
     """Return whether the handler of a step waits at ``passage``."""
     is_of_handler = passage.site.caller is Caller.SERVICE and passage.test_waits is Waiting.FOR_STEP
-    return is_of_handler and passage.place in {Place.SLEEP, Place.SOCKET, Place.AWAIT, Place.REPLY}
+    return is_of_handler and passage.action in {Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.REPLY}
 
 
-def _can_disturb(passage: Passage, *places: Place) -> bool:
-    """Return whether the program, not the test, is at one of ``places``, and the test can be made to wait."""
+def _can_disturb(passage: Passage, *actions: Action) -> bool:
+    """Return whether the program, not the test, is at one of ``actions``, and the test can be made to wait."""
     is_of_program = passage.site.caller is not Caller.TEST
-    return passage.place in places and is_of_program and passage.test_waits is not Waiting.FOR_OTHER
+    return passage.action in actions and is_of_program and passage.test_waits is not Waiting.FOR_OTHER
 
 
 def _is_opening(passage: Passage) -> bool:
     """Return whether the request for a stream is sent at ``passage``, and the test can be made to wait."""
-    return passage.place is Place.OPENING and passage.test_waits is not Waiting.FOR_OTHER
+    return passage.action is Action.OPENING and passage.test_waits is not Waiting.FOR_OTHER
 
 
 def _is_in_background(passage: Passage) -> bool:
-    return passage.test_waits is Waiting.FOR_BACKGROUND or passage.place is Place.CAST
+    return passage.test_waits is Waiting.FOR_BACKGROUND or passage.action is Action.CAST
 
 
 def _tier_of_error(passage: Passage) -> Tier:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.faults import HOST_FAULTS, Kind, PointFault
-from swimring.testing.exploration.search.script import AWAITS, Place, Waiting
+from swimring.testing.exploration.search.script import AWAITS, Action, Waiting
 from swimring.testing.exploration.search.verdicts import Verdict
 
 from .passages import MOST_PASSAGES, is_reply_to_test
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from swimring.testing.exploration.search.script import Passage, Script
     from swimring.testing.exploration.search.verdicts import Judgement
 
-_PLACES_OF_HOST_FAULTS: Final = AWAITS | {Place.EXIT, Place.COMMIT, Place.ANSWER}
+_ACTIONS_OF_HOST_FAULTS: Final = AWAITS | {Action.EXIT, Action.COMMIT, Action.ANSWER}
 
 
 class _HostFault(TrialKind):
@@ -36,7 +36,7 @@ class _HostFault(TrialKind):
         if not _can_hit_host(passage):
             return
         # The same fault at the commit, a moment earlier, mostly shows the same.
-        follows_commit = passage.place is Place.ANSWER and passage.step is not None and passage.step.commits
+        follows_commit = passage.action is Action.ANSWER and passage.step is not None and passage.step.commits
         yield self._trial(passage, Tier.POSSIBLE if follows_commit else Tier.LIKELY)
 
     def follow_up(self, judgement: Judgement, script: Script, agenda: Agenda) -> None:
@@ -56,7 +56,7 @@ class _HostFault(TrialKind):
 
 
 def _can_hit_host(passage: Passage) -> bool:
-    return passage.place in _PLACES_OF_HOST_FAULTS and passage.number <= MOST_PASSAGES
+    return passage.action in _ACTIONS_OF_HOST_FAULTS and passage.number <= MOST_PASSAGES
 
 
 class Crash(_HostFault):
@@ -67,7 +67,7 @@ class Crash(_HostFault):
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
         yield from super().trials_at(passage, script)
-        if passage.place is Place.SAVE:
+        if passage.action is Action.SAVE:
             yield self._trial(passage, Tier.LIKELY, family=Family.CRASHES_BEFORE_COMMITS)
 
     def follow_up(self, judgement: Judgement, script: Script, agenda: Agenda) -> None:
@@ -113,17 +113,17 @@ class Stall(TrialKind):
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
         overtaker = script.overtaker(passage)
-        if script.has_locks and passage.place in AWAITS:
-            tier = Tier.POSSIBLE if passage.place is Place.AWAITED_CALL else Tier.LIKELY
+        if script.has_locks and passage.action in AWAITS:
+            tier = Tier.POSSIBLE if passage.action is Action.AWAITED_CALL else Tier.LIKELY
             yield self._trial(passage, tier, until=overtaker)
             if overtaker and passage.test_waits is not Waiting.FOR_STEP:
                 yield self._trial(passage, tier)  # also the full stall, in which a background task loses its lock
             return
         if passage.limit < math.inf:
             return  # the stall would only be a late call, which the program may answer with a fallback
-        if overtaker and (passage.place in AWAITS or passage.place is Place.ANSWER):
+        if overtaker and (passage.action in AWAITS or passage.action is Action.ANSWER):
             yield self._trial(passage, Tier.LIKELY, until=overtaker)
-        elif passage.place in AWAITS:
+        elif passage.action in AWAITS:
             yield self._trial(passage, Tier.POSSIBLE)
 
 
@@ -134,7 +134,7 @@ class Drain(TrialKind):
     family = Family.DRAINS
 
     def trials_at(self, passage: Passage, script: Script) -> Iterator[Candidate]:
-        if passage.place in AWAITS:
+        if passage.action in AWAITS:
             yield self._trial(passage, Tier.LIKELY)
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from swimring.testing.exploration.search.agenda import Candidate, Family, Tier
 from swimring.testing.exploration.search.faults import Kind, PointFault
-from swimring.testing.exploration.search.script import Caller, Place, Waiting
+from swimring.testing.exploration.search.script import Action, Caller, Waiting
 
 from .passages import MOST_PASSAGES, read_only_steps
 from .trial_kind import TrialKind
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from swimring.testing.exploration.search.runs import Run
     from swimring.testing.exploration.search.script import Passage, Script, Step
 
-_CAN_BE_HELD: Final = frozenset({Place.SLEEP, Place.SOCKET, Place.AWAIT, Place.CALL, Place.REPLY})
+_CAN_BE_HELD: Final = frozenset({Action.SLEEP, Action.SOCKET, Action.AWAIT, Action.CALL, Action.REPLY})
 
 
 class Overlap(TrialKind):
@@ -71,7 +71,7 @@ def _races(script: Script) -> Iterator[tuple[Tier, PointFault]]:
             is_new = race not in seen
             seen.add(race)
             # Little happens between a reply and the handler's next request, so a hold at either mostly shows the same.
-            repeats_last_reply = passage.place is Place.CALL and not passage.site.asks_for_lock
+            repeats_last_reply = passage.action is Action.CALL and not passage.site.asks_for_lock
             # Another step of the handler covers most of what a copy would show.
             is_needless_copy = is_copy and (bool(of_same_handler) or not step.has_effect)
             if partner in reads:
@@ -91,7 +91,7 @@ def _holding_points(script: Script) -> Iterator[tuple[Passage, Step]]:
         step = passage.step
         if step is None or not step.is_sequential or passage.test_waits is not Waiting.FOR_STEP:
             continue
-        if passage.site.asks_for_lock and passage.place is Place.CALL:
+        if passage.site.asks_for_lock and passage.action is Action.CALL:
             # Opposite locks: two calls deadlock only if one is held with its first lock, before it asks for the next.
             locks_before = locks_asked[step]
             locks_asked[step] += 1
@@ -100,5 +100,5 @@ def _holding_points(script: Script) -> Iterator[tuple[Passage, Step]]:
         if passage.site.caller is not Caller.SERVICE:
             continue
         passed[passage.point, step] += 1
-        if passage.place in _CAN_BE_HELD and passed[passage.point, step] <= MOST_PASSAGES:
+        if passage.action in _CAN_BE_HELD and passed[passage.point, step] <= MOST_PASSAGES:
             yield passage, step

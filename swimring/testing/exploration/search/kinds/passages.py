@@ -13,7 +13,7 @@ import linecache
 from typing import TYPE_CHECKING, Final
 
 from swimring.testing.exploration.search.agenda import Tier
-from swimring.testing.exploration.search.script import AWAITS, Caller, Place, Waiting
+from swimring.testing.exploration.search.script import AWAITS, Action, Caller, Waiting
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
 
 MOST_PASSAGES: Final = 2
 """A point gets faults the first and the second time that it is passed. A loop would otherwise take the budget."""
-CLOCK_READS: Final = frozenset({Place.CLOCK, Place.STAMP})
-_RANKED_APART: Final = frozenset({Place.SAVE, Place.OPENING, *CLOCK_READS})
+CLOCK_READS: Final = frozenset({Action.CLOCK, Action.STAMP})
+_RANKED_APART: Final = frozenset({Action.SAVE, Action.OPENING, *CLOCK_READS})
 """The places at which no ordinary trial begins. Their passages must not change the ranks of their neighbours."""
 _BEFORE_COMMIT: Final = 0
 _USUAL_RANK: Final = 2
-_RANKS: Final = {Place.SLEEP: 1, Place.SOCKET: 3, Place.AWAIT: 3, Place.EXIT: 4, Place.ANSWER: 4}
+_RANKS: Final = {Action.SLEEP: 1, Action.SOCKET: 3, Action.AWAIT: 3, Action.EXIT: 4, Action.ANSWER: 4}
 """A sleep is early: it mostly stands for a call to another system. Few bugs lie between the operations of a socket."""
 _CATCHING_BLOCKS: Final = ("suppress", "move_on", "CancelScope", "ExitStack")
 """A ``with`` statement that has one of these words may swallow an error or a cancellation."""
@@ -35,12 +35,12 @@ _CATCHING_BLOCKS: Final = ("suppress", "move_on", "CancelScope", "ExitStack")
 
 def ranked_passages(script: Script) -> Iterator[tuple[Passage, Tier]]:
     """Yield the passages that get faults, the likeliest first, each with the best tier that its faults can have."""
-    ordinary = [passage for passage in script.passages.values() if passage.place not in _RANKED_APART]
+    ordinary = [passage for passage in script.passages.values() if passage.action not in _RANKED_APART]
     passages = [*ordinary, *_passages_ranked_apart(script)]
-    ranks = {passage: _RANKS.get(passage.place, _USUAL_RANK) for passage in passages}
+    ranks = {passage: _RANKS.get(passage.action, _USUAL_RANK) for passage in passages}
     for passage, following in itertools.pairwise(ordinary):
         # Most bugs lie between a handler's last effect and its commit.
-        if passage.place is Place.EXIT and following.place is Place.COMMIT:
+        if passage.action is Action.EXIT and following.action is Action.COMMIT:
             ranks[passage] = _BEFORE_COMMIT
 
     reads = read_only_steps(script)
@@ -54,7 +54,7 @@ def ranked_passages(script: Script) -> Iterator[tuple[Passage, Tier]]:
         if not is_new and passage.number > MOST_PASSAGES:
             continue
         is_in_read = passage.step in reads and passage.test_waits is Waiting.FOR_STEP
-        if passage.place in CLOCK_READS:  # a step that only reads can still compare a stored time with its own clock
+        if passage.action in CLOCK_READS:  # a step that only reads can still compare a stored time with its own clock
             yield passage, Tier.LIKELY if is_new else Tier.POSSIBLE
         elif is_in_read or passage.site.caller is Caller.SWIMRING:
             yield passage, Tier.UNLIKELY
@@ -65,28 +65,28 @@ def ranked_passages(script: Script) -> Iterator[tuple[Passage, Tier]]:
 
 
 def _passages_ranked_apart(script: Script) -> Iterator[Passage]:
-    previous_place = None
+    previous_action = None
     for passage in script.passages.values():
         # A handler that has waited has a point where it ends (`EXIT`), and a crash there shows the same as one just
         # before its state is saved. Only a handler without waits needs the crash at `SAVE`.
-        repeats_exit = passage.place is Place.SAVE and previous_place is Place.EXIT
-        if passage.place in _RANKED_APART and not repeats_exit:
+        repeats_exit = passage.action is Action.SAVE and previous_action is Action.EXIT
+        if passage.action in _RANKED_APART and not repeats_exit:
             yield passage
-        previous_place = passage.place
+        previous_action = passage.action
 
 
 def read_only_steps(script: Script) -> set[Step]:
     """Return the steps that have no known effect, and no ``await`` that could hide one."""
     with_awaits = set()
     for passage in script.passages.values():
-        if passage.place in AWAITS and passage.test_waits is Waiting.FOR_STEP:
+        if passage.action in AWAITS and passage.test_waits is Waiting.FOR_STEP:
             with_awaits.add(passage.step)
     return {step for step in script.steps.values() if not step.has_effect and step not in with_awaits}
 
 
 def is_reply_to_test(passage: Passage) -> bool:
     """Return whether a step has just ended at ``passage``."""
-    return passage.place is Place.REPLY and passage.site.caller is Caller.TEST
+    return passage.action is Action.REPLY and passage.site.caller is Caller.TEST
 
 
 def catches_errors(site: Site) -> bool:

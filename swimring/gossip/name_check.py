@@ -39,7 +39,7 @@ class NameHeld(Exception):
         self.holder = holder
 
 
-class NameClaim:
+class NameCheck:
     """Whether this node may send its record, and the task that finds out."""
 
     def __init__(self, membership: Membership, profile: Profile) -> None:
