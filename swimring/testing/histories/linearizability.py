@@ -190,7 +190,7 @@ class _FirstCall:
 
 
 def _call_among(frames: Iterable[tuple[FrameType, int]]) -> FrameType | None:
-    return next((frame for frame, _ in frames if frame.f_globals.get("__package__") in _ROUTING), None)
+    return next((frame for frame, _ in frames if str(frame.f_globals.get("__package__")).startswith(_ROUTING)), None)
 
 
 def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model], *, steps: int = STEPS) -> None:
