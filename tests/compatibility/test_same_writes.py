@@ -21,7 +21,9 @@ def outcomes(source, seeds, *options):
     return json.loads(subprocess.check_output(command, env=os.environ | {"PYTHONPATH": str(source)}))
 
 
-@pytest.mark.parametrize("seeds", [range(80), pytest.param(range(80, 500), marks=pytest.mark.release)], ids=str)
+@pytest.mark.parametrize(
+    "seeds", [range(80), pytest.param(range(80, 500), marks=pytest.mark.release)], ids=["first", "further"]
+)
 @pytest.mark.parametrize("each_release", ["41cf08f3"], indirect=True)
 def test_drawn_writes_are_stored_and_refused_as_in_the_release(each_release, seeds):
     released = outcomes(each_release, seeds, "spelled-out")
