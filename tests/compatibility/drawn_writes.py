@@ -165,6 +165,12 @@ class Series:
                     raise RuntimeError("the handler fails")
 
         self._handlers = [self.app.on(name, **options)(handle) for name, options in KINDS.items()]
+        self._calls = [self._draw_call() for _ in range(CALLS)]
+
+    def _draw_call(self):
+        finds_key_closed = self._rng.random() < 0.1
+        steps = [self._draw_step() for _ in range(self._rng.choice([0, 1, 1, 1, 2, 3]))]
+        return finds_key_closed, self._rng.choice(self._handlers), steps
 
     def _draw_step(self):
         (step,) = self._rng.choices(["assign", "checkpoint", "delete", "raise"], [20, 2, 1, 1])
@@ -174,13 +180,12 @@ class Series:
     async def run(self, node, cluster):
         """Return the error of each call, if any, and the stored bytes after it."""
         outcomes = []
-        for _ in range(CALLS):
-            if self._rng.random() < 0.1:
+        for finds_key_closed, handler, steps in self._calls:
+            if finds_key_closed:
                 await trio.sleep(3 * IDLE)
-            steps = [self._draw_step() for _ in range(self._rng.choice([0, 1, 1, 1, 2, 3]))]
             refusal = None
             try:
-                await node.call(self._rng.choice(self._handlers), "key", steps)
+                await node.call(handler, "key", steps)
             except (HandlerFailed, RuntimeError) as error:
                 refusal = str(error)
             row = cluster.database.read((self.app.name, b"key"))
