@@ -41,6 +41,7 @@ async def test_a_connection_passes_its_phases_and_never_goes_back(autojump_clock
         assert state(connection) == (ConnectionPhase.ENDED, False, False, True)
         assert type(connection.unusable("k")) is Unreachable
         assert connection.unusable("k").reason == connection.reason != ""
+        assert connection.reason in repr(connection)
 
 
 async def test_after_a_failed_write_a_connection_reads_for_half_a_second(autojump_clock):

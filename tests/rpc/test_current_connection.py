@@ -1,16 +1,22 @@
 """Which connection of a peer a pool uses, and what becomes of the others."""
 
+import logging
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
 import pytest
-from trio.testing import wait_all_tasks_blocked
+import trio
+from trio.testing import memory_stream_pair, wait_all_tasks_blocked
 
+from swimring.calls import OutgoingCall
+from swimring.certificates.derived_certificates import DerivedCertificates
 from swimring.errors import Unreachable
 from swimring.identity import NodeId
 from swimring.mux import GoAwayCode, RefusalArrived, RefusalCode
-from tests.support.calls.manual_peer import THERE, open_bench
-from tests.support.calls.rpc_endpoints import PATIENT
+from swimring.security import Keyring
+from tests.support.calls.manual_peer import THERE, open_bench, seconds_until
+from tests.support.calls.rpc_endpoints import PATIENT, two_ends
 from tests.support.membership.member_table import member
 
 
@@ -137,3 +143,55 @@ async def test_a_closed_pool_neither_accepts_nor_dials_and_suspects_no_peer(auto
         assert [event.code for event in late.got(RefusalArrived)] == [RefusalCode.BUSY]
         bench.pool.dial_again(member("peer"))
         assert (bench.pool.connections, bench.pool.dialler.count, bench.lost) == ((), 0, [])
+
+
+@pytest.mark.parametrize(("tunnel", "is_member"), [(False, True), (True, True), (False, False)])
+async def test_only_the_loss_of_a_direct_connection_to_a_member_counts_against_its_link(
+    autojump_clock, tunnel, is_member
+):
+    async with open_bench(member=lambda name: member(name) if is_member else None) as bench:
+        peer = await bench.accept(tunnel=tunnel)
+        await peer.stream.aclose()
+        await peer.connection.ended.wait()
+        has_broken = bench.pool._detours.history.has_just_broken(NodeId("peer", 1), now=trio.current_time())
+        assert has_broken == (is_member and not tunnel)
+
+
+def tunnel_pair():
+    here, there = memory_stream_pair()
+    here.relay = "relay"
+    return here, there
+
+
+async def test_a_tunnel_carries_calls_until_a_direct_connection_takes_over(autojump_clock, caplog):
+    caplog.set_level(logging.INFO)
+    async with two_ends() as (a, b, _), trio.open_nursery() as nursery:
+        here, there = tunnel_pair()
+        target = replace(member("b"), address=b.address)
+        tunnelled = await a.pool.connection_over(here, target, insists_on_tls=False)
+        nursery.start_soon(tunnelled.run)
+        nursery.start_soon(b.pool.serve_stream, there, a.address)
+        with trio.fail_after(60):
+            await tunnelled.ready.wait()
+            assert (a.pool.relays(), b.pool.relays()) == ({"b": "relay"}, {})
+            fields = {"data": bytes(200_000)}  # more than leaves without acknowledgements
+            assert await tunnelled.outbound.request(OutgoingCall(fields=fields)) == fields
+            a.pool.dial_again(target)
+            await tunnelled.ended.wait()
+        assert a.pool.relays() == {}
+    assert [record.peer for record in caplog.records if record.event == "connection.direct"] == ["b"]
+
+
+@pytest.mark.parametrize("insists", [True, False])
+async def test_a_tunnel_waits_for_tls_that_its_target_does_not_announce_only_if_it_insists(autojump_clock, insists):
+    async with open_bench(derived=DerivedCertificates(Keyring([bytes(32)]), required=False)) as bench:
+        with pytest.raises(TimeoutError) if insists else nullcontext():
+            await bench.pool.connection_over(tunnel_pair()[0], member("peer"), insists_on_tls=insists)
+
+
+async def test_a_drain_ends_a_dial_that_has_no_socket(autojump_clock):
+    async with open_bench() as bench:
+        bench.held = trio.Event()
+        bench.pool.dial_again(member("peer"))
+        assert await seconds_until(bench.pool.drain) == 0
+        assert bench.pool.dialler.in_flight == {}

@@ -6,13 +6,14 @@ import pytest
 import trio
 from trio.testing import memory_stream_pair
 
-from swimring import Reply
-from swimring.calls import ForwardedReply
+from swimring import Instrument, Reply
+from swimring.calls import LEFT_UNCHANGED, ForwardedReply
 from swimring.codec import decode, encode
 from swimring.errors import DeadlineExceeded, InvalidRequest, NoSuchHandler, NotOwner, Overloaded, RemoteProtocolError
 from swimring.mux import (
     ITEMS,
     CallEnded,
+    CallHeader,
     CallKind,
     EndArrived,
     FailureArrived,
@@ -24,6 +25,7 @@ from swimring.mux import (
     encode_fields,
     stream_ids,
 )
+from swimring.mux.error_records import STORED_BEFORE
 from tests.support.calls.manual_peer import open_bench
 from tests.support.calls.rpc_endpoints import PATIENT
 
@@ -261,3 +263,67 @@ async def test_the_sources_of_an_answer_without_a_caller_are_closed(autojump_clo
         assert not peer.got(StreamsOffered)
         with pytest.raises(trio.ClosedResourceError):
             await source.send_all(b"x")
+
+
+@pytest.mark.parametrize("has_handler", [True, False])
+async def test_an_observer_of_phases_gets_the_details_of_a_call(autojump_clock, has_handler):
+    timed = []
+
+    class Timer(Instrument):
+        def _call_timed(self, ns, cmd, kind, seconds, describe):
+            timed.append(describe())
+
+    async def serve(incoming):
+        if has_handler:
+            incoming.begin(declare=lambda _error: None)
+        raise NoSuchHandler("none")
+
+    async with open_bench(serve) as bench:
+        peer = await bench.accept()
+        peer.connection.owner.instruments.add(Timer())
+        peer.ask()
+        peer.session.request(CallHeader(ns="swimring", cmd="c"), encode_fields({}))  # a built-in command is not timed
+        await peer.talk()
+    (call,) = timed
+    assert (call.has_handler, call.has_begun, call.has_span, call.is_saved_answer) == (
+        has_handler,
+        has_handler,
+        False,
+        False,
+    )
+    assert (type(call.error), call.outcome) == (NoSuchHandler, "HandlerFailed" if has_handler else "NoSuchHandler")
+
+
+@pytest.mark.parametrize(("once_outcome", "executed"), [(0, False), (LEFT_UNCHANGED, False), (STORED_BEFORE, True)])
+async def test_a_stored_error_counts_as_executed_although_no_handler_has_begun(autojump_clock, once_outcome, executed):
+    async def serve(incoming):
+        incoming.once_outcome = once_outcome
+        raise Overloaded("refused")
+
+    async with open_bench(serve) as bench:
+        peer = await bench.accept()
+        peer.ask()
+        await peer.talk()
+        assert failure_of(peer).maybe_executed == executed
+
+
+@pytest.mark.parametrize(("remaining", "outcome"), [(0.4, "Overloaded"), (0.6, "ok")])
+async def test_a_call_whose_time_may_have_passed_in_a_stall_is_refused(autojump_clock, remaining, outcome):
+    async with open_bench(stalled_for=lambda _now: 0.5) as bench:
+        peer = await bench.accept()
+        await trio.sleep(1)
+        peer.ask(remaining=remaining)
+        await peer.talk()
+        assert bench.reports.of["finished"] == [(outcome, 0.5)]
+
+
+async def test_only_a_call_without_streams_ends_at_the_lifetime_of_calls(autojump_clock):
+    async with open_bench(hang, limits=replace(PATIENT, call_lifetime=10)) as bench:
+        peer = await bench.accept()
+        peer.ask()
+        peer.ask(streams=("data",))
+        await peer.write()
+        for _ in range(3):
+            await trio.sleep(6)
+            peer.connection.inbound.expire_old()
+        assert bench.reports.of["finished"] == [("DeadlineExceeded", 12)]
