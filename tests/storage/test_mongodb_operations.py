@@ -51,7 +51,7 @@ def saves(keys, **fields):
 
 MOST = {
     # The round trips with SQL, those on shards, and the rows that are examined for each result.
-    "start": (36, 32, 50),
+    "start": (36, 32, 100),  # it includes the first scan for due rows
     "backfill": (100, 250, 15),
     "call": (4, 9, 12),
     "page": (1, 10, 1.5),
