@@ -135,8 +135,9 @@ _REINDEX: Final = f"""{_PUT_ENTRIES.format(used="used", source=_OF_ITS_ROW)}
     WHERE (old.sequence, old.used) = (SELECT sequence, used FROM swimring_entries e
         WHERE (e.cluster, e.service, e.key, e.name) = (:cluster, old.service, old.key, old.name))"""
 # An import writes records under a life that no row names yet. This renews the head that keeps the sweep away from them.
+# `coalesce` keeps the planner from the index of ends, in which it would step over the heads of all earlier keys.
 _STAGE: Final = f"""WITH claimed AS (UPDATE swimring_records SET ends = now() + :lasts::float8 * interval '1 s'
-        WHERE {OURS} AND life = :life AND place = '' AND ends > now() RETURNING true),
+        WHERE {OURS} AND life = :life AND place = '' AND coalesce(ends > now(), false) RETURNING true),
     put AS ({_PUT_RECORDS.format(f"{_EDITS}, claimed")})
     SELECT * FROM claimed"""
 # A purge deletes the rows of keys that have ended. `_PURGE_LIVES` also deletes their entries, and writes their heads.
