@@ -273,7 +273,7 @@ NAME = b"the hash1"
         (encode([True, [[NAME, 0, b"", -1]]]), "the generation"),
         (encode([True, [[NAME, 0, b"", 0, 7, None]]]), "the second hash"),
         (encode([True, [[NAME, 0, b"", 0, b"", []]]]), "the target"),
-        (encode([True, [[NAME, 0, b"", 0, b"", 1, "here"]]]), "the place"),
+        (encode([True, [[NAME, 0, b"", 0, b"", 1, "here"]]]), "the key checksum"),
     ],
 )
 async def test_malformed_notes_are_logged_with_their_cause_and_count_as_missing(autojump_clock, caplog, notes, cause):
