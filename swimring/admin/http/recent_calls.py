@@ -163,7 +163,11 @@ class RecentCalls(Instrument):
 
     def report_calls(self, of: Mapping[str, Any]) -> dict[str, list[dict[str, Any]]]:
         """Return the lists of the handler ``cmd`` of ``ns``. Each sample has its ``age``, since clocks differ."""
-        listed = self._handlers.get((str(of.get("ns")), str(of.get("cmd"))), _Samples())
+        ns = str(of.get("ns"))
+        listed = self._handlers.get((ns, str(of.get("cmd"))))
+        # A view could not tell whether the keys of a removed service are the ids of runs, which are private.
+        if listed is None or not self._is_offered(ns):
+            return {"faults": [], "slowest": []}
         now = self._now()
         slow = [sample for minute in listed.minutes for sample in minute]
         # A finding leads here, so its calls are listed even if others were slower.

@@ -40,7 +40,7 @@ export function drawFindings(list, findings) {
 function createGroup(group) {
   const advice = (label, words) => words && h("p", {}, h("b", {}, label), " ", withCode(words));
   return h("li", { class: "finding", "data-check": group.check, "data-verdict": group.verdict },
-    h("div", {}, h("h3", {}, badge(group.verdict, LABELS[group.verdict]), " ", group.title), h("ul"), h("details", {}, h("summary"), h("ul"))),
+    h("div", {}, h("h3", {}, badge(group.verdict, LABELS[group.verdict]), " ", h("span", {}, group.title)), h("ul"), h("details", {}, h("summary"), h("ul"))),
     h("div", { class: "advice" }, advice("It means:", group.means), advice("Do:", group.do)));
 }
 
