@@ -13,20 +13,25 @@ from __future__ import annotations
 
 import logging
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from swimring.errors import CallError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator
 
 E = TypeVar("E", bound=BaseException)
 
 _ATTRIBUTE: Final = "_swimring_quotes"
 _LOGGERS: Final = "asgi", "asyncio", "client", "codec", "node", "ownership", "recipes", "rpc", "service", "storage"
 """Those that log errors of the program. A filter on their parent would not see their records."""
-_QUOTE: Final = re.compile(r"(found [\w.]+) (?:b?['\"]|[-<\d]|True|False).{0,40}(?=, (?:allowed is|which) )")
+_QUOTE: Final = re.compile(
+    r"(found [\w.]+) (?:b?['\"]|[-<\d]|True|False).{0,40}(?=, (?:allowed is|which) )"
+    r"|(Input tag) '.{0,200}?'(?= found using )"  # pydantic's message for a union with a discriminator
+)
 """A quote in an error of which only the text is left, since another node has sent it or a workflow has stored it."""
+_WITHOUT_VALUE: Final = r"\1\2"
 
 
 def with_quote(quote: str, instead: str, error: E) -> E:
@@ -37,7 +42,7 @@ def with_quote(quote: str, instead: str, error: E) -> E:
 
 def text_for_log(stored: str) -> str:
     """Return the stored text of an error without the values that it quotes."""
-    return _QUOTE.sub(r"\1", stored)
+    return _QUOTE.sub(_WITHOUT_VALUE, stored)
 
 
 def _without_values(error: BaseException) -> BaseException:
@@ -63,8 +68,7 @@ def _without_values(error: BaseException) -> BaseException:
         if isinstance(one, BaseExceptionGroup):
             made: BaseException = BaseExceptionGroup(one.message, [copy(member) for member in one.exceptions])
         else:
-            namesake = type(type(one).__name__, (Exception,), {"__module__": type(one).__module__})
-            made = namesake("" if id(one) in refusals else reword(_text_of(one)))
+            made = _namesake(one, "") if id(one) in refusals else _reworded(one, reword)
         made.__notes__ = [reword(str(note)) for note in getattr(one, "__notes__", ())]
         copies[id(one)] = made
         return made.with_traceback(one.__traceback__)
@@ -75,6 +79,27 @@ def _without_values(error: BaseException) -> BaseException:
         elif one.__context__ is not None and not one.__suppress_context__:
             copy(one).__context__ = copy(one.__context__)
     return copy(error)
+
+
+def _reworded(error: BaseException, reword: Callable[[str], str]) -> BaseException:
+    """Return a reworded copy, if possible with the class and fields by which a program's filters sort errors."""
+
+    def reword_field(value: object) -> object:
+        return reword(value) if type(value) is str else value
+
+    text = reword(_text_of(error))
+    with suppress(Exception):  # a class may have a ``__new__`` of its own, or be frozen
+        made = type(error).__new__(type(error))
+        made.args = tuple(map(reword_field, error.args))
+        vars(made).update({name: reword_field(value) for name, value in vars(error).items() if name != _ATTRIBUTE})
+        if str(made) == text:
+            return made
+    return _namesake(error, text)
+
+
+def _namesake(error: BaseException, text: str) -> BaseException:
+    kind: type[Exception] = type(type(error).__name__, (Exception,), {"__module__": type(error).__module__})
+    return kind(text)
 
 
 def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
@@ -93,8 +118,8 @@ def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
 
 def _quotes_of(error: BaseException) -> dict[str, str]:
     noted: dict[str, str] = vars(error).get(_ATTRIBUTE, {})
-    if isinstance(error, CallError):
-        return noted | {found[0]: found[1] for found in _QUOTE.finditer(_text_of(error))}
+    if noted or isinstance(error, CallError):
+        return noted | {found[0]: found.expand(_WITHOUT_VALUE) for found in _QUOTE.finditer(_text_of(error))}
     return noted
 
 

@@ -31,6 +31,24 @@ class Link(pydantic.BaseModel):
     url: pydantic.HttpUrl
 
 
+class Cash(pydantic.BaseModel):
+    kind: Literal["cash"]
+
+
+class Voucher(pydantic.BaseModel):
+    kind: Literal["voucher"]
+
+
+class Order(pydantic.BaseModel):
+    payment: Cash | Voucher = pydantic.Field(discriminator="kind")
+
+
+class NotPaid(Exception):
+    def __init__(self, order, reason):
+        super().__init__(f"order {order}: {reason}")
+        self.order = order
+
+
 @dataclass
 class Wallet:
     number: int = 0
@@ -58,6 +76,7 @@ def _log_everything(caplog):
         (Wallet, {"number": CARD}),
         (Payment, {"number": CARD}),
         (Link, {"url": CARD}),
+        (Order, {"payment": {"kind": CARD}}),
     ],
 )
 async def test_a_wrong_argument_is_logged_by_its_field(cluster, caplog, hint, value):
@@ -164,3 +183,21 @@ async def test_the_log_keeps_hints_and_the_errors_of_the_program(cluster, caplog
     assert "RuntimeError: no price" in caplog.text
     assert "in buy" in caplog.text
     assert CARD not in caplog.text
+
+
+async def test_a_filter_of_the_log_gets_the_class_and_the_fields_of_an_error(cluster, caplog):
+    app = Service("shop")
+
+    @app.on("pay")
+    async def pay(request: Request, card: int = 0) -> None:
+        try:
+            await request.node.call(pay, None, CARD)
+        except InvalidRequest as error:
+            raise NotPaid(7, error) from error
+
+    [one] = await cluster.start(1, app)
+    with pytest.raises(CallError, match=CARD):
+        await one.node.call(pay, None)
+    [logged] = [record.exc_info[1] for record in caplog.records if record.exc_info]
+    assert (type(logged), logged.order, type(logged.__cause__)) == (NotPaid, 7, InvalidRequest)
+    assert CARD not in f"{caplog.text} {logged!r} {logged.__cause__!r} {vars(logged.__cause__)}"
