@@ -146,10 +146,11 @@ class InboundCalls:
 
     def on_read(self, now: float) -> None:
         """Date the bytes that are read ``now``. After a stall, their deadlines count from its beginning."""
+        self.received = now
         silence = now - self.connection.heard
         if self._waited or silence > STALL:
             self._waited = self.stalls.age_of_bytes(now, silence=silence, can_ask=self.connection.open)
-        self.received = now - self._waited
+            self.received -= self._waited
 
     def on_pong(self, payload: bytes) -> None:
         """Stop deducting a stall when all bytes from that time have arrived."""
