@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from swimring.errors import ConfigError, NodeClosed, Unreachable
-from swimring.node.operations.metadata_details import KEPT, MetadataCache
+from swimring.node.operations.metadata_details import MAX_CACHED, MetadataCache
 from swimring.swim import Details, MemberUpdated
 from tests.support.membership.members import member
 from tests.support.simulation.simulated_nodes import Recorder, Shop, node_at, nodes_at, simulated
@@ -159,7 +159,7 @@ async def test_the_cache_of_details_drops_the_least_recently_used_member() -> No
         found = await details.fetch(dataclasses.replace(record, metadata=metadata), routing)  # type: ignore[arg-type]  # as much of it as is used
         assert found.contents == {"name": name}
 
-    names = [f"n{number}" for number in range(KEPT + 1)]
+    names = [f"n{number}" for number in range(MAX_CACHED + 1)]
     for name in [*names, names[-1], names[1], names[0]]:
         await fetch(name)
     assert routing.asked == [*names, names[0]]
