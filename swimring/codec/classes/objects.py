@@ -631,9 +631,9 @@ class ObjectValidator:
             made = self._make(parts, done, trusted=False)
         except Exception as error:  # noqa: BLE001 - whatever the constructor raises, a reader could not open the value
             violation = error if isinstance(error, Violation) else found.explain(error, done)
-            # A validator that raises TypeError or AttributeError cannot read its own result. That does not stop the
-            # write of a trusted value, because its reader then builds the model without validation.
-            is_unreadable = found.parses and isinstance(error.__cause__, (TypeError, AttributeError))
+            # A validator that cannot read its own result does not stop the write of a trusted value, because its reader
+            # then builds the model without validation.
+            is_unreadable = found.cannot_read_own_result(error)
             if found.has_only_setter and self._form.may_stay_unread:
                 log_unstable(found.kind, violation.path)
             elif not (is_unreadable and self._form.trusted):

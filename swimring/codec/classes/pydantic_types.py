@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 
 _CHECKING_OPTIONS: Final = ("str_", "allow_inf_nan", "validate_default")
 """The beginnings of the options in a model's config with which pydantic may refuse or change a value."""
+_RAISED_BY_CODE: Final = ("value_error", "assertion_error")
+"""The types of pydantic's errors for a ValueError and an AssertionError of a validator."""
 
 
 class _PydanticType(ClassType):
@@ -152,6 +154,21 @@ class _PydanticType(ClassType):
         usual = partial(self._validate, given, **options)
         return self._bounded.validate(value, usual, given=given, by_name=self._by_name or None, **options)
 
+    def cannot_read_own_result(self, error: Exception) -> bool:
+        """Return whether a validator has met a type that it does not expect, or a parser behind an alias has raised.
+
+        Programs rely on storing what such a parser has made, such as 300 for "5m", without the mark `Converted`.
+        """
+        cause = error.__cause__
+        if isinstance(cause, (TypeError, AttributeError)):
+            return True
+        if not self.has_checks_in_aliases:
+            return False
+        parsed = {(self._inputs[one.name],) for one in self.fields if not one.hidden and _has_parser(one.hint)}
+        if not isinstance(cause, pydantic.ValidationError):  # such as the KeyError of a table
+            return bool(parsed)
+        return all(one["loc"][:1] in parsed and one["type"] in _RAISED_BY_CODE for one in cause.errors())
+
     def explain(self, error: Exception, wire: object) -> Violation:
         """Return swimring's error for a refusal by pydantic, with the message and the path of its first problem."""
         if not isinstance(error, pydantic.ValidationError):
@@ -218,6 +235,13 @@ def _has_validator(hint: object) -> bool:
     """Return whether an annotation has a part such as ``AfterValidator``."""
     bare, metadata = split(hint)
     return any(hasattr(one, "func") for one in metadata) or any(map(_has_validator, get_args(bare)))
+
+
+def _has_parser(hint: object) -> bool:
+    """Return whether an annotation has a validator that gets raw input."""
+    bare, metadata = split(hint)
+    parsers = (pydantic.BeforeValidator, pydantic.PlainValidator, pydantic.WrapValidator)
+    return any(isinstance(one, parsers) for one in metadata) or any(map(_has_parser, get_args(bare)))
 
 
 def _is_revalidated(hint: Any, config: Mapping[str, Any]) -> bool:

@@ -166,6 +166,10 @@ class ClassType(StructType):
         """Return whether a quick test shows that the constructor neither refuses nor changes a field of ``value``."""
         return False
 
+    def cannot_read_own_result(self, error: Exception) -> bool:  # noqa: ARG002 - the same
+        """Return whether the refusal ``error`` shows no broken rule, but a validator that takes only raw input."""
+        return False
+
     def tests_of_bounds(self) -> Mapping[str, Shortcut] | None:
         """If its only checks are bounds such as ``ge``, return by field the tests that show that they hold."""
         return None

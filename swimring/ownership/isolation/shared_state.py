@@ -121,7 +121,8 @@ class SharedState:
     def encoded(self, *, expects_change: bool = False) -> bytes:
         """Return the object as bytes; raises `LocalProtocolError` if it does not fit its type.
 
-        A state that equals the last valid one is not validated again. ``expects_change`` spares that comparison.
+        A state that equals the last valid one is not validated again. With ``expects_change``, the validation comes
+        first, and only a state that fails it is compared.
         """
         state = self.state_object
         if type(state) is Unreadable:
@@ -129,19 +130,27 @@ class SharedState:
         form = self.owned.form
         if not form.has_checks:
             return form.dump(state, self._unknown_fields)
-        if self._valid is not None and not expects_change:
-            fingerprint, raw = self._valid
-            with suppress(Exception):  # `dump` reports it
-                if form.fingerprint(state, self._unknown_fields) == fingerprint:
-                    return raw
+        if not expects_change and (raw := self._encoded_if_unchanged()):
+            return raw
         try:
             raw = form.dump(state, self._unknown_fields)
         except LocalProtocolError:
+            if expects_change and (raw := self._encoded_if_unchanged()):
+                return raw
             if not self._tolerate_expired_values():
                 raise
             raw = form.dump(state, self._unknown_fields)
         self._note_valid(state, raw)
         return raw
+
+    def _encoded_if_unchanged(self) -> bytes:
+        """Return the bytes of the last valid state if the object still equals it; else `NO_STATE`."""
+        if self._valid is not None:
+            fingerprint, raw = self._valid
+            with suppress(Exception):  # `dump` reports it
+                if self.owned.form.fingerprint(self.state_object, self._unknown_fields) == fingerprint:
+                    return raw
+        return NO_STATE
 
     def _note_valid(self, state: Any, raw: bytes) -> None:
         form = self.owned.form

@@ -6,7 +6,7 @@ from typing import Annotated, NewType
 
 import pytest
 import trio
-from pydantic import AfterValidator, BaseModel, Field, JsonValue, create_model, model_validator
+from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, JsonValue, create_model, model_validator
 from typing_extensions import TypeAliasType
 
 from swimring import HandlerFailed, Reminder, Request, Service, codec
@@ -166,6 +166,49 @@ async def test_a_stored_day_that_has_passed_fails_no_read_and_no_write_of_anothe
     with pytest.raises(HandlerFailed, match="has passed"):
         await program.set("value", 3, kind)
     assert [await program.get("value"), await program.get("visits")] == [2, 1]
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_an_open_key_is_read_although_its_constructor_would_refuse_it_by_now(cluster, kind):
+    @dataclass
+    class Offer:
+        last_day: int = 1
+
+        def __post_init__(self):
+            if self.last_day < today:
+                raise ValueError("this day has passed")
+
+    today = 1
+    program = await Program(Offer).start(cluster)
+    await program.set("last_day", 2)
+    today = 4
+    assert await program.get("last_day", kind) == 2
+    await program.set("last_day", 5, kind)
+
+
+def parse_minutes(text):
+    if not str(text).endswith("m"):
+        raise ValueError("write it as 5m")
+    return 60 * int(text[:-1])
+
+
+@pytest.mark.parametrize("parse", [parse_minutes, lambda text: {"5m": 300}[text]], ids=["text", "table"])
+async def test_the_result_of_a_parser_behind_an_alias_is_stored(cluster, parse):
+    timer = model(TypeAliasType("Seconds", Annotated[int, BeforeValidator(parse)]), 0)
+    program = await Program(timer, idle=1).start(cluster)
+    await program.call("once", lambda own: setattr(own, "state", timer(value="5m")))
+    await trio.sleep(5)
+    assert await program.get("value") == 300
+
+
+async def test_a_bound_is_checked_beside_such_a_parser(cluster):
+    seconds = TypeAliasType("Seconds", Annotated[int, BeforeValidator(parse_minutes)])
+    meter = create_model("Meter", seconds=(seconds, Field(0, alias="time")), cents=(HIDDEN_BOUNDS[0], 0))
+    program = await Program(meter).start(cluster)
+    await program.set("seconds", 300)
+    with pytest.raises(HandlerFailed):
+        await program.set("cents", -50)
+    assert await program.get("cents") == 0
 
 
 async def test_a_union_of_models_that_convert_is_stored_without_a_warning(cluster, caplog):
