@@ -10,6 +10,8 @@ import pytest
 import trio
 
 from swimring import CallError, ConfigError, Request, Service
+from swimring.errors import StorageError
+from swimring.storage import open_storage
 from swimring.storage.database_copy import copy_database
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.postgres_server import PASSWORD, find_pooler, find_programs
@@ -245,3 +247,26 @@ async def test_an_installation_in_public_without_a_key_restarts_beside_a_later_s
         pass
     await shop.fill("staging")
     assert await balance_after(shop.url, 1) == 1
+
+
+@pytest.mark.skipif(not find_pooler(), reason="needs PgBouncer")
+@pytest.mark.parametrize("paths", [("public", "DEFAULT"), ("DEFAULT", "public")], ids=" and ".join)
+async def test_a_node_creates_no_tables_if_only_some_sessions_of_a_pooler_lead_to_public(postgres, paths):
+    database = postgres.new_database()
+    postgres.execute("CREATE SCHEMA swimring", database=database)
+    postgres.execute(f"ALTER USER CURRENT_USER IN DATABASE {database} SET search_path = swimring, public")
+    await balance_after(postgres.url(database), 100)
+    with postgres.pooled(database) as url:
+        with psycopg.connect(url) as first, psycopg.connect(url) as second:  # the pooler will use them in turn
+            first.execute(f"SET search_path = {paths[0]}")
+            second.execute(f"SET search_path = {paths[1]}")
+        with suppress(ConfigError, StorageError):
+            async with open_storage(url, cluster="wallets"):
+                pass
+    assert not postgres.execute("SELECT true FROM pg_tables WHERE schemaname = 'public'", database=database)
+
+
+async def test_a_copy_from_a_schema_into_public_is_served(shop):
+    await shop.fill()
+    await copy_database(in_schema(shop.url, "swimring"), shop.url)
+    assert await balance_after(shop.url, 0) == 100

@@ -65,9 +65,7 @@ _NAMED_SCHEMAS: Final = """SELECT quote_ident(nspname), quote_ident(session_user
                 SELECT FROM pg_db_role_setting WHERE setrole = to_regrole(quote_ident(session_user))
                     AND 'search_path=' || reset_val = ANY(setconfig))) END"""
 """Returns each schema with tables that the configured path names, and this user."""
-_FALLS_INTO_PUBLIC: Final = """SELECT true FROM pg_settings
-    WHERE name = 'search_path' AND current_schema = 'public' AND reset_val <> 'public'"""
-"""Returns a row if new tables would go into ``public``, although the configured path is not ``public`` alone."""
+_PUBLIC_IS_CHOSEN: Final = "SELECT true FROM pg_settings WHERE name = 'search_path' AND reset_val = 'public'"
 _TABLE_IN_PUBLIC: Final = """SELECT oid::int8 FROM pg_class WHERE oid = to_regclass('swimring_states')
     AND relnamespace::regnamespace::text = 'public' AND current_setting('search_path') <> 'public'"""
 """Returns the OID of this node's table if it is in ``public``, although the path is not ``public`` alone."""
@@ -109,8 +107,8 @@ class HiddenSchema:
 
 
 async def find_obstacle(run: _Run, cluster: str) -> str | None:
-    """Return why a node that finds no tables must not create any, with the remedies; None if it may."""
-    if not await run(_FALLS_INTO_PUBLIC, {}):
+    """Return why a node that finds no tables must not create any in ``public``, with the remedies; None if it may."""
+    if await run(_PUBLIC_IS_CHOSEN, {}):
         return None
     if named := await run(_NAMED_SCHEMAS, {}):
         schema, user = named[0]

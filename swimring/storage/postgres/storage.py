@@ -380,8 +380,11 @@ class PostgresStorage(PostgresRecords):
     async def _check_database(self, connection: Connection) -> None:
         """Create the tables at the first connection. Make sure that each later one has found the same rows."""
         if not self.id:
-            ((has_tables,),) = await connection.run("SELECT to_regclass('swimring_storage') IS NOT NULL", {})
-            await self._check_search_path(connection, has_tables=has_tables)
+            # One statement, because a pooler may give the next one a session with another path.
+            where = "SELECT to_regclass('swimring_storage') IS NOT NULL, current_schema = 'public'"
+            ((has_tables, leads_to_public),) = await connection.run(where, {})
+            if has_tables or leads_to_public:
+                await self._check_search_path(connection, has_tables=has_tables)
             if not has_tables:
                 await self._create_tables(connection)
         found = await connection.run("SELECT id, version FROM swimring_storage", {})
