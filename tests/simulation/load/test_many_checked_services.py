@@ -56,3 +56,12 @@ async def test_such_a_node_can_remove_a_service(cluster):
     (one,) = await cluster.start(1, *services)
     await one.node.remove_service(services[0].name)
     assert len(offered_by(one)) == 20
+
+
+async def test_such_a_node_can_update_its_metadata(cluster):
+    (one,) = await cluster.start(1, *make_services(21, set(), checked=21))
+    await one.node.update(weight=2, tags={"rack": "12"})
+    await one.node.update(zone="north")
+    metadata = one.node.me.metadata
+    assert (metadata.weight, metadata.tags, metadata.zone) == (2, {"rack": "12"}, "north")
+    assert (metadata.serving_state.level, metadata.serving_state.zoned) == (STATE_LEVEL, True)
