@@ -204,8 +204,6 @@ class Validator:
     """Whether pydantic reads its values: see `delegation`."""
     has_checks: bool = False
     """Whether `dump` can raise a `Violation`. Only `compile_validator` sets it, for the whole annotation."""
-    runs_code: bool = False
-    """Whether those checks include validators or hooks of the program. It is set with `has_checks`."""
     dumps_copy: bool = False
     """Whether the result of `dump` shares no mutable part with its argument. It is set with `has_checks`."""
 

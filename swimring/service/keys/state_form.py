@@ -71,8 +71,6 @@ class StateForm(Generic[S]):
         validator = compile_validator(kind, setting=setting, form=self._form)
         self.has_checks: Final = validator.has_checks
         """Whether the type has constraints or validators, so that a `fingerprint` costs less than a `dump`."""
-        self.runs_code: Final = validator.runs_code
-        """Whether `dump` runs validators or hooks of the program."""
         origin = get_origin(kind) or kind
         if initial is not None and isinstance(origin, type) and issubclass(origin, Mapping):
             validator = like_default(validator, kind, partial(_make_sample, initial))

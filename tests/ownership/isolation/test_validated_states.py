@@ -27,6 +27,7 @@ class Program:
         self.app = Service("states")
         self.keys = self.app.own_keys(kind, durable=True, **options)
         self._handlers = {name: self.app.on(name, **flags)(apply) for name, flags in KINDS.items()}
+        self._handlers |= {f"get_{name}": self.app.on(f"get_{name}", **flags)(apply) for name, flags in KINDS.items()}
 
     async def start(self, cluster):
         (self.started,) = await cluster.start(1, self.app)
@@ -40,7 +41,7 @@ class Program:
         await self.call(kind, lambda own: setattr(own.state, name, value))
 
     async def get(self, name, kind="idempotent"):
-        return await self.call(kind, lambda own: getattr(own.state, name))
+        return await self.call(f"get_{kind}", lambda own: getattr(own.state, name))
 
 
 def model(value, default):
@@ -132,6 +133,24 @@ async def test_a_write_runs_a_validator_once_and_a_read_not_at_all(cluster, make
         await program.set("value", kind, kind)
         assert await program.get("value", "idempotent") == await program.get("value", "plain") == kind
     assert [runs[kind] for kind in KINDS] == [1, 1, 1]
+
+
+@pytest.mark.parametrize("kind", ["plain", "idempotent"])
+async def test_a_handler_that_keeps_writing_encodes_its_state_once_in_a_call(cluster, kind):
+    class Part: ...
+
+    @dataclass
+    class State:
+        part: Part | None = None
+        visits: Annotated[int, AfterValidator(abs)] = 0
+
+    encoded = []
+    codec.register(Part, dump=lambda part: encoded.append(part) or 0, load=lambda _wire: Part())
+    program = await Program(State).start(cluster)
+    await program.set("part", Part(), kind)
+    encoded.clear()
+    await program.set("visits", 1, kind)
+    assert len(encoded) == 1
 
 
 async def test_a_key_that_opens_checks_its_state_once(cluster):
