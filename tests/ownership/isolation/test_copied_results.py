@@ -69,4 +69,4 @@ async def test_a_later_change_does_not_reach_a_result(cluster, kind, wrap, is_co
 
     (started,) = await cluster.start(1, app)
     assert await started.node.call(add, "key") == wrap([1])
-    assert add.returns_copy == is_copied_by_its_type
+    assert add._returns_copy == is_copied_by_its_type
