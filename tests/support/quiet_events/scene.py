@@ -219,12 +219,8 @@ class Scene:
         self.has_ended_connection = any(name.startswith(peer) for name in self.connections.closed)
         self._breaches = [f"use {use.number} {breach}" for use in self.uses if (breach := self._breach_in(use))]
         self._is_judged.set()
-        if self._breaches:
-            return
-        try:
+        if not self._breaches:
             await self.cluster.nothing_left(after=1)
-        except AssertionError:  # an exchange of gossip may be in flight; a leak stays
-            await self.cluster.nothing_left(after=1.3)
 
     def _breach_in(self, use):
         if use.handlers["begun"] != use.handlers["ended"]:
