@@ -193,8 +193,6 @@ class OutboundCalls:
         """How many answers came with the last bytes that arrived."""
         self.has_cast = False
         """Whether a cast was ever sent."""
-        self.has_uploaded = False
-        """Whether input was ever sent to the function of a reply. As for a cast, no answer confirms its arrival."""
         self._casts_arrived = event_loop.event()
         self._has_warned_of_streams = False
         self.deadlines = MovingDeadlines(self._pending, connection.session, connection.flush, event_loop)
@@ -304,7 +302,7 @@ class OutboundCalls:
                 connection.spawn(feeder.run, name=f"swimring upload to {call.ns}:{call.cmd}")
             yield handle
             if handle.offered and any(stream.sent for stream in handle.offered.values()):
-                self.has_uploaded = True
+                connection.note_upload()
         except BaseException as error:
             for stream in handle.offered.values():
                 stream.reset(reset_code(error, event_loop), f"the caller left: {type(error).__name__}")
@@ -733,6 +731,9 @@ class CallConnection:
     def cancel_grace(self) -> float:
         """Seconds for which a cancelled call waits until its handler has ended."""
         return self.limits.cancel_grace
+
+    def note_upload(self) -> None:
+        """Note the end of the input for the function of a reply. As for a cast, no answer confirms its arrival."""
 
     def report_orphan(self, call: OutgoingCall) -> None:
         """Report a cancelled call whose handler has not ended in time."""

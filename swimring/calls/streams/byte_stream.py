@@ -445,6 +445,11 @@ class SessionStream(LiveStream):
         return has_input and self._at_end and self._session.stream_state(self.stream_id) is StreamState.CLOSED
 
     @property
+    def is_mainly_sending(self) -> bool:
+        """Whether this side has sent more bytes than it has read, and has sent since it last asked for input."""
+        return self.sent > self.received and self._sent_in_batch > 0
+
+    @property
     def last_read_at(self) -> float:
         """When the last batch of reads began."""
         return self._read_batch_ends - _LONGEST_BATCH

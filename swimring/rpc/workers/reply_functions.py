@@ -7,13 +7,16 @@ A subscription looks much the same: its function has read a topic, and waits for
 at its next send, and must not linger if there is none. So the time that a function gets depends on how it reads:
 
     the function                                         goes on for
-    has unread input, or has read the input's end        ``call_lifetime``
-    has read all input, and does not ask for more        `IDLE_AFTER` from its last read
+    has unread input                                     ``call_lifetime``
+    else, mainly sends                                   a second from its last read, as in a drain
+    else, has read the input's end                       ``call_lifetime``
+    else                                                 `IDLE_AFTER` from its last read
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -83,12 +86,20 @@ class ReplyFunctions:
                     await task.ended.wait()
 
 
+def _idle_at(stream: SessionStream) -> float:
+    """Return when the function of ``stream`` counts as a subscription, unless it reads again."""
+    if stream.has_unread or stream.is_mainly_sending:
+        return stream.busy_until
+    return math.inf if stream.is_read_to_end else stream.last_read_at + IDLE_AFTER
+
+
 async def _cancel_when_idle(stream: SessionStream, task: _Task) -> None:
-    while not (task.ended.is_set() or stream.is_read_to_end):
-        if not stream.has_unread and trio.current_time() >= stream.last_read_at + IDLE_AFTER:
-            text = "%s is cancelled: its connection has ended, and it has not read for %g s"
-            _log.info(text, task.name, IDLE_AFTER, extra={"event": "reply.idle"})
+    while not task.ended.is_set():
+        idle_in = _idle_at(stream) - trio.current_time()
+        if idle_in <= 0:
+            text = "%s is cancelled: its connection has ended, and it has stopped reading"
+            _log.info(text, task.name, extra={"event": "reply.idle"})
             task.scope.cancel()
             return
-        with trio.move_on_after(_CHECK_INTERVAL):
+        with trio.move_on_after(min(idle_in, _CHECK_INTERVAL)):
             await task.ended.wait()

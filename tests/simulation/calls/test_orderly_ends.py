@@ -7,6 +7,7 @@ import trio
 
 from swimring import Reply, Request, Service
 from swimring.client import connect
+from swimring.errors import ConnectionLost
 from swimring.mux import Limits
 from swimring.rpc.workers.reply_functions import IDLE_AFTER
 from swimring.testing import Latency, open_sim_cluster, run_simulation
@@ -20,9 +21,9 @@ LIFETIME = 100
 class Site:
     """A server whose reply runs `function`, a second node, and scripts that connect to that one."""
 
-    def __init__(self):
+    def __init__(self, **key_options):
         self.app = app = Service("site")
-        app.own_keys(int)
+        app.own_keys(int, **key_options)
         self.function = wait_for_news
         self.function_ended = trio.Event()
         self.begun = []
@@ -85,8 +86,7 @@ class Site:
 
 @pytest.fixture
 def play(seed):
-    async def main(scenario):
-        site = Site()
+    async def main(scenario, site):
         async with open_sim_cluster(secret=SECRET, latency=Latency(low=0.001, high=0.002)) as site.cluster:
             site.cluster.network.stream_buffer = 1 << 20
             limits = Limits(call_lifetime=LIFETIME)
@@ -95,7 +95,7 @@ def play(seed):
             await site.cluster.settled()
             await scenario(site)
 
-    return lambda scenario: run_simulation(main, scenario, seed=seed, time_limit=300)
+    return lambda scenario, **options: run_simulation(main, scenario, Site(**options), seed=seed, time_limit=300)
 
 
 def cast_of(**fields):
@@ -114,6 +114,23 @@ async def send_news(stream):
         await stream.send(b"news")
 
 
+async def send_latest_news(stream):
+    await read_all(stream)
+    await stream.send(b"the latest news")
+    await trio.sleep_forever()
+
+
+async def accept_and_commit(stream):
+    await read_all(stream)
+    await stream.send(b"ok")
+    await trio.sleep(80)
+
+
+async def greet_and_commit(stream):
+    await stream.send(b"ready for your rows")
+    await commit_slowly(stream)
+
+
 async def never_read(_stream):
     await trio.sleep_forever()
 
@@ -130,6 +147,10 @@ async def commit_slowly(stream):
         (wait_for_news, b"topic", 0, IDLE_AFTER),
         (wait_for_news, b"topic", IDLE_AFTER, 0),
         (send_news, b"topic", 0, 5),
+        (send_latest_news, b"topic", 2, 0),
+        (send_latest_news, b"topic", 0.5, 0.5),
+        (accept_and_commit, b"row", 2, 78),
+        (greet_and_commit, b"row", 2, 78),
         (never_read, b"row", 0, LIFETIME),
         (commit_slowly, b"row", 0, 80),
     ],
@@ -162,15 +183,18 @@ def test_a_subscription_of_a_former_client_delays_nothing(play, ending):
             await site.function_ended.wait()
 
 
-@pytest.mark.parametrize("key", [None, "k"])
-def test_a_drain_waits_for_the_slow_upload_of_a_closed_client_or_warns_if_its_key_moves(play, caplog, key):
+@pytest.mark.parametrize(
+    ("key", "options", "is_lost"), [(None, {}, False), ("k", {}, True), ("k", {"budget": 25}, False)]
+)
+def test_a_drain_waits_for_the_slow_upload_of_a_closed_client_or_warns_if_its_key_moves(
+    play, caplog, key, options, is_lost
+):
     stored = []
 
     async def store_late(stream):
         await trio.sleep(20)
         stored.append(len(await read_all(stream)))
 
-    @play
     async def scenario(site):
         site.function = store_late
         site.cluster.network.stream_buffer = 16_000
@@ -178,8 +202,9 @@ def test_a_drain_waits_for_the_slow_upload_of_a_closed_client_or_warns_if_its_ke
             await (await site.send(bytes(400_000), key=key)).wait()
         await site.server.drain()
 
-    assert stored == ([] if key else [400_000])
-    assert bool(logged(caplog, "reply.unread")) == bool(key)
+    play(scenario, **options)
+    assert stored == ([] if is_lost else [400_000])
+    assert bool(logged(caplog, "reply.unread")) == is_lost
 
 
 def test_a_drain_keeps_its_connection_until_the_last_answer_has_crossed_a_slow_link(play):
@@ -277,6 +302,41 @@ def test_a_client_whose_calls_are_answered_does_not_wait_for_a_paused_node(play)
 
         with trio.fail_after(0.2):
             await (await site.script(call_and_pause)).wait()
+
+
+def test_a_client_whose_uploads_have_arrived_does_not_wait_for_a_paused_node(play):
+    @play
+    async def scenario(site):
+        async def upload(mesh):
+            async with mesh.open(site.open_pipe, "k") as call:
+                await (await call.result()).streams["pipe"].send(b"row")
+
+        async def upload_and_pause(mesh):
+            async with trio.open_nursery() as nursery:
+                for _ in range(5):
+                    nursery.start_soon(upload, mesh)
+                    await trio.sleep(0.001)
+            await trio.sleep(0.05)
+            site.server.pause()
+
+        with trio.fail_after(0.2):
+            await (await site.script(upload_and_pause)).wait()
+
+
+@pytest.mark.parametrize(("event", "short", "long"), [("rotation", 10, 11), ("forwarder_leaves", 2, 6)])
+def test_only_a_call_that_outlasts_the_grace_of_its_connection_fails(play, event, short, long):
+    @play
+    async def scenario(site):
+        async def call_twice(mesh):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(mesh.call, site.work, "short", 0, short)
+                with pytest.raises(ConnectionLost):
+                    await mesh.call(site.work, "long", 1, long)
+
+        process = await site.script(call_twice, forward=event == "forwarder_leaves")
+        await trio.sleep(0.5)
+        await (site.rotate() if event == "rotation" else site.other.drain())
+        await process.wait()
 
 
 def test_the_next_connection_does_not_wait_for_the_handler_of_a_cast(play):
