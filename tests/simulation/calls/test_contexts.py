@@ -56,6 +56,31 @@ def test_the_source_of_a_reply_and_the_observers_never_see_the_tenant_of_another
     assert all(seen in {key, "none"} for key, seen in observed)
 
 
+@pytest.mark.parametrize("is_function", [False, True])
+def test_the_source_of_a_reply_has_its_tenant_after_the_answer_has_waited_for_credit(is_function):
+    app = Service("app")
+
+    async def rows():
+        yield tenant.get().encode()
+
+    async def send_rows(stream):
+        await stream.send(tenant.get().encode())
+
+    @app.on("export")
+    async def export(request: Request) -> Reply[bytes]:
+        return Reply(bytes(900_000), {"rows": send_rows if is_function else rows()})
+
+    @with_a_caller(app, middleware=[sign_in])
+    async def _(caller, cluster):
+        async def fetch(name):
+            async with caller.open(export, name) as call:
+                assert await (await call.result()).streams["rows"].receive() == name.encode()
+
+        async with trio.open_nursery() as nursery:
+            for number in range(20):
+                nursery.start_soon(fetch, f"tenant {number}")
+
+
 @pytest.mark.parametrize("options", [{"replicas": 1}, {"durable": True}])
 def test_no_queue_connection_or_idle_worker_has_the_context_of_the_call_that_needed_it_first(options):
     app, started = Service("app"), []
