@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from swimring._internal.backoff import Backoff as Backoff
 from swimring._internal.blocking_thread import BLOCKING_THREAD as BLOCKING_THREAD
 from swimring._internal.call_id import IdKind, is_of_attempt, kind_of, number_without_generation
+from swimring._internal.call_timing import current_timing
 from swimring._internal.clean_tasks import start_clean as start_clean
 from swimring._internal.error_codes import is_deadlock, is_lasting_refusal
 from swimring._internal.private_hooks import RUN_FAILED, notify_from_handler
@@ -53,6 +54,7 @@ __all__ = [
     "maybe_executed",
     "new_turn",
     "origin_of",
+    "report_caught_error",
     "report_failed_run",
     "rights_in",
     "watch_assignments",
@@ -162,6 +164,12 @@ async def lasting_as_its_block(following: AbstractAsyncContextManager[T]) -> Asy
 def in_trace(context: str) -> AbstractContextManager[object]:
     """Return a block that runs in the trace with this `Trace.context`, or in the current one if that is empty."""
     return use_trace(Trace.read(context) or current_trace())
+
+
+def report_caught_error(error: Exception) -> None:
+    """Give the observers of the current call an error of the program that the recipe has caught."""
+    if (timing := current_timing.get()) is not None:
+        timing.error = error
 
 
 def report_failed_run(service: str, workflow: str, run_id: str, outcome: str, *, is_declared: bool = False) -> None:

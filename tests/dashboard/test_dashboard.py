@@ -40,16 +40,36 @@ DRAWN = """
 return document.querySelector("#running .call") && !document.querySelector("#trips-empty:not([hidden])")
 """
 MISSED = """
-return [...document.querySelectorAll("a, button, input, select, [tabindex='0']")]
-  .filter((each) => !each.disabled && each.checkVisibility() && each.getClientRects().length && !each.closest("dialog"))
-  .filter((each) => !each.closest("[inert]") && !window.reached.has(each)).map((each) => each.outerHTML)
+return controls().filter((each) => atFirst.has(each) && !reached.has(each)).map((each) => each.outerHTML)
+"""
+REDRAW = """
+return Promise.all(["panels", "findings"].map((name) => import(new URL(`${name}.js`, document.scripts[0].src))))
+  .then(([{ showLoad }, { drawFindings }]) => {
+    const links = () => [...document.querySelectorAll("#load [data-label=Subject] a")];
+    const load = ["handler add", "node n1", "key 'ada'", "caller n2"]
+      .map((subject) => ({ service: "shop", subject, calls: 1, on: {} }));
+    showLoad({ load });
+    links()[1].focus();
+    showLoad({ load: load.toReversed() });
+    const cases = [..."abcd"].map((name) => ({ found: "", subjects: [{ name, link: { view: "node", name } }] }));
+    const list = drawFindings(document.getElementById("findings"), [{ cases }]);
+    list.querySelector("a").focus();
+    drawFindings(list, [{ cases: cases.toReversed() }]);
+    return [links().map((each) => each.hash), document.activeElement.hash];
+  });
 """
 TYPE = """
 const field = document.getElementById("key");
 field.value = arguments[0];
 field.dispatchEvent(new Event("input"));
 """
-MARK = "window.reached = new Set(); document.addEventListener('focusin', (event) => window.reached.add(event.target))"
+MARK = """
+window.controls = () => [...document.querySelectorAll("a, button, input, select, [tabindex='0']")]
+  .filter((each) => !each.disabled && each.checkVisibility() && each.getClientRects().length && !each.closest("dialog"))
+window.atFirst = new Set(controls());  // a later one may appear behind the focus
+window.reached = new Set();
+document.addEventListener("focusin", (event) => reached.add(event.target));
+"""
 FOCUSED = """
 const each = document.activeElement, style = getComputedStyle(each);
 const labels = each.labels ? [...each.labels].map((label) => label.textContent) : [];
@@ -57,6 +77,7 @@ return {
   what: `${each.tagName} ${each.id} ${each.getAttribute("class")}`,
   name: [each.getAttribute("aria-label"), each.title, each.textContent, ...labels].find((text) => text?.trim()) || "",
   visible: style.outlineStyle !== "none" || each.closest("svg") !== null && parseFloat(style.strokeWidth) > 0.5,
+  gone: ![...reached].at(-1).isConnected,
   end: each === document.body,
 }
 """
@@ -201,14 +222,14 @@ async def test_the_theme_can_be_chosen_against_that_of_the_system(tmp_path: Path
 
 
 async def test_every_control_is_reachable_by_keyboard_with_a_visible_focus(tmp_path: Path) -> None:
-    async with opened(tmp_path, pause=0.5) as (_, _, browser):
-        # The plain links in these two come, go and change places with the load, also behind the focus.
-        await browser.run("for (const id of ['findings', 'traffic']) document.getElementById(id).inert = true")
+    async with opened(tmp_path) as (_, _, browser):
         await browser.run(MARK)
         stops: list[dict[str, Any]] = []
         while True:
             await browser.press(TAB)
             stop = await browser.run(FOCUSED)
+            if stop["gone"]:  # a finding has just ended
+                continue
             if stop["end"]:
                 break
             stops.append(stop)
@@ -225,6 +246,9 @@ async def test_every_control_is_reachable_by_keyboard_with_a_visible_focus(tmp_p
         await browser.until("return document.getElementById('arc').textContent.includes('called in a minute')")
         await browser.press(ESCAPE)
         assert "Choose a range" in await browser.run(chosen)
+        order, focused = await browser.run(REDRAW)
+        assert order == ["#/handler?service=shop&handler=add", "#/node?name=n1", "#/key?service=shop&key=ada"]
+        assert focused == "#/node?name=a"
 
 
 async def test_the_page_shows_the_owner_and_the_running_calls_of_a_key(tmp_path: Path) -> None:

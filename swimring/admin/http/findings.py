@@ -17,11 +17,13 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from swimring.admin.inspection import doctor_checks
 from swimring.admin.inspection.doctor_checks import BAD, GOOD, WARN, Finding
+from swimring.errors import Overloaded
 from swimring.node.operations.reports import TURNS
+from swimring.node.watches.loop_watch import BLOCKED
 from swimring.ownership.turns.turns import SLOW_TURN
 from swimring.swim import LAST_INCARNATION
 
-from .recent_calls import DELAYS
+from .recent_calls import DELAYS, FAILING
 from .workflow_report import FAILED_WITHIN
 
 if TYPE_CHECKING:
@@ -50,18 +52,21 @@ _TITLES: Final = {
     "access": "An access file cannot be used",
     "expiry": "Certificates expire",
     "clock": "Clocks differ",
+    "blocked": "Handlers block the event loop",
     "lag": "Event loops lag",
     "memory": "The memory for states is nearly full",
     "zones": "Writes are in one zone only",
     "commit": "Commits are slow",
     "load": "Keys are slow to load",
     "wait": "Calls wait long for their key",
+    "overload": "Calls are refused for overload",
     "faults": "Handlers fail",
     "unserved": "Calls fail at their callers",
     "unclear": "Handlers raise undeclared errors",
     "stuck": "Workflow runs are stuck",
     "failed": "Workflow runs have failed",
     "retrying": "Steps of workflows fail, and are tried again",
+    "background": "Reminders or jobs have failed",
     "parked": "Reminders are parked",
     "late": "Reminders run late",
     "paused": "Background work is paused",
@@ -83,6 +88,10 @@ _ADVICE: Final = {
         "the member has withdrawn the service, and the others carry its keys",
         "read `service.withdrawn` in its log, and repair what the check tests",
     ),
+    "blocked": (
+        "a line computes or waits without `await`, and all other calls of its node wait for it",
+        "await instead, or move that line to a thread with `trio.to_thread.run_sync`",
+    ),
     "lag": (
         "the node is overloaded, or a handler computes or blocks; all its calls are late",
         "move the line that `loop.blocked` names in its log to a thread, or add nodes",
@@ -102,6 +111,10 @@ _ADVICE: Final = {
     "wait": (
         "a key runs one call at a time, so a busy key or a slow call delays the rest; `at_once` does the same",
         "see who holds the key's turn; shorten that handler, give readers `shared=True`, or split the key",
+    ),
+    "overload": (
+        "more calls arrive than the handler, its key or its node can take",
+        "see which limit refuses them in the table Under load; shorten the handler, raise that limit, or add nodes",
     ),
     "faults": (
         "their callers get errors that no service has declared, or no answer in time",
@@ -126,6 +139,10 @@ _ADVICE: Final = {
     "retrying": (
         "what the step calls is down or has a bug; after its last try the run is stuck",
         "open a run to see the error of its last try",
+    ),
+    "background": (
+        "their work is not done; a reminder is tried again after a pause, and a job at its next time",
+        "open one to see the keys and source lines of its faults",
     ),
     "parked": (
         "nodes have died while they ran these reminders",
@@ -165,6 +182,7 @@ def findings_of(
         *_of_nodes(answers),
         *_of_delays(answers, hidden={row["service"] for row in sums["workflows"]}),
         *_of_errors(sums["handlers"], sums["arrows"]),
+        *_of_background_work(answers, sums["handlers"]),
         *_of_runs(sums["workflows"], sums["gauges"], troubles),
     ]
     return group_findings((finding for finding in findings if finding.verdict != GOOD), nodes=answers.keys())
@@ -254,6 +272,8 @@ def _of_members(members: Rows, reports: Rows) -> Iterator[Finding]:
 def _of_nodes(reports: Reports) -> Iterator[Finding]:
     for name, report in reports.items():
         ownership = report.get("ownership") or {}
+        if culprit := report.get(BLOCKED):
+            yield _of_node("blocked", WARN, name, f"{culprit}, in the last minute")
         if report.get("lag", 0.0) >= LONG_LAG:
             yield _of_node("lag", WARN, name, f"timers fire {report['lag']:.1f} s late")
         if parked := ownership.get("parked_reminders"):
@@ -297,6 +317,8 @@ def _of_errors(handlers: Rows, arrows: Rows) -> Iterator[Finding]:
         if classes:
             found += f"; its errors: {classes}"
         if row["faults"]:
+            if refused := row["error_classes"].get(Overloaded.__name__):
+                yield _of_handler("overload", BAD, row["ns"], row["cmd"], f"{refused:,} in the last minute")
             yield _of_handler("faults", BAD, row["ns"], row["cmd"], found)
         elif row["unclear"]:
             yield _of_handler("unclear", WARN, row["ns"], row["cmd"], found)
@@ -306,6 +328,14 @@ def _of_errors(handlers: Rows, arrows: Rows) -> Iterator[Finding]:
             if row["faults"] and (arrow["to"], row["cmd"]) not in named:
                 found = f"{row['faults']:,} of {row['calls']:,} calls from {arrow['from'] or 'outside'}"
                 yield _of_handler("unserved", BAD, arrow["to"], row["cmd"], found)
+
+
+def _of_background_work(reports: Reports, handlers: Rows) -> Iterator[Finding]:
+    named = {(row["ns"], row["cmd"]) for row in handlers if row["faults"] or row["unclear"]}
+    failing = {(row["ns"], row["cmd"]): row for report in reports.values() for row in report.get(FAILING, ())}
+    for ns, cmd in sorted(failing.keys() - named):
+        found = f"{failing[ns, cmd]['outcome']} in the last {FAILED_WITHIN / 60:.0f} minutes"
+        yield _of_handler("background", WARN, ns, cmd, found)
 
 
 def _of_runs(workflows: Rows, gauges: Mapping[str, Any], troubles: Mapping[str, Troubles]) -> Iterator[Finding]:

@@ -30,6 +30,8 @@ from swimring.observe.outcomes import ELSEWHERE, is_without_handler
 from swimring.service import REMINDER_COMMAND
 from swimring.tracing import Trace
 
+from .workflow_report import FAILED_WITHIN
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from types import FrameType
@@ -42,6 +44,8 @@ RECENT_CALLS: Final = "swimring.recent_calls"
 """The part of a node's report with the two lists of one handler."""
 DELAYS: Final = "swimring.delays"
 """The part that says which handlers had a long phase in the last minute. It names no key."""
+FAILING: Final = "swimring.failing"
+"""The part that says which reminders and jobs have failed, and have not succeeded since. It names no key."""
 MOST_FAULTS: Final = 10
 SLOWEST_OF_A_MINUTE: Final = 5
 MINUTES: Final = 5
@@ -80,6 +84,8 @@ class _Samples:
     """For each of the last minutes with calls, the slowest ones in order."""
     delays: dict[str, deque[_Sample]] = field(default_factory=dict)
     """By phase, the latest calls for which it was long."""
+    failing: list[_Sample] = field(default_factory=list)
+    """Of a reminder or a job, the latest faults whose key has had no success since."""
     floor: float = -1.0
     """Until `minute_ends`, a successful call of at most so many seconds changes nothing here."""
     minute_ends: float = 0.0
@@ -100,6 +106,17 @@ class _Samples:
         del slowest[SLOWEST_OF_A_MINUTE:]
         if len(slowest) == SLOWEST_OF_A_MINUTE:
             self.floor = min(slowest[-1].seconds, _SHORTEST_DELAY)
+
+    def note_attempt(self, attempt: _Sample) -> None:
+        """Update `failing` with an attempt of a reminder or a job."""
+        failing = [fault for fault in self.failing if attempt.ended - fault.ended < FAILED_WITHIN]
+        if attempt.outcome == "ok":
+            failing = [fault for fault in failing if fault.key != attempt.key]
+        elif attempt.kind in _FAILURES:
+            failing.append(attempt)
+        self.failing = failing[-MOST_FAULTS:]
+        if failing:
+            self.floor = -1.0  # even the fastest success may end a failure
 
 
 class RecentCalls(Instrument):
@@ -128,12 +145,13 @@ class RecentCalls(Instrument):
         outcome = call.outcome
         if is_own_call(ns, cmd) or outcome in ELSEWHERE or is_without_handler(ns, outcome):
             return
+        is_reminder = cmd.startswith(REMINDER_COMMAND)
         # The phases of streams and reminders add up over a long life, and no caller waits for their end.
-        is_awaited = not (call.has_streams or cmd.startswith(REMINDER_COMMAND))
+        is_awaited = not (call.has_streams or is_reminder)
         if (job := self._traffic.job_of(ns, cmd, call.key)) is not None:
             cmd = job.row
-            if job.has_failed and outcome == "ok":
-                outcome = "HandlerFailed"
+            if call.error is not None and outcome == "ok":
+                outcome = type(_first_of(call.error)).__name__
                 kind = "fault"
         error = _first_of(call.error) if call.error is not None and kind in _FAILURES else None
         trace = None if call.traceparent is None else Trace.read(call.traceparent)
@@ -149,7 +167,10 @@ class RecentCalls(Instrument):
             text=None if error is None else _text_of(error),
             trace_id=None if trace is None else trace.trace_id,
         )
-        self._samples_of(ns, cmd).add(sample, is_awaited=is_awaited)
+        listed = self._samples_of(ns, cmd)
+        listed.add(sample, is_awaited=is_awaited)
+        if is_reminder:
+            listed.note_attempt(sample)
 
     def _samples_of(self, ns: str, cmd: str) -> _Samples:
         handlers = self._handlers
@@ -191,6 +212,15 @@ class RecentCalls(Instrument):
                 if len(delays) == RECURRING or seconds >= 2 * LONG[phase]:
                     rows.append({"ns": ns, "cmd": cmd, "phase": phase, "seconds": seconds})
         return rows
+
+    def report_failing(self, _of: Mapping[str, Any]) -> list[dict[str, Any]]:
+        """Return the failing reminders and jobs. Their attempts are minutes apart, so the counts often have none."""
+        since = self._now() - FAILED_WITHIN
+        return [
+            {"ns": ns, "cmd": cmd, "outcome": listed.failing[-1].outcome}
+            for (ns, cmd), listed in self._handlers.items()
+            if listed.failing and listed.failing[-1].ended > since
+        ]
 
 
 def _describe(sample: _Sample, now: float) -> dict[str, Any]:

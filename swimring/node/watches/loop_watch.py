@@ -38,7 +38,11 @@ INTERVAL: Final = 0.5
 """Seconds between two questions to the event loop."""
 PATIENCE: Final = 0.5
 """Seconds that the event loop has to answer."""
+BLOCKED: Final = "swimring.blocked"
+"""The part of a node's report with `blocking_handler`."""
 
+_REMEMBERED_FOR: Final = 60.0
+_NO_HANDLER: Final = "a task"
 _STARVED: Final = "for most of that time the process got no processor. Give it more, or run less on this machine"
 _WAITING_FOR_IO: Final = ("trio._core._io", "selectors", "asyncio")
 _RUNS_HANDLER: Final = {kind.run.__code__ for kind in (Endpoint, StreamingEndpoint, ChannelEndpoint)}
@@ -71,6 +75,8 @@ class LoopWatch:
         self._token = trio.lowlevel.current_trio_token()
         self._loop_thread = threading.get_ident()
         self._schedule = Path(f"/proc/self/task/{threading.get_native_id()}/schedstat")
+        self._last_block: tuple[float, str] | None = None
+        """When a handler was last found to block the loop, and its name and line."""
         # Bounds the warnings about each line of code.
         self._limit = SiteLimit()
         # Ends a wait of the thread: the loop has answered, or the thread shall stop.
@@ -104,6 +110,13 @@ class LoopWatch:
         """Start the thread in the next iteration of the event loop."""
         with suppress(trio.RunFinishedError):
             self._token.run_sync_soon(self.start, idempotent=True)
+
+    def blocking_handler(self) -> str | None:
+        """Return the last handler that has blocked the loop within a minute, with its line."""
+        if self._last_block is None:
+            return None
+        at, handler = self._last_block
+        return handler if self._host.boot_time() - at < _REMEMBERED_FOR else None
 
     def _run(self) -> None:
         while not self._stopping:
@@ -157,6 +170,8 @@ class LoopWatch:
             return
         culprit, location, line, function = _describe(frame)
         del frame  # or it would live as long as this call
+        if culprit != _NO_HANDLER and not is_starved:
+            self._last_block = asked, f"{culprit}, at {function} ({Path(location).name}:{line})"
         if self._limit.admit((location, line), now=asked) is None:
             self._report_to_members()
             return
@@ -215,7 +230,7 @@ def _describe(innermost: FrameType) -> tuple[str, str, int, str]:
     frames = list(_walk(innermost))
     at = next((number for number, frame in enumerate(frames) if frame.f_code in _RUNS_HANDLER), None)
     if at is None:
-        culprit = "a task"
+        culprit = _NO_HANDLER
         default = frames[0]
     else:
         culprit = f"handler {frames[at].f_locals['self']}"
@@ -275,6 +290,12 @@ async def reporting_stalls(host: Host, report: Callable[[Stalled], None]) -> Asy
         yield
     finally:
         reporters.remove(report)
+
+
+def blocking_handler() -> str | None:
+    """Return `LoopWatch.blocking_handler` of this event loop, if it is watched."""
+    watch = _watch.get()
+    return None if watch is None else watch.blocking_handler()
 
 
 def _stop_before_fork() -> None:

@@ -11,15 +11,18 @@ import socket
 import threading
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
 import trio.testing
 
+from swimring.admin.http import AdminRoutes
 from swimring.net import SystemHost
 from swimring.node import open_node
 from swimring.node.watches import loop_watch
 from swimring.service import Request, Service
+from tests.support.monitoring.admin_ports import Port
 
 pytestmark = pytest.mark.slow
 
@@ -64,6 +67,24 @@ async def test_a_handler_that_blocks_the_event_loop_is_named_while_it_does(caplo
     assert re.match(
         r"handler slow:work has blocked the event loop for \d+\.\d s, in compute, .*test_loop_watch\.py:\d+", warning
     )
+
+
+async def test_the_dashboard_names_the_line_that_has_blocked_the_loop(monkeypatch):
+    app, alarm, routes = Service("slow"), Alarm("loop.blocked"), AdminRoutes()
+    monkeypatch.setattr(logging.getLogger("swimring.node"), "handlers", [alarm])
+    monkeypatch.setattr(loop_watch.LoopWatch, "_time_in_queue", lambda _self: 0.0)  # however busy the machine is
+
+    @app.on("work")
+    async def work(request: Request) -> None:
+        alarm.seen.clear()
+        alarm.seen.wait(PATIENCE)
+
+    async with open_node(app, join=[], instruments=routes.instruments) as node:
+        routes.attach(node)
+        await node.call(work)
+        report = await Port(SimpleNamespace(node=node), routes).read("/api/cluster", {})
+    (group,) = [group for group in report["findings"] if group["check"] == "blocked"]
+    assert group["cases"][0]["found"].startswith("handler slow:work, at work (test_loop_watch.py:")
 
 
 async def test_a_resource_that_blocks_while_it_opens_is_named(caplog, monkeypatch):

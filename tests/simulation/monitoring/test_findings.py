@@ -5,10 +5,10 @@ from contextlib import suppress
 import pytest
 import trio
 
-from swimring import CallError
+from swimring import CallError, Reminder, Request, Service
 from swimring.recipes import Schedule
 from tests.support.monitoring.admin_ports import start_ports
-from tests.support.monitoring.marked_shop import SoldOut, buy, fail, nap, orders, put, shop
+from tests.support.monitoring.marked_shop import Cart, SoldOut, buy, fail, nap, orders, put, shop
 from tests.support.simulation.simulated_nodes import CheckedShop, key_of
 
 
@@ -127,6 +127,25 @@ async def test_a_dead_member_is_a_fault_until_it_is_evicted(cluster):
     assert await port.findings() == {}
 
 
+async def test_overload_stands_before_the_faults_that_it_causes(cluster):
+    printer = Service("printer")
+
+    @printer.on("page", at_once=1)
+    async def page(request: Request) -> None:
+        await trio.sleep(1)
+
+    async def print_page():
+        with suppress(CallError, trio.TooSlowError):
+            await port.node.within(5).call(page, "k")
+
+    (port,) = await start_ports(cluster, 1, printer)
+    async with trio.open_nursery() as nursery:
+        for _ in range(300):
+            nursery.start_soon(print_page)
+            await trio.sleep(0.03)
+    assert list(await port.findings())[:2] == ["overload", "faults"]
+
+
 async def test_a_failing_job_leads_to_its_runs(cluster):
     jobs = Schedule("jobs")
 
@@ -137,4 +156,34 @@ async def test_a_failing_job_leads_to_its_runs(cluster):
     (port,) = await start_ports(cluster, 1, jobs)
     await trio.sleep(25)
     assert await port.findings() == {"faults": ["bad", "jobs job tidy"]}
-    assert (await port.read("/api/handler", service="jobs", handler="job tidy"))["faults"][0]["key"] == "tidy"
+    fault, *_ = (await port.read("/api/handler", service="jobs", handler="job tidy"))["faults"]
+    assert (fault["key"], fault["outcome"]) == ("tidy", "RuntimeError")
+    assert "tidy (test_findings.py:" in fault["line"]
+
+
+async def test_a_failing_reminder_stays_a_finding_between_its_attempts_until_it_succeeds(cluster):
+    mails = Service("mails")
+    outboxes = mails.own_keys(Cart)
+    broken = {"ada"}
+
+    @mails.on("post")
+    async def post(request: Request) -> None:
+        await outboxes.of(request).remind("send", after=1)
+
+    @outboxes.on_reminder("send")
+    async def send(request: Request, reminder: Reminder) -> None:
+        if request.key in broken:
+            raise RuntimeError
+        if request.key != "ada":  # so its success is not among the slowest calls
+            await trio.sleep(0.1)
+
+    (port,) = await start_ports(cluster, 1, mails)
+    await port.node.call(post, "ada")
+    await trio.sleep(230)
+    for key in "abcde":
+        await port.node.call(post, key)
+    await trio.sleep(5)
+    assert await port.findings() == {"background": ["warn", "mails reminder send"]}
+    broken.clear()
+    await trio.sleep(60)
+    assert await port.findings() == {}

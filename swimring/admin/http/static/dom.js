@@ -25,6 +25,8 @@ export function text(element, words) {
 // Update the children of `parent` to match `items`. Children that remain are reused, so focus and scroll position survive.
 export function keyed(parent, items, keyOf, create, update) {
   const before = new Map([...parent.children].map((child) => [child.dataset.key, child]));
+  // While the focus is inside, no child moves: it would lose the focus, or Tab would skip it.
+  const keepsOrder = parent.contains(document.activeElement);
   let at = parent.firstElementChild;
   for (const item of items) {
     const key = keyOf(item);
@@ -35,8 +37,7 @@ export function keyed(parent, items, keyOf, create, update) {
       child.dataset.key = key;
     }
     update(child, item);
-    // A child that is moved loses the focus. So that one stays, and those before it are moved or removed later.
-    if (child === at || child.contains(document.activeElement)) at = child.nextElementSibling;
+    if (child === at || (keepsOrder && child.parentNode)) at = child.nextElementSibling;
     else parent.insertBefore(child, at);
   }
   for (const child of before.values()) child.remove();

@@ -28,13 +28,21 @@ export function showConnectionLost() {
 
 export function drawFindings(list, findings) {
   keyed(list, findings, (group) => [group.check, group.verdict, group.means, group.do].join("\n"), createGroup, (item, group) => {
-    const [first, further] = item.querySelectorAll("ul"), rest = group.cases.slice(FIRST_CASES);
+    const [first, further] = item.querySelectorAll("ul"), rest = group.cases.slice(FIRST_CASES), focused = document.activeElement;
     drawCases(first, group.cases.slice(0, FIRST_CASES));
     drawCases(further, rest);
     item.querySelector("details").hidden = rest.length === 0;
     text(item.querySelector("summary"), `${rest.length} more${group.more ? `, and ${group.more} that are not listed` : ""}`);
+    if (!focused.isConnected) focusAgain(item, focused.href);
   });
   return list;
+}
+
+// A case is drawn anew when its subjects change, or when it moves to the other list.
+function focusAgain(item, href) {
+  const same = [...item.querySelectorAll("a")].find((anchor) => anchor.href === href);
+  same?.closest("details")?.setAttribute("open", "");
+  same?.focus({ preventScroll: true });
 }
 
 function createGroup(group) {

@@ -72,7 +72,7 @@ function stored(service, data) {
       ["Failures", (reminder) => number(reminder.failures || 0), "num"],
       ["Data", (reminder) => (reminder.data ? code(reminder.data) : "–"), "full"],
     ], data.reminders, "It has no reminders.")),
-    card("state", "State", "as of its last checkpoint", data.state ? value("State", data.state) : note("It has no state.")),
+    card("state", "State", "as of its last checkpoint", data.state ? value("State", data.state) : note("It has no saved state. Changes that an open key has made since its last checkpoint are not shown.")),
     data.records && card("records", "Last records", "", value("Records", data.records)),
   ];
 }
