@@ -66,10 +66,14 @@ def run_tests(folder, arguments):
     return sorted(json.loads((folder / ".pytest_cache/v/cache/lastfailed").read_text()))
 
 
-def sort_by_reason(failed):
-    """Return the tests that use a private name, those whose change is listed, and the others."""
-    reasons = tomllib.loads(REASONS.read_text())
+def read_reasons():
+    """Return the tables of reasons, and the newest section of the changes, which they quote."""
     newest_changes = (ROOT / "docs" / "changes.md").read_text().split("\n## ")[1]
+    return tomllib.loads(REASONS.read_text()), newest_changes
+
+
+def sort_by_reason(failed, reasons, newest_changes):
+    """Return the tests that use a private name, those whose change is listed, and the others."""
     private_tests = tuple(reasons["private"])
     listed_tests = tuple(test for test, quotation in reasons["listed"].items() if quotation in newest_changes)
     private = []
@@ -88,7 +92,7 @@ def sort_by_reason(failed):
 def endless_tests():
     """Return the tests that would hang instead of failing. Each needs a reason, like a test that fails."""
     endless = tomllib.loads(REASONS.read_text())["endless"]
-    _private, _listed, others = sort_by_reason(endless)
+    _private, _listed, others = sort_by_reason(endless, *read_reasons())
     if others:
         sys.exit(f"{REASONS.name} gives no reason to leave out {others[0]}")
     return endless
@@ -104,7 +108,7 @@ def main():
     arguments += [f"--deselect={test}" for test in endless]
     with tempfile.TemporaryDirectory() as place:
         check_out(Path(place))
-        private, listed, others = sort_by_reason(run_tests(Path(place), arguments))
+        private, listed, others = sort_by_reason(run_tests(Path(place), arguments), *read_reasons())
     for test in endless:
         print("never run, and not counted, since it would hang:", test)
     for test in others:
