@@ -29,6 +29,7 @@ from swimring.storage.mongodb import connection, database, documents, health, in
 from swimring.storage.mongodb.database import Database
 from swimring.storage.mongodb.tables import MongoTables
 from swimring.testing.clusters.own_schema import own_database
+from tests.support.databases import tallies
 from tests.support.databases.fail_over import open_nodes
 from tests.support.databases.mongo_servers import ON_MONGODB, refusal_of, run_mongodb
 from tests.support.suite.hanging import HANGS
@@ -339,6 +340,41 @@ async def test_writes_last_after_the_restore_of_a_torn_dump_which_is_logged(lab,
     assert await lab.records() == {b"a": b"new", b"b": b"new"}
     assert [record.event for record in caplog.records] == ["storage.rewound"]
     assert not lab.stores(b"stamps")
+
+
+@pytest.mark.parametrize("was_swept", [False, True])
+async def test_writes_last_in_a_key_that_was_deleted_during_a_dump(lab, caplog, was_swept):
+    settings = {"storage": lab.database.url.text, "cluster": "c"}
+
+    async def sweep():
+        while await lab.storage.sweep_records("tallies"):
+            pass
+
+    async with open_nodes(1, tallies.app, **settings) as (node,):
+        await node.call(tallies.add, "k")
+    row = lab.states.find_one({"key": "k", **documents.IS_ROW})
+    life = bytes.fromhex(lab.states.find_one({"place": {"$regex": "last"}})["life"])
+    lab.states.delete_one({"_id": row["_id"]})
+    await lab.storage.write_heads("tallies", {life: b"k"}, -1.0)
+    if was_swept:
+        await sweep()
+    lab.states.insert_one(row)
+
+    async with open_nodes(1, tallies.app, **settings) as (node,):
+        await node.call(tallies.add, "k")
+        lab.states.update_many({"place": ""}, {"$inc": {"ends": -86_401}})
+        await sweep()
+        assert await node.call(tallies.read_records, "k") == 2
+    assert "storage.rewound" in [getattr(record, "event", None) for record in caplog.records]
+
+
+async def test_the_old_lives_of_large_keys_that_began_anew_are_swept(lab):
+    large = {"content": bytes(PAGE_BYTES // 8), "records": [put(b"a", SECRET), end_of(LIFE)]}
+    for number in range(12):
+        await lab.storage.save([new(b"%d" % number, **large)])
+    assert 0 < await lab.storage.sweep_records("chats") < 12
+    await lab.sweep()
+    assert not lab.stores(SECRET)
 
 
 async def test_a_reader_that_cannot_apply_an_intent_lays_it_over_the_records(lab):

@@ -111,6 +111,11 @@ def row_id_of_record(record: str) -> str:
     return record[: 2 * _ROW_ID_BYTES]
 
 
+def life_of_head(head: str) -> bytes:
+    """Return the life whose head has this id."""
+    return bytes.fromhex(head[2 * _ROW_ID_BYTES :].removesuffix("."))
+
+
 def end_of_life(head: str) -> str:
     """Return an id behind those of all records in the life whose head has this id."""
     # The ids of the records are that of the head followed by hexadecimal digits, which all sort before "g".

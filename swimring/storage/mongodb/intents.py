@@ -30,10 +30,10 @@ import logging
 import secrets
 from typing import TYPE_CHECKING, Final
 
-from swimring.storage.interface import PAGE_ROWS
+from swimring.storage.interface import PAGE_BYTES, PAGE_ROWS
 
 from .database import delete, first, update
-from .documents import EXISTS, Edit, end_of_life, record_id, row_id_of_record, to_text
+from .documents import EXISTS, Edit, end_of_life, life_of_head, record_id, row_id_of_record, to_text
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -170,11 +170,18 @@ def _sweep_lives(database: Database, head_ids: list[str], has_ended: Document, *
     # An import stores its records in advance, with a head, so that they are swept if it never finishes. The save that
     # finishes it deletes this head by its intent. Apply that intent first, or live records would be swept.
     row_ids = list(dict.fromkeys(map(row_id_of_record, head_ids)))
-    apply_intents(database, database.read(row_ids, ("space", "key", "sequence", "intent")))
+    rows = database.read(row_ids, ("space", "key", "sequence", "intent", "present", "size"))
+    apply_intents(database, rows)
+    sizes = {row["_id"]: row["size"] for row in rows if row is not None and row["present"]}
+    head_ids = head_ids[: 1 + PAGE_BYTES // max([1, *sizes.values()])]  # the contents of these rows are read below
     unchanged = {"place": "", **has_ended}
-    heads = [head for head in database.read(head_ids, ("space", "value"), unchanged) if head is not None]
+    heads = [head for head in database.read(head_ids, ("space", "value", "ends"), unchanged) if head is not None]
     if not heads:
         return []
+    if torn := _torn_heads(database, [head for head in heads if row_id_of_record(head["_id"]) in sizes]):
+        text = "storage %s was to delete records that are in use, as in a dump taken under writes; keys spared: %d"
+        _log.error(text, database.url.name, len(torn), extra={"event": "storage.rewound"})
+        return [delete({"_id": head["_id"], "ends": head["ends"]}) for head in torn]  # a new deletion has another end
     lives = [{"_id": {"$gt": head["_id"], "$lt": end_of_life(head["_id"])}} for head in heads]
     if records := list(database.recent.find({"$or": lives}, ["_id"], **first(limit, index="_id_"))):
         return [delete(record) for record in records]
@@ -187,3 +194,10 @@ def _sweep_lives(database: Database, head_ids: list[str], has_ended: Document, *
         else:
             operations.append(delete(condition))
     return operations
+
+
+def _torn_heads(database: Database, heads: list[Document]) -> list[Document]:
+    """Return the heads whose row still names their life: a dump has read the row, and then the key was deleted."""
+    rows = database.read([row_id_of_record(head["_id"]) for head in heads], ["content"])
+    # A life is 16 random bytes, so a content has them only if it names that life.
+    return [head for head, row in zip(heads, rows, strict=True) if row and life_of_head(head["_id"]) in row["content"]]
