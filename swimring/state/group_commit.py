@@ -22,7 +22,7 @@ The backend stores a `StateCopy`, which has more than the state. It has the *ans
 ``once=True``), so that a repeated call gets the same result. It has the key's reminders. The state of a tombstone is
 `NO_STATE`. That is ``b""``, so ``if state:`` tests for a state.
 
-When it closes the key for the next owner, it stores what is not committed yet, in a *hand-off*.
+When a node closes the key for the next owner, it stores what is not committed yet, in a *hand-off*.
 
 Invariants, which tests/state/test_group_commit.py checks for all orders of a few events:
 

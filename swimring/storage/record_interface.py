@@ -1,7 +1,7 @@
 """What a storage needs besides `Storage`, for programs with records, ``find_by`` or workflows.
 
 The *content* of a row is the encoded state, and its *sequence* is a number that rises with each save. `RecordStorage`
-adds two things:
+adds records and entries.
 
 A record may have an *end*, the time at which it expires. Records are filed not under the key but under its life. So a
 deletion need not touch millions of records. It writes one, the head of that life, with an end that has passed, and

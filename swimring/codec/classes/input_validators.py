@@ -1,6 +1,6 @@
 """Runs pydantic's validators in annotations outside of models, for web input that has not passed them yet.
 
-The copies have no code. So if a web server offers ``name: Annotated[str, AfterValidator(strip)]`` from a contract, it
+A contract has no code. So if a web server offers ``name: Annotated[str, AfterValidator(strip)]`` from a contract, it
 cannot strip the name. The node that has the real handler compiles the annotation with `validated`.
 """
 
