@@ -51,8 +51,9 @@ def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, progra
 
 
 def test_the_tests_of_the_first_examples_pass() -> None:
-    tests = [f"examples/test_{name}.py" for name in ("likes", "counter", "log_tail")]
-    status, output = run_pytest(ROOT, *AS_MODEL, *tests)
+    tested_elsewhere = "assistant", "carts", "shop", "mesh/inventory", "mesh/orders", "mesh/search"
+    ignored = [f"--ignore=examples/{folder}" for folder in tested_elsewhere]
+    status, output = run_pytest(ROOT, *AS_MODEL, "examples", *ignored)
     assert status == 0, output
 
 

@@ -7,5 +7,5 @@ from tests.support.suite.pytest_process import AS_MODEL, ROOT, run_pytest
 
 @pytest.mark.slow
 def test_the_assistant_loses_no_token():
-    _, output = run_pytest(ROOT, *AS_MODEL, "examples/assistant", "--swimring-seeds", "1")
-    assert "1 passed" in output
+    status, output = run_pytest(ROOT, *AS_MODEL, "examples/assistant", "--swimring-seeds", "1")
+    assert (status, "skipped" in output) == (0, False), output

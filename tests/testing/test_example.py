@@ -20,7 +20,8 @@ def run(*arguments: str) -> str:
 
 
 def test_the_repaired_shop_loses_nothing() -> None:
-    assert "4 passed" in run("test_carts.py", "test_moves.py", "test_random_faults.py")
+    status, output = run_pytest(ROOT / "examples" / "carts")
+    assert (status, "skipped" in output) == (0, False), output
 
 
 def test_the_naive_shop_loses_items_within_200_seeds_and_the_failure_says_under_which_and_what_was_done() -> None:
