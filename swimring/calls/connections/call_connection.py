@@ -35,7 +35,7 @@ from swimring._internal.upkeep import Upkeep
 from swimring._internal.value_class import value_class
 from swimring.calls.one_call.call_deadlines import time_limit
 from swimring.calls.one_call.outgoing_call import NO_VALUE, OutgoingCall, deadline_to_send, keep_scopes
-from swimring.calls.streams.byte_stream import SessionStream, reset_code
+from swimring.calls.streams.item_stream import reset_code
 from swimring.calls.streams.stream_sources import Feeder, checked_sources, wait_for_feeders
 from swimring.calls.tasks.fair_queue import FairQueue
 from swimring.calls.tasks.slices import FEW, Slices, Step, run_at_once
@@ -75,6 +75,7 @@ if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
     from swimring.access import PeerRights
+    from swimring.calls.streams.byte_stream import SessionStream
     from swimring.calls.tasks.event_loop import EventLoop, Nursery
     from swimring.identity import Key
     from swimring.mux import Answer, Event, Limits, Session

@@ -146,7 +146,7 @@ class OutgoingCall(FastCall):
         return f"<call of {self.ns}:{self.cmd}, key {self.key!r}, attempt {self.attempt}>"
 
     def copy(self, *, hops: int, attempt: int = 0) -> OutgoingCall:
-        """Return the same call for another attempt, or another member."""
+        """Return the same call for another attempt or member. Its time limit and ``meaning`` stay with this one."""
         copy = OutgoingCall(self.ns, self.cmd, self.key, self.fields, self.idempotent, self.streams)
         copy.hops = hops
         copy.attempt = attempt

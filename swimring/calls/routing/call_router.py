@@ -21,7 +21,7 @@ from swimring.tracing import Trace, current_trace
 
 from .call_report import CallReport, call_span, report_error
 from .followed_stream import follow
-from .routed_call import FailedAttempt, HeldCall, RoutedCast, RoutedRequest, send_cast, send_request
+from .routed_call import FailedAttempt, HeldCall, RoutedCall, RoutedRequest, send_cast, send_request
 from .routes import CallTarget, ConnectionReplaced, Routes
 
 if TYPE_CHECKING:
@@ -218,7 +218,7 @@ class CallRouter:
             CallReport(self._instruments, call, self.event_loop),
         ):
             self._join_trace(call)
-            await RoutedCast(self.routes, call, self.event_loop.deadline()).send(send_cast)
+            await RoutedCall(self.routes, call, self.event_loop.deadline(), waits_for_service=False).send(send_cast)
 
     @asynccontextmanager
     async def open(self, call: OutgoingCall) -> AsyncIterator[Any]:

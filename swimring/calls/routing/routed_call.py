@@ -85,12 +85,11 @@ class FailedAttempt:
 class RoutedCall:
     """One call over all its attempts. It is repeated only if it has not run; `RoutedRequest` allows more."""
 
-    waits_for_service = True
-    """Whether the call waits for the return of a service that is down."""
     _taken_by: Target
     """The node whose attempt has succeeded, once `send` has returned."""
 
-    def __init__(self, routes: Routes, call: OutgoingCall, deadline: float) -> None:
+    def __init__(self, routes: Routes, call: OutgoingCall, deadline: float, *, waits_for_service: bool = True) -> None:
+        self._waits_for_service = waits_for_service  # for its return, if it is down
         self._routes = routes
         self._call = call
         self.attempts: Final = routes.policy.attempts(deadline=deadline, rng=routes.rng)
@@ -142,7 +141,7 @@ class RoutedCall:
             try:
                 target = await routes.choose_target(call, attempts)
             except NoSuchHandler as error:
-                may_return = self.waits_for_service and isinstance(error, ServiceDown)
+                may_return = self._waits_for_service and isinstance(error, ServiceDown)
                 if may_return and await routes.wait_offered(call, attempts.deadline):
                     continue
                 routes.warn_of_missing_service(call, error)
@@ -235,12 +234,6 @@ class RoutedCall:
 
     def _may_repeat(self, error: CallError) -> bool:
         return safe_to_retry(error)
-
-
-class RoutedCast(RoutedCall):
-    """A message without an answer."""
-
-    waits_for_service = False
 
 
 class RoutedRequest(RoutedCall):

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict, deque
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, TypeVar, overload
 
 from swimring._internal.former_arguments import former_argument
 from swimring.errors import StreamLost, StreamReset
@@ -30,7 +30,6 @@ from .item_stream import ItemStream, LiveStream, kinds_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sized
-    from types import TracebackType
 
     from swimring.calls.tasks.event_loop import EventLoop
     from swimring.errors import CallError
@@ -278,31 +277,6 @@ class SessionStream(LiveStream):
             ConfigError: a part of the annotation is not supported.
         """
         return ItemStream(self, kinds_of(kind))
-
-    async def aclose(self) -> None:
-        """End this direction behind what was sent, and refuse what is not read. Does nothing on a closed stream."""
-        self.conclude()
-        await self.event_loop.checkpoint()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> bytes:
-        chunk = await self.receive()
-        if not chunk:
-            raise StopAsyncIteration
-        return chunk
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, _traceback: TracebackType | None, /
-    ) -> None:
-        if error is None:
-            await self.aclose()
-        else:
-            self.reset(reset_code(error, self.event_loop), type(error).__name__)
 
     # -------------------------------------------------------------------------------------------- the connection
 
@@ -602,8 +576,3 @@ def lost_error(name: str, reason: str) -> Callable[[int], CallError]:
     """Return a function that makes the error of a stream whose connection is lost, from the stream's offset."""
     text = f"stream {name!r} ended with its connection: {reason}"
     return lambda offset: StreamLost(text, offset=offset)
-
-
-def reset_code(error: BaseException, event_loop: EventLoop) -> ResetCode:
-    """Return the code for a stream that was left by ``error``."""
-    return ResetCode.CANCELLED if isinstance(error, event_loop.cancelled()) else ResetCode.FAILED

@@ -17,17 +17,16 @@ from __future__ import annotations
 import enum
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from swimring.errors import CallError
 from swimring.mux import ResetCode
 
-from .byte_stream import ReplayBuffer, SessionStream, reset_code
+from .byte_stream import ReplayBuffer, SessionStream
 from .item_stream import ItemStream, LiveStream, kinds_of
 
 if TYPE_CHECKING:
     from collections.abc import Sized
-    from types import TracebackType
     from weakref import ReferenceType
 
     from swimring.calls.tasks.detached_tasks import DetachedTasks
@@ -160,31 +159,6 @@ class CallStream(LiveStream):
         self._phase = _CLOSED
         self._pass_on_end()
         self._replayed.wake()
-
-    async def aclose(self) -> None:
-        """End this direction behind what was sent, and refuse what is not read."""
-        self.conclude()
-        await self.event_loop.checkpoint()
-
-    def __aiter__(self) -> Self:
-        return self
-
-    async def __anext__(self) -> bytes:
-        chunk = await self.receive()
-        if not chunk:
-            raise StopAsyncIteration
-        return chunk
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, _traceback: TracebackType | None, /
-    ) -> None:
-        if error is None:
-            await self.aclose()
-        else:
-            self.reset(reset_code(error, self.event_loop), type(error).__name__)
 
     def carry_items(self, unread: Sized) -> None:
         """See `LiveStream.carry_items`."""

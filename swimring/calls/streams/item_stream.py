@@ -123,9 +123,46 @@ class ByteStream(Protocol):
 
 
 class LiveStream:
-    """The members that the streams of a connection have beyond `ByteStream`. The stand-in of a unit test lacks them."""
+    """The base of the streams of a connection. The stand-in of a unit test has only the members of `ByteStream`."""
 
     event_loop: EventLoop
+
+    async def aclose(self) -> None:
+        """End this direction behind what was sent, and refuse what is not read. Does nothing on a closed stream."""
+        self.conclude()
+        await self.event_loop.checkpoint()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> bytes:
+        chunk = await self.receive()
+        if not chunk:
+            raise StopAsyncIteration
+        return chunk
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, _traceback: TracebackType | None, /
+    ) -> None:
+        if error is None:
+            await self.aclose()
+        else:
+            self.reset(reset_code(error, self.event_loop), type(error).__name__)
+
+    async def receive(self, max_bytes: int | None = None, /) -> bytes:
+        """See `ByteStream.receive`."""
+        raise NotImplementedError
+
+    def reset(self, code: int, reason: str) -> None:
+        """See `ByteStream.reset`."""
+        raise NotImplementedError
+
+    def conclude(self) -> None:
+        """Do what `aclose` does, without a checkpoint."""
+        raise NotImplementedError
 
     def carry_items(self, unread: Sized) -> None:
         """Send small pieces whole from now on. ``unread`` holds the items that were received and not yet returned."""
@@ -138,6 +175,11 @@ class LiveStream:
     async def wait_sendable(self) -> None:
         """Wait until the stream has credit; raises as `ByteStream.send`."""
         raise NotImplementedError
+
+
+def reset_code(error: BaseException, event_loop: EventLoop) -> ResetCode:
+    """Return the code for a stream that was left by ``error``."""
+    return ResetCode.CANCELLED if isinstance(error, event_loop.cancelled()) else ResetCode.FAILED
 
 
 @value_class

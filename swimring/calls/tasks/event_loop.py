@@ -113,7 +113,7 @@ class EventLoop:
     park: Callable[[Parked], Awaitable[object]]
     """Wait until `wake` is called with the same object. Half the cost of an event; for one task."""
     wake: Callable[[Parked], None]
-    """Wake the task that waits in `park`, if one does."""
+    """Wake the task that waits in `park`. The caller has checked that ``waiter`` is not None."""
     closed: type[Exception]
     """Raised by what is used after this side has closed it."""
     too_slow: type[Exception]

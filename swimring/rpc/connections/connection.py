@@ -327,7 +327,7 @@ class Connection(CallConnection):
     def attach(self, stream_id: int, name: str) -> SessionStream:
         """Return a stream of a call, which gets its events."""
         tune_malloc()
-        return self.streams.add(stream_id, name)
+        return super().attach(stream_id, name)
 
     def detach(self, stream_id: int) -> None:
         """Forget a stream that no task uses."""

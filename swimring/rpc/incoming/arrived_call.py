@@ -6,16 +6,17 @@
 from __future__ import annotations
 
 import enum
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, NamedTuple
+
+import trio
 
 from swimring._internal.value_class import value_class
 from swimring.errors import CallError, StreamReset
 from swimring.mux import FRAME_HEADER, Declare, OpenCall, ResetCode
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    import trio
+    from collections.abc import Iterator, Mapping
 
     from swimring._internal.call_timing import CallTiming
     from swimring.calls import CallConnection, SessionStream
@@ -74,7 +75,7 @@ class ArrivedCall(OpenCall):
     declare: Declare | None
     """Describes the errors that the service declares, so that the caller can raise them as their own type."""
     scope: trio.CancelScope | None
-    """Cancels the handler while it runs, and later a wait for the slots of its reply's streams."""
+    """Cancels the handler while it runs, and later a wait in `answer_scope`."""
     encoded_answer: bytes | None
     """The frame of the reply, or the record of a failure."""
     timing: CallTiming | None
@@ -101,6 +102,13 @@ class ArrivedCall(OpenCall):
         if self.encoded_answer is None or self.cast:
             return 0
         return len(self.encoded_answer) - (FRAME_HEADER if self.stored is Answer.VALUE else 0)
+
+    @contextmanager
+    def answer_scope(self) -> Iterator[None]:
+        """Surround a wait of the answer, so that whatever would have cancelled the handler ends that wait."""
+        with trio.CancelScope() as self.scope:
+            yield
+        self.scope = None
 
     def refuse(self, error: CallError) -> None:
         """Answer with ``error`` instead of running the handler."""

@@ -423,11 +423,8 @@ class IncomingCall(ArrivedCall):
     def expire(self, until: float) -> None:
         """End the handler at ``until`` at the latest, because the connection is lost."""
         self.is_lost = True
-        if self.cast:
-            return
-        self.deadline = min(self.deadline, until)
-        if self.scope is not None:
-            self.scope.deadline = min(self.scope.deadline, until)
+        if not self.cast:
+            self._bring_forward(until)
 
     def expire_if_older(self, than: float, now: float) -> None:
         """End a call without streams that arrived before ``than``. Streams, such as a subscription, may never end."""
@@ -438,6 +435,9 @@ class IncomingCall(ArrivedCall):
         """Cancel the handler at ``deadline`` at the latest, and answer with ``error`` then."""
         if deadline < self._limit[0]:
             self._limit = deadline, error
+        self._bring_forward(deadline)
+
+    def _bring_forward(self, deadline: float) -> None:
         self.deadline = min(self.deadline, deadline)
         if self.scope is not None:
             self.scope.deadline = min(self.scope.deadline, deadline)
@@ -698,9 +698,7 @@ class IncomingCall(ArrivedCall):
         stored = 0 if self.once_outcome == LEFT_UNCHANGED else self.once_outcome
         executed = executed or bool(stored)
         self.encoded_answer = encode_failure(error, executed=executed, declare=self.declare, stored=stored)
-        if (
-            len(self.encoded_answer) > self.inbound.peer_message_limit
-        ):  # the caller gets the error without its arguments
+        if len(self.encoded_answer) > self.inbound.peer_message_limit:  # then it travels without its arguments
             self.encoded_answer = encode_failure(error, executed=executed, stored=stored)
         report_failure(self, error)
 
@@ -716,10 +714,8 @@ class IncomingCall(ArrivedCall):
         else:
             if self._reply_streams is not None and not self.cancelled:  # a caller that has gone would never close them
                 self._reply_streams.open(self.connection, call_id, self)
-            session.reply(
-                call_id,
-                memoryview(self.encoded_answer)[FRAME_HEADER:] if self.stored is _VALUE else self.encoded_answer,
-            )
+            body = memoryview(self.encoded_answer)[FRAME_HEADER:] if self.stored is _VALUE else self.encoded_answer
+            session.reply(call_id, body)
         if not self.streams:  # else the end of the first one flushes, so that both share a write
             self.connection.flush(alone=not self.inbound)
 

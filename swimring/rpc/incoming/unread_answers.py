@@ -192,9 +192,8 @@ class WaitingAnswer:
         call = self._call
         has_caller = not (call.cancelled or call.is_lost or call.cast)
         if lead and has_caller:
-            with trio.CancelScope() as call.scope:
+            with call.answer_scope():
                 await trio.sleep(lead)
-            call.scope = None
 
     async def wait_capacity(self) -> None:
         """Wait until the answer has credit, and slots for its streams."""
@@ -235,10 +234,9 @@ class WaitingAnswer:
         """Wait for slots for the streams of the answer. If no other stream ends, the answer is a refusal."""
         connection = self._call.connection
         gives_up = connection.session.stall_detector(self._streams)
-        with trio.CancelScope() as self._call.scope:  # streams may never end, so all other answers overtake it
+        with self._call.answer_scope():  # streams may never end, so all other answers overtake it
             slots = connection.outbound.slots
             await self._unread.wait_in_line(slots, self._call.answer_size, self._has_slots, gives_up=gives_up)
-        self._call.scope = None
         self._unread.release()
         if self._call.stored is Answer.UNWANTED:  # the caller has reset its items during the wait
             self._fail(unwanted_error())

@@ -22,11 +22,6 @@ own, because it lasts long enough for their cost not to matter.
 
 `SHORT_CUTS` has quick ways to read and set a cancel scope that use Trio's internals. In the backlog, calls wait in
 *lines*. Each line is charged the time of its handlers, and has a ``proof``: the evidence that its calls are late.
-
-A handler may leave a cancel scope or a nursery open, by abandoning a generator inside one. That *damages* its task:
-whatever the task runs next would run inside that scope. So each of these tasks is the only child of a *supervisor*. A
-damaged worker leaves the queue as if its handler waited, and ends before it begins another call. Its supervisor reports
-the mistake, and sends the answer if that has not left.
 """
 
 from __future__ import annotations
@@ -35,7 +30,7 @@ import contextvars
 from collections import deque
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
@@ -45,14 +40,14 @@ from swimring.policies import AdmissionQueue
 
 from .dropped_generators import guard_dropped_generators
 from .event_loop import SHORT_CUTS, TRIO, reusable_scopes
+from .jobs import Job, StartedCoroutine, answer_after_damage, answer_outside_scope, finish_in_scope, serve_alone
 from .load_control import LoadControl
 from .reply_functions import ReplyFunctions
 
 if TYPE_CHECKING:
-    import types
-    from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterator, Sized
+    from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
-    from swimring.policies import Line, OverloadProof
+    from swimring.policies import Line
 
 _IDLE_NAME: Final = "swimring idle worker"
 _MAX_IDLE: Final = 1024
@@ -83,43 +78,6 @@ async def own_or_given_nursery(nursery: trio.Nursery | None) -> AsyncIterator[tr
                 yield own
             finally:
                 own.cancel_scope.cancel()
-
-
-class Job(Protocol):
-    """One call to serve."""
-
-    deadline: float
-    """When it is cancelled; `math.inf` for never."""
-    arrived: float
-    """When it began to wait; `math.inf` if that does not matter."""
-
-    @property
-    def streams(self) -> Sized:
-        """The streams of the call. With any, it gets a task of its own."""
-
-    def enter_backlog(self, backlog: AdmissionQueue[Job]) -> bool:
-        """Wait in the admission queue; return False to stay in the plain queue instead."""
-
-    def leave_backlog(self, proof: OverloadProof, *, same_key: int, is_last: bool, now: float) -> bool:
-        """Show ``proof`` how long it has waited; return whether it runs. ``same_key`` more calls wait."""
-
-    def waits(self) -> None:
-        """Note that `run` occupies the current task, and name that task."""
-
-    def run(self, scope: trio.CancelScope) -> Coroutine[Any, Any, None]:
-        """Run the handler inside ``scope``, which a cancel or the deadline cancels. Raises only Cancelled."""
-
-    def answer_nowait(self) -> bool:
-        """Send the answer if it has credit; return False if it has to wait."""
-
-    async def answer(self) -> None:
-        """Send the answer outside of the scope, because the scope was cancelled or the answer waits for credit.
-
-        Like `answer_nowait`, it does nothing if the answer was sent.
-        """
-
-    def report_damage(self, error: Exception) -> None:
-        """Report that the job has damaged its task, which has ended with ``error``. `answer` follows."""
 
 
 class _Worker:
@@ -168,7 +126,7 @@ class Workers:
     def assign(self, job: Job) -> None:
         """Let a worker begin ``job`` in the next loop iteration, behind the jobs that were assigned before."""
         if job.streams:
-            self._start_supervisor(self._serve_alone, job)
+            self._start_supervisor(serve_alone, job)
             return
         # While there is a backlog, a new call joins it. In the plain queue it would overtake all that wait.
         if not (self._backlog.size and job.enter_backlog(self._backlog)):
@@ -193,7 +151,7 @@ class Workers:
         """
         return self.spent_alone > SLICE or self._backlog.size > 0 or bool(self._queue)
 
-    def begin(self, job: Job, scope: trio.CancelScope) -> _StartedCoroutine | None:
+    def begin(self, job: Job, scope: trio.CancelScope) -> StartedCoroutine | None:
         """Run ``job`` in the current task, which ``scope`` surrounds, until it waits.
 
         Return None if the job is answered and the task can begin another one. Else the task has to hand its other
@@ -213,10 +171,10 @@ class Workers:
             if SHORT_CUTS.timer_of(scope) != job.deadline:
                 scope.deadline = job.deadline
             job.waits()
-            return _StartedCoroutine(running, trap)
-        if not context.run(_finish_in_scope, job, task, scope):
+            return StartedCoroutine(running, trap)
+        if not context.run(finish_in_scope, job, task, scope):
             # The handler has ended, but the answer has to wait, or the task is damaged. Treat that like a wait.
-            return _StartedCoroutine(_nothing(), None)
+            return StartedCoroutine(_nothing(), None)
         task.context = before
         return None
 
@@ -258,7 +216,7 @@ class Workers:
         except RuntimeError as error:
             if worker.job is None or worker.called_in is not None:  # no job has caused it
                 raise
-            await _answer_after_damage(worker.job, error)
+            await answer_after_damage(worker.job, error)
 
     async def _work(self, worker: _Worker) -> None:
         while True:
@@ -272,7 +230,7 @@ class Workers:
                 self._reusable.discard(scope)
                 self._idle.pop(worker, None)
             if worker.job is not None:
-                await _answer_outside_scope(worker.job)
+                await answer_outside_scope(worker.job)
                 worker.job = None  # an idle worker must not keep the answer
 
     async def _serve(self, worker: _Worker, scope: trio.CancelScope) -> bool:
@@ -301,7 +259,7 @@ class Workers:
                 # for credit outside of the scope, where the deadline of the handler does not end it.
                 # A scope also stops being reusable when the handler has opened a call that keeps reading its deadline.
                 is_spent = SHORT_CUTS.was_cancelled(scope) or scope not in self._reusable
-                if is_spent or not _finish_in_scope(worker.job, task, scope):
+                if is_spent or not finish_in_scope(worker.job, task, scope):
                     return True
                 worker.job = rest = None  # an idle worker must not keep the call
             elif (self._queue or self._backlog.size) and (self._left > 0 or self._attending == 1):
@@ -381,95 +339,6 @@ class Workers:
             if line is not None:
                 line.charge(took)
 
-    async def _serve_alone(self, job: Job) -> None:
-        """Supervise a call with streams. It has a scope anyway, and `run_apart` would add 2 kB to each idle stream."""
-        try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(_run_alone, job, name="swimring handler")
-        except* RuntimeError as errors:  # beside a cancellation, if the node is closing
-            await _answer_after_damage(job, errors.exceptions[0])
-
-
-async def _run_alone(job: Job) -> None:
-    job.waits()
-    with trio.CancelScope(deadline=job.deadline) as scope:
-        await job.run(scope)
-    await _answer_outside_scope(job)
-
-
-def _finish_in_scope(job: Job, task: trio.lowlevel.Task, scope: trio.CancelScope) -> bool:
-    """Send the answer of ``job`` if it need not wait; return whether ``task`` can begin another job in ``scope``."""
-    innermost_scope = SHORT_CUTS.innermost_scope
-    if innermost_scope is None:  # with this version of Trio, only the end of the scope shows a damage
-        return False
-    # The answer comes first, because it calls the observers, which are code of the application too.
-    return job.answer_nowait() and innermost_scope(task) is scope and not task.child_nurseries
-
-
-async def _answer_outside_scope(job: Job) -> None:
-    """Send the answer of ``job``; raises RuntimeError if its handler or an observer has damaged the current task."""
-    _check_nurseries()
-    with trio.CancelScope():
-        await job.answer()
-
-
-def _check_nurseries() -> None:
-    """End a task with an open nursery. The end of a scope misses one that was left open inside an inner scope."""
-    if trio.lowlevel.current_task().child_nurseries:
-        raise RuntimeError("the handler has ended inside a nursery")
-
-
-async def _answer_after_damage(job: Job, error: Exception) -> None:
-    job.report_damage(error)
-    await job.answer()
-
 
 async def _nothing() -> None:
     """Stand for the rest of a handler that has ended without waiting."""
-
-
-class _StartedCoroutine:
-    """A coroutine that has begun to wait, and is awaited from there on.
-
-    It has the attributes of the coroutine that `trio.lowlevel.Task.iter_await_frames` reads, so that the stack of a
-    worker shows where its handler is.
-    """
-
-    __slots__ = ("_running", "_trap", "send")
-
-    def __init__(self, running: Coroutine[Any, Any, None], trap: Any) -> None:
-        """``trap`` is the value that the coroutine has yielded to Trio."""
-        self._running: Any = running
-        self._trap = trap
-        self.send = running.send
-
-    def throw(self, *error: Any) -> Any:
-        """Raise ``error`` in the coroutine."""
-        return self._running.throw(*error)
-
-    def close(self) -> None:
-        """Close the coroutine."""
-        self._running.close()
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        return self
-
-    def __iter__(self) -> _StartedCoroutine:
-        return self
-
-    def __next__(self) -> Any:
-        # The coroutine has yielded its first trap to `Workers.begin`. Trio has to get it before the next step.
-        trap = self._trap
-        self._trap = None
-        return self.send(None) if trap is None else trap
-
-    @property
-    def cr_frame(self) -> types.FrameType | None:
-        """The outermost frame of the coroutine."""
-        frame: types.FrameType | None = self._running.cr_frame
-        return frame
-
-    @property
-    def cr_await(self) -> Any:
-        """The object that the coroutine awaits."""
-        return self._running.cr_await
