@@ -1,6 +1,6 @@
 """The task that spreads news by gossip: at every interval, it sends what is queued to a few members.
 
-The news is rumours and *broadcasts*, the program's messages to all members.
+The news is rumours and broadcasts.
 
 The receivers are random. By chance alone, however, the first rounds of all nodes together would miss one member in
 twenty, which would have to wait for another round. So a node sends fresh news also to its successor, the member whose

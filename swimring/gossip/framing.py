@@ -4,8 +4,7 @@ Each frame begins with its length, and has at most 64 KiB, so that a peer cannot
 `Frames` sends and receives them. The member records of a large cluster need more than one frame: `parts` cuts them up,
 and `StateAssembler` puts them together again. `replays` cuts up the broadcasts that the other side has missed.
 
-A frame holds one *envelope*: a message, its sender, and some rumours. A rumour is the record of a member, with the name
-of its accuser if it has one. A *broadcast* is a message of the program to all members.
+A frame holds one envelope. A rumour in it is the record of a member, with the name of its accuser if it has one.
 """
 
 from __future__ import annotations

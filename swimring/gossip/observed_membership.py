@@ -11,8 +11,7 @@ Invariant: a change is applied and then reported by `_notify`, with no checkpoin
     the failure detector          `accuse`, `declare_dead`, `confirm_dead`
     the program or an operator    `update_metadata`, `leave`, `evict`
 
-Records are ordered by their *precedence*. It begins with the generation and the incarnation. The *envelope* of a
-message has both numbers of its sender, and a hash of the record's other *contents*.
+An envelope has the generation and the incarnation of its sender, and a hash of that record's other *contents*.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Sends datagrams to members, and fills their spare bytes with news: the *piggybacking* of SWIM.
 
-A *broadcast* is a message of the program to all members. Both wait in queues until they have been sent often enough.
+Rumours and broadcasts wait in queues until they have been sent often enough.
 `_envelope` packs a datagram up to its *budget* of bytes, in this order:
 
     1. the message itself, such as a ping

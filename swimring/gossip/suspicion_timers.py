@@ -1,9 +1,8 @@
 """Declares suspects dead when their suspicion ends: one task with a heap of deadlines.
 
-A member that fails a probe becomes a suspect, and has until a deadline to *refute* that by showing that it is alive.
-Each *confirmation*, a failed probe of another member, brings the deadline nearer. `Membership` computes the deadlines,
-and this task waits for them. A task for each suspicion would be simpler, but a cluster of a thousand members that
-splits in halves has half a million of them.
+A suspect has until a deadline to refute. Each *confirmation*, a failed probe of another member, brings the deadline
+nearer. `Membership` computes the deadlines, and this task waits for them. A task for each suspicion would be simpler,
+but a cluster of a thousand members that splits in halves has half a million of them.
 """
 
 from __future__ import annotations

@@ -5,8 +5,7 @@ the data of all streams, and one for messages, which are requests and answers. A
 side has for sending. A ``window`` tracks the credit that it has given to the peer.
 
 Each side numbers its calls and streams from one sequence. A request may bring streams, which get the ids after its own.
-A
-reply may bring streams too: it *offers* them, under new ids of the replying side.
+The streams of an offer get new ids of the replying side.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Flow-control windows: `ReceiveWindow` for the receiver, `SendWindow` for the sender.
 
-*Credit* is the number of bytes that a sender may still send. It begins as the size of the *window*, shrinks with each
-byte that is sent, and returns when the receiver has read those bytes. Each stream has a window, and all streams of a
-connection also share a larger one.
+Each stream has a window, and all streams of a connection also share a larger one. Credit begins as a whole window.
 
 The receiver returns credit in steps, so that small reads do not cost a frame each. A connection has three kinds of
 `ReceiveWindow`, and each kind uses its own methods for that:

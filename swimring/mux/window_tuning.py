@@ -1,9 +1,8 @@
 """The window that a stream's writer asks for: *window auto-tuning*, as in TCP and gRPC.
 
-A *window* is the number of bytes that a writer may send before the reader reports that it has read them, and so returns
-their *credit*. A stream moves at most one window in a round trip, so the default of 512 KiB allows 6 MiB/s at 80 ms on
-any link. A larger fixed window would be held by each slow reader. So the writer measures how fast its reader reads, and
-*borrows* the difference from the connection's window: see `SendWindow.borrow`.
+A stream moves at most one window in a round trip, so the default of 512 KiB allows 6 MiB/s at 80 ms on any link. A
+larger fixed window would be held by each slow reader. So the writer measures how fast its reader reads, and *borrows*
+the difference from the connection's window: see `SendWindow.borrow`.
 
     the peer is     the window is                                       because
     far             1.5 times what is read in a round trip              the link stays full, and its queue short

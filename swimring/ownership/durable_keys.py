@@ -1,7 +1,7 @@
 """Assembles the parts that keep a node's *durable* keys in a database, and runs their background tasks.
 
-While its owner serves it, the key is *open*: its state is also an object in memory. A call reaches the row through
-`DurableKeys.backend`. But some work happens without any call, and `DurableKeys.run` has a task for each:
+A call reaches the row through `DurableKeys.backend`. But some work happens without any call, and `DurableKeys.run` has
+a task for each:
 
     a stream or a reminder runs for long   check that the row still belongs to this node      `_check_running`
     a reminder of a closed key is due      find its row, and open the key                     `reminders`
@@ -9,9 +9,8 @@ While its owner serves it, the key is *open*: its state is also an object in mem
     a service has gained an index          add the entries of all existing rows (a *pass*)    `_make_passes`
     a service has just become durable      move its keys from memory into the storage         `_leave_memory`
 
-A *declaration*, in the variable ``owned``, is one ``own_keys`` of a service. `list_keys` lists the rows for operators
-and programs. The *holder* of a lease is the code that runs in its key. A *rollout* is the deploy that turns
-``durable=True`` on, during which keys are still in the memory of some members.
+`list_keys` lists the rows for operators and programs. The *holder* of a lease is the code that runs in its key. A
+*rollout* is the deploy that turns ``durable=True`` on, during which keys are still in the memory of some members.
 
 All statements go through ``_client.run``. Its first two arguments are for the statistics: the kind of the statement,
 and its number of keys.

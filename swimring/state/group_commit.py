@@ -18,8 +18,7 @@ The log never waits, and encodes nothing. Its caller, `KeptState`, runs one comm
 sends the result to the backend, and then calls `acknowledge`, or `refuse` if the backend is full. A commit that is
 cancelled needs no call: its writes stay pending, and the next commit contains them.
 
-The backend stores a `StateCopy`, which has more than the state. It has the *answers* of *transactions* (calls with
-``once=True``), so that a repeated call gets the same result. It has the key's reminders. The state of a tombstone is
+The backend stores a `StateCopy`, which also has the key's answers and reminders. The state of a tombstone is
 `NO_STATE`. That is ``b""``, so ``if state:`` tests for a state.
 
 When a node closes the key for the next owner, it stores what is not committed yet, in a *hand-off*.

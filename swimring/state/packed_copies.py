@@ -2,12 +2,12 @@
 
 A node can hold millions of copies of states. As objects they would slow down the garbage collector, and to move them
 one by one would take long. So they are kept as bytes, and sent in *parcels* of many entries. The sender first *offers*
-only their versions, and then sends the *whole* entries that the receiver lacks. A version is the owner's fence (a
-number and a name, which grow with each new owner) and the sequence number of the checkpoint.
+only their versions, and then sends the *whole* entries that the receiver lacks. A version is the owner's fence and the
+sequence number of the checkpoint.
 
-A copy is *plain* if it has a small state, and neither flags (such as "deleted") nor reminders. Most are. Its *answers*
-are the stored results of calls that must count only once. Its *base* is the sequence of the state that its last writer
-found when it opened the key. Its *position* is that of its key on the hash ring. The entry of a plain copy is:
+A copy is *plain* if it has a small state, and neither flags (such as "deleted") nor reminders. Most are. Its *base* is
+the sequence of the state that its last writer found when it opened the key. Its *position* is that of its key on the
+hash ring. The entry of a plain copy is:
 
     head      position, replicas, kind, where the next four pieces end, sequence, base + 1, number of the fence
     owner     the name in the fence

@@ -8,8 +8,6 @@ deletion need not touch millions of records. It writes one, the head of that lif
 `RecordStorage.sweep_records` removes the others later. An import uses a head with an end in the future: it *stages* its
 records under a new life, which is swept if the import never finishes.
 
-*Entries* make up the indexes of ``find_by``. An entry has the indexed fields of one key's state, as bytes that sort.
-
 Reads return one `Portion` at a time, so that none takes long. Its `Item.key` is always the key to which the item
 belongs. The other fields depend on the method:
 

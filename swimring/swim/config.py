@@ -3,11 +3,6 @@
 All durations are in seconds. The values are those of hashicorp/memberlist for the same kind of network; where they
 differ, the field gives the reason.
 
-The protocol is SWIM. Each node *probes* (pings) one member in each round. If that is silent, the node asks *relays*,
-other members, to ping it too; a relay that gets no ack reports that with a *nack*. A member that stays silent is
-*suspected*, and is declared dead unless it *refutes* that in time. Each change of a member's record spreads as a
-rumour. A *sealed* datagram is encrypted with the cluster's secret, which adds some bytes.
-
 The sizes of metadata and frames, and the number of members, are no fields of a profile: every member has to be able to
 read what any other writes.
 """

@@ -2,8 +2,6 @@
 
 To send all records of a large cluster is expensive, and most lists are equal. So nodes first compare one checksum. If
 it differs, one sends a *digest*: for each record a summary of some 25 bytes, which shows which of two records is newer.
-The newer one has the greater *precedence*: generation, incarnation and status, compared in that order. A node's list is
-also called its *view*.
 
 The checksum is the sum of the hashes of the records of all alive and suspect members. So it does not depend on their
 order, and a changed record costs a subtraction and an addition. Records of dead and departed members are left out,

@@ -1,9 +1,7 @@
 """Converts the lines of ``swimring state export`` to and from JSON. docs/spec/storage.md specifies the format.
 
 The file is JSON Lines. Each service has a `Header`, an `Entry` for each key, and an `End`. An entry has the key's state
-and its *reminders*, the timers that are stored with it. In format version 2, lines of the kind `RecordsLine` may
-precede an entry. They have the key's *records*, further values beside its state, and its *receipts*, the stored answers
-by which a repeated call counts once.
+and reminders. In format version 2, lines of the kind `RecordsLine` may precede it, with the key's records and receipts.
 
 `to_document` writes a line, and `read_line` reads one. Nodes store values as CBOR, which has more types than JSON. So
 that a state keeps its types, such a value is written as an object with one member: ``{"$decimal": "9.90"}``.

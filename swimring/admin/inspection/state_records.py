@@ -1,8 +1,7 @@
 """Exports and imports the records of one durable key, for ``swimring state export`` and ``import``.
 
-Beside its state, a key can have millions of *records*, and *receipts*: the stored answers of calls with ``once=True``.
-They fit neither into one message nor into memory, but have to match the state. In the file they come first, and the
-line of the key itself follows them.
+A key can have millions of records and receipts, which `swimring.state` defines. They fit neither into one message nor
+into memory, but have to match the state. In the file they come first, and the line of the key itself follows them.
 
 `ExportedKey` reads the state, and then the records page by page. The state's `Mark` shows whether records were replaced
 meanwhile, and then it begins anew.

@@ -1,4 +1,4 @@
-"""Reports each outgoing call to the *instruments* of its caller: the observers that keep metrics and traces.
+"""Reports each outgoing call to the observers of its caller.
 
     with CallReport(instruments, call, event_loop):
         ...  # all attempts of the call

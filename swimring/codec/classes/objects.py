@@ -4,9 +4,7 @@ A constructor may refuse values, change them, or not take some fields at all. Ev
 hashes a password must take effect only once. So a reader may have to *set back* a field: after the constructor has run,
 it assigns the value that was written.
 
-An object is written as a map of its fields. Entries whose names begin with ``$`` are *notes* from the writer to the
-reader. A *hidden* field is one that the constructor does not take, such as one with ``init=False``. There are three
-rules:
+An object is written as a map of its fields and notes. There are three rules:
 
 1. Input from a web client goes through the constructor once. It cannot set hidden fields or notes.
 2. An object that the program has built comes back equal, or is refused where it is written. The writer runs the
@@ -28,7 +26,7 @@ contract module. No constructor has converted that argument yet, so it is treate
 `ObjectValidator.load` has three steps: `_read` loads each field, `_make` runs the constructor, and `_set_back` undoes
 the changes that must not count. `ObjectValidator.dump` writes the fields, and `_rebuild` tries a load as rule 2 says.
 
-A *model* is a class of pydantic. These flags of the `ClassType`, which is called ``found``, select the special cases:
+These flags of the `ClassType`, which is called ``found``, select the special cases:
 
     takes_extra    its objects hold fields that it does not declare
     reads_input    its code sees the whole map that it is given, and so which fields are missing

@@ -6,9 +6,6 @@ can become another in a new version of a program. NamedTuples are arrays.
 This module hides the differences between these kinds of types from the validators and the JSON Schemas. A `StructType`
 lists the fields. A `ClassType` also builds objects, and has flags that say what its constructor may do to the values.
 The flags and methods that are constant here serve the subclasses for pydantic, in `pydantic_types`.
-
-A *stored* value is one that is kept, such as a state, and an *argument* one that a caller sends to a handler. A *hint*
-is an annotation, and ``where`` names its place for errors.
 """
 
 from __future__ import annotations

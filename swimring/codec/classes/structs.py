@@ -7,11 +7,9 @@ A field with a default may be missing. What happens to an unknown field depends 
 value. In the argument of a call it is an error, because a misspelt name must not be lost. Results, items, errors and
 states may come from a newer version of the program, so their unknown fields are kept and written again.
 
-A map may also have *notes*: entries of swimring whose names begin with ``$``, such as the version of its class.
-
 A `Form` is ``stored`` for a value that has to come back exactly as it is, ``trusted`` for a stored value or a result,
-``web`` for what a web client sends or gets, and ``for_digest`` for the input of a hash. A *hidden* field is one that
-the constructor does not take. In the code, ``found`` describes a type, and ``part`` is the validator of one field.
+``web`` for what a web client sends or gets, and ``for_digest`` for the input of a hash. In the code, ``found``
+describes a type, and ``part`` is the validator of one field.
 """
 
 from __future__ import annotations

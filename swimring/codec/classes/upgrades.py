@@ -8,9 +8,9 @@ change takes two deploys, which is known as expand and contract::
     2  up and down          {"euros": 12}                   versions 1 and 2
     3  up                   {"cents": 1200, "$upgraded": 2} versions 1 and 2
 
-Neighbouring deploys read each other. The functions work on wire values, so the old class need not exist any more.
-Entries whose names begin with ``$`` are swimring's *notes*: `VERSION` is ``$upgraded``, and `AS_IS` and `MEMBERS` list
-fields whose values the reader has to restore after the constructor.
+Neighbouring deploys read each other. The functions work on wire values, so the old class need not exist any more. Among
+the notes, `VERSION` is ``$upgraded``, and `AS_IS` and `MEMBERS` list fields whose values the reader has to restore
+after the constructor.
 """
 
 from __future__ import annotations

@@ -10,12 +10,10 @@ The invariant: each value is read back when it is written, and refused unless it
 A value is first written by `Writer`, which makes the same wire value as a compiled validator would. So stored values
 stay readable if the next version of a library moves a type between pydantic and the compiler. Only if that form does
 not come back do pydantic's serializers write the value. Each object in it then gets the entry `PYDANTIC`, by which the
-validator of a compiled class knows to pass the map to this module. Such entries of swimring, whose names begin with
-``$``, are called *notes*.
+validator of a compiled class knows to pass the map to this module.
 
-A `Form` says what a value is used for: as an argument, a result, a stored state, or the input of a hash. A union that
-*backtracks* tries several members for one value, which can take very long, so that work is counted in steps (`spend`)
-and limited. A ``trusted`` value, which is a result or a stored one, is read without that limit.
+A union that *backtracks* tries several members for one value, which can take very long, so that work is counted in
+steps (`spend`) and limited. A ``trusted`` value, which is a result or a stored one, is read without that limit.
 
 A *layout* describes the fields of a class; a dict has none. A `Violation` is the `ShapeError` of a value that has the
 right shape, and is refused all the same.

@@ -3,10 +3,8 @@
 These values have an annotation that swimring's compiler has no rule for. So `Writer` goes by the class of each value
 alone. It makes the same data as a compiled validator would, so that either can read what the other has stored.
 
-An object becomes a map of its fields. The map may also have *notes*, entries of swimring whose names begin with ``$``,
-such as `ZONES` with the names of the time zones of its datetimes. `without_notes` removes them before pydantic reads
-the map. A `Form` is the use of the value, such as an argument, a stored state, or the input of a hash (``for_digest``).
-A `Layout` describes the fields of a class. *Unknown* fields are those that an object was read with, and that its class
+An object becomes a map of its fields and notes. `without_notes` removes the notes before pydantic reads the map. A
+`Layout` describes the fields of a class. *Unknown* fields are those that an object was read with, and that its class
 lacks. A form with ``keeps_unknown`` writes them again, so that a newer program loses nothing.
 """
 

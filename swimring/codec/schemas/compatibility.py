@@ -12,7 +12,7 @@ only the reader has is a misfit even with a default, since a renamed field would
 
 Names of classes do not count, since they are not sent. Code cannot be compared: validators, predicates and upgrades.
 
-A class with *upgrades* has functions that convert its earlier versions, and sends its version in the field `VERSION`.
+A class with upgrades sends its version in the field `VERSION`.
 The *members* of a schema are the alternatives of a union, or else the schema alone.
 
 In the code, ``ours`` belongs to the writer and ``theirs`` to the reader. The schemas have some keywords of swimring:

@@ -5,14 +5,11 @@ three rules of the validators: 1.0 is no integer, a float may be infinite, and c
 Types with named fields are definitions with a name.
 
 The same schemas are used to check whether two versions of a program can read each other. For that, ``compared=True``
-adds keywords that are no JSON Schema, through `Schemas._for_comparison`. A class may also write entries whose names
-begin with ``$``, such as ``$zones`` for the names of time zones. The code calls these *notes*. The others are
-`VERSION`, the version of the class, `AS_IS`, the fields that the reader's constructor must not change, and `MEMBERS`,
-the fields that hold a member of an enum and not its value.
+adds keywords that are no JSON Schema, through `Schemas._for_comparison`. A class may also write notes: ``$zones``, the
+names of time zones, `VERSION`, the version of the class, `AS_IS`, the fields that the reader's constructor must not
+change, and `MEMBERS`, the fields that hold a member of an enum and not its value.
 
-A `StructType` describes a type with named fields. It ``parses`` if it is a class of pydantic, ``is_root`` for a
-``RootModel``, and is sent ``as_map`` unless it is a NamedTuple. A ``hidden`` field is one that the constructor does not
-take. An annotation for which swimring has no rule is *delegated* to pydantic.
+A `StructType` ``is_root`` for a ``RootModel``, and is sent ``as_map`` unless it is a NamedTuple.
 """
 
 from __future__ import annotations

@@ -12,9 +12,7 @@ The invariant: text of the program stays text. Each string passes `quoted` or `d
 value `TypeSource.value`. Otherwise the key ``"x: int = launch() #"`` of a TypedDict would run when callers import it.
 
 `TypeSource.of` is the entry. `_annotated` writes the marks of an annotation, and `_plain` the type inside. For a class
-that cannot be imported, that calls `_copy`, which writes the class and calls `of` for each field. An *upgrade* is a
-function that converts an earlier version of a class. A `StructType` describes a type with named fields: it ``parses``
-if it is a class of pydantic, and is not ``as_map`` if it is a NamedTuple. The constructor takes no ``hidden`` field.
+that cannot be imported, that calls `_copy`, which writes the class and calls `of` for each field.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ a value does not delete the new fields.
 The fields are kept in a table with weak references, so they appear neither in ``vars()`` nor in comparisons. Objects
 without weak references, which are NamedTuples and dataclasses with ``slots=True``, lose them.
 
-This module also names the *notes*: entries that swimring adds to the map of an object, beside its fields. Their names
-begin with ``$``.
+This module also names the notes.
 """
 
 from __future__ import annotations

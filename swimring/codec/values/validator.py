@@ -3,9 +3,7 @@
 `load` checks values from the network, `dump` values of this program. Both raise `ShapeError`, which names the place of
 the wrong value. The functions of a `Validator` are closures, compiled once, that need no look-up of types.
 
-One annotation has different rules as an argument, a result or a stored state. A `Form` holds the options for one such
-use, and the constants below it name the usual ones. A *model* is a class of pydantic, whose own validators run when it
-is built. A *hidden* field is one that the constructor does not take. A *digest* is a hash that identifies a value.
+The constants below `Form` name the usual forms. A *digest* is a hash that identifies a value.
 """
 
 from __future__ import annotations

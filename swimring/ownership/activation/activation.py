@@ -15,8 +15,8 @@ A node may have 100,000 idle keys, and each object costs time in every garbage c
 `LeasedKey` is a base class and no part, and the last three rows hold nothing for a key without calls.
 
 A key closes ``idle`` seconds after its last call, and expires ``forget_after`` seconds after its last *use*. Each call
-is a use, except that of a *follower*, which iterates over ``own.changes()``: else one watcher would keep a key forever.
-Uses are only tracked if the key has *limits*, such as ``forget_after`` or ``evict``.
+is a use, except that of a follower: else one watcher would keep a key forever. Uses are only tracked if the key has
+*limits*, such as ``forget_after`` or ``evict``.
 """
 
 from __future__ import annotations

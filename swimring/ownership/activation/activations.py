@@ -6,8 +6,7 @@ the stored state. A key without one gets it from its ``initial``.
 Invariant: the table has at most one `Activation` for a key, from the beginning of its claim until its lease has ended.
 
 `find` makes the `Activation` at the first call, and a task takes it through `_open`: `_claim` gets the lease, and
-`_load` the first state if none was stored. `forget` removes it when it has closed. A *follower* is a handler that
-streams the changes of its key.
+`_load` the first state if none was stored. `forget` removes it when it has closed.
 
 No task waits on behalf of an open key, and a closed key costs only the memory of its encoded state.
 """

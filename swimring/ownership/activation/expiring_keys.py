@@ -1,9 +1,6 @@
 """The open keys that have a ``forget_after``, and *expire* when they were not used for that long (case *expired key*).
 
-A key is *open* while this node serves it. It then has an `Activation`, and a lease. ``owned`` is the ``own_keys``
-declaration to which the key belongs.
-
-Each call is a use, except that of a follower: a handler that only iterates over ``own.changes()``.
+Each call is a use, except that of a follower.
 
 Each node that stores a copy of the state judges the expiry by itself, so the owner has to report uses to the others:
 `swimring.ownership.expiry` sends what this file collects. To save messages, a report may be late by ``limits.grace``

@@ -1,7 +1,7 @@
 """Makes the state of a key that has none, with the ``initial`` of its ``own_keys``.
 
-An async ``initial``, such as the read of a cache from its source, is a *load*. It runs once for all calls that wait,
-with the turn (the lock) of the key. It is cancelled if its callers give up, if it takes too long, or if the key moves.
+A load runs once for all calls that wait, with the turn of the key. It is cancelled if its callers give up, if it takes
+too long, or if the key moves.
 """
 
 from __future__ import annotations

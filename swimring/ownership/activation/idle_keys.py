@@ -14,12 +14,9 @@ Invariant: an open key without calls is in one *order* of its `own_keys`, and ea
     protected   `try_to_rest` has left open     yes                          no
     spared      have a due or parked reminder   no                           if durable, after a minute
 
-A reminder is a stored timer. A parked one has failed too often, and awaits an operator.
-
 A key stays in its order during a call, which saves two steps for each call. If its time comes meanwhile, it leaves the
 order but stays open. The end of each call puts the key at the end of the idle order.
 
-An `Activation` is one open key, and ``owned`` its declaration by `own_keys`. Its ``lease`` is this node's right to it.
 After a pause of this process, another node may own the key by now. ``pauses.notice()`` detects such a pause and makes
 the leases UNCONFIRMED, and those keys are not closed before `wait_all_confirmed` has returned.
 """

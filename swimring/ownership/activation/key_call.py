@@ -8,7 +8,6 @@ What is committed before the answer leaves depends on the `Access` of the call, 
     pure     pure=True      as once, after passing its turn on     the same
     shared   shared=True    nothing: it reads the last commit      the same
 
-A durable key is stored in a database, and a key in memory on other nodes. The turn is the lock of the key.
 A handler of the first row is called *plain*. `KeyCall._commit_and_confirm` commits for it, and `run_once` for the next
 two rows, which are transactions. A shared handler takes no turn.
 
@@ -22,9 +21,6 @@ Invariant: no result or error leaves a node that has lost the key. Two checks fo
 One kind of call answers without a lease. While another node runs a reminder of a durable key, it has *reserved* the
 key's row, and claiming the lease would end that reminder. So if only reads wait, the claim raises `RowReserved` with
 the content of the row, and they run on that: `_answer_from_row`.
-
-An *activation* is a key that is open on this node. ``kept`` is its working state, and ``log`` has the writes that wait
-for their commit.
 """
 
 from __future__ import annotations

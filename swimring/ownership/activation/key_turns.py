@@ -11,9 +11,9 @@ A turn usually ends with its call. There are three exceptions, in which ``own`` 
     ``own.turn()``      a *block* keeps the turn from `enter_block` to `leave_block`, even if it is given back meanwhile
     ``pure=True``       `pass_on_and_commit` ends the turn before the commit. Until then, the call is *pipelined*
 
-A *commit* makes a write survive this node, so a crash can still undo the write of a pipelined call. Only a *pure*
-handler may see such a write: it touches nothing but the key's state, so the crash undoes all that it does, too. Any
-other call gets its turn, and then waits until no call is pipelined.
+Until its commit, a crash can still undo the write of a pipelined call. Only a *pure* handler may see such a write: it
+touches nothing but the key's state, so the crash undoes all that it does, too. Any other call gets its turn, and then
+waits until no call is pipelined.
 """
 
 from __future__ import annotations

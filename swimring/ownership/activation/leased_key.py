@@ -4,9 +4,6 @@
     public                 adds turns    the *working state*,     the encoded writes     replicas, or a database
                            and reminders which handlers change    and commits
 
-An `Activation` is one key while it is open on this node. When the key *moves* to another node, running calls get some
-seconds to end, their *budget*.
-
 A plain handler, which has no option such as ``once=True``, changes the working state directly. A transaction and a
 shared handler get an ``own`` with another object behind it, which passes most calls on to this one.
 

@@ -1,7 +1,5 @@
 """An estimate of the memory that the open keys of a node take, and the choice of the keys that have to free some.
 
-A key is *open* while its owner has its state as a Python object. ``own_keys`` declares a group of keys of one type.
-
 A decoded state takes 1 to 30 times its encoded size, depending on its type. To measure each state would cost more than
 its call, so that ratio is sampled for each `own_keys`. The estimate only closes idle keys: it never refuses a call.
 

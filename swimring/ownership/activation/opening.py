@@ -1,7 +1,6 @@
 """The calls that wait while a key is opened, and the time limit of the load that makes its first state for them.
 
-A key opens in two steps: this node claims its lease, and then makes a state if none is stored. The program's function
-``initial`` makes that state. If it is async, the second step is a *load*.
+A key opens in two steps: this node claims its lease, and then ``initial`` makes a state if none is stored.
 
 A load is cancelled once all calls that were waiting when it began have given up, and begins anew for later ones. It
 must not go on for as long as any call waits: the callers of a busy key overlap, so a load that hangs on a dead

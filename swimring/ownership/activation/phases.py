@@ -1,7 +1,6 @@
 """The life cycle of an `Activation` as a table: each phase, the events that may happen in it, and the next phase.
 
-An activation is one key on this node. It claims a lease, which is the right to serve the key, gets a first state if
-none is stored, and then serves calls. The first two phases together are the *opening*:
+An activation claims a lease, gets a first state if none is stored, and serves. The first two phases are the *opening*:
 
     claiming --> loading <--> serving --> moving --> closed      A deletion leads from serving back to loading.
        |            '-----------------------^                    The end of the lease closes the key in any phase.

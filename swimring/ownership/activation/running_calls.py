@@ -1,6 +1,5 @@
 """Runs the handlers of one key, and lets no result leave a node that has lost the key.
 
-The lease is this node's right to serve the key. Its fence is a number that rises with each new lease.
 `RunningCalls.run` checks the lease after the handler, since the check before it is not enough (case *stale answer*):
 
     this node, fence 7                          next owner, fence 8
@@ -13,8 +12,7 @@ A call can also send items on streams, so the lease is checked before each item.
 handler uses those of its call while it runs. Those that it returns in a `Reply` begin only after it has ended, and
 each of them passes through `run` like a call of its own.
 
-When the key moves, the next owner waits until it has closed here. So each call has a limit (case *moving key*). The
-*budget* is the seconds that the program allows for that in ``own_keys(...)``, the declaration of its keys:
+When the key moves, the next owner waits until it has closed here. So each call has a limit (case *moving key*):
 
     a call without streams         the budget, after which the `LeaseTable` ends the lease
     a call with streams            the budget only if the program has passed ``budget=``, which sets the option

@@ -4,11 +4,10 @@ Other handlers of a key run one at a time: each waits for its turn. A shared han
 that was the last committed one when it began, and never the object that other handlers change.
 
 That allows two mistakes. If a shared handler changes what it sees, that change is lost. And a change that another
-handler makes without a checkpoint is not committed, so shared handlers miss it. So do *followers*, which iterate over
-``own.changes()``. `ReaderCheck` reports both. That is costly, so it runs only in simulations and ``swimring dev``.
+handler makes without a checkpoint is not committed, so shared handlers miss it. So do followers. `ReaderCheck` reports
+both. That is costly, so it runs only in simulations and ``swimring dev``.
 
-The `Activation` is the open key, and its ``log`` tracks its writes: ``log.committed`` has the bytes of the last
-committed state, and ``log.begun`` counts the writes.
+``log.committed`` has the bytes of the key's last committed state, and ``log.begun`` counts its writes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,5 @@
 """The age of the oldest turn of each service, which shows a hung key even if no other call waits for it.
 
-A turn is one holding of a key's lock, and has a number of its own.
 Reading the clock at the beginning of each turn would cost every call time. So the numbers of the turns are sampled, and
 the age of a turn counts from the first sample that has its number.
 """

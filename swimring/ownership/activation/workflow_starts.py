@@ -1,7 +1,6 @@
 """All that a call has to do with workflows. It concerns only keys whose handlers can start a workflow run.
 
-Such a handler sets a *start*: a reminder that creates the run, so that a crash cannot lose it. A start is stored with
-the next write of the key, and outlasts its deletion. It then arrives as a call, as each reminder does.
+Such a handler sets a start, so that a crash cannot lose the run. The next write stores it, and it arrives as a call.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Backpressure for a state that is a *window* of its last writes, such as the log of a topic.
 
-A follower is a handler that reads ``own.changes()``. It sees only committed states, and one commit may contain many
-writes. If a log keeps 3 messages and a commit adds 5, no follower would ever see the first 2. So a write waits while it
-could push out one that no follower has seen. Only calls with ``pure=True`` add to a window, so no other call waits.
+A follower sees only committed states, and one commit may contain many writes. If a log keeps 3 messages and a commit
+adds 5, no follower would ever see the first 2. So a write waits while it could push out one that no follower has seen.
+Only calls with ``pure=True`` add to a window, so no other call waits.
 
 A slow follower usually skips to the newest state. To *pin* a committed state is to make the key's feed of changes
 deliver it to each follower all the same. After that, the writes in that state may leave the window.

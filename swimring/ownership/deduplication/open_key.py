@@ -1,8 +1,5 @@
 """What the deduplication of calls with ``once=True`` needs from the rest of the node.
 
-Deduplication stores each call's answer with the state of its key, and gives that answer to a repetition. A *write* is
-an encoded state that is queued in memory, and a *commit* stores the queued writes on replicas or in the database.
-
 The other files of this folder use the protocols below, and these members of classes from other folders:
 
 ``transaction``, a `CallTransaction`: one run of the handler

@@ -1,8 +1,6 @@
 """Runs a call with ``once=True`` at the owner of its key: replays its stored answer, or else runs the handler.
 
-A caller may send one call several times, and each such *delivery* has the same id. The handler runs as a *transaction*:
-its changes and its answer go into one write, or are rolled back if it raises. A *commit* stores the queued writes.
-Other tasks run only at ``~``:
+The handler is a transaction: its changes and its answer go into one write. Other tasks run only at ``~``:
 
     find ~ -+- an answer --------------------------------------------------------> commit ~ -> reply
             +- none -> handler ~ -+- returns -> write, and `_store_result` ------> commit ~ -> reply

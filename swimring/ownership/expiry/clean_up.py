@@ -1,8 +1,7 @@
 """Removes deleted and expired data from the database: the *purge* deletes rows of keys, and the *sweep* records.
 
 A key that is deleted or has expired (has "ended") keeps its row for eight days, because a repeated call may still need
-the answers that are saved there. Records are the values that a key stores beside its state. They are stored under a
-life, which the row names. They may be millions, so they are deleted in the background, a page at a time.
+the answers that are saved there. Its records may be millions, so they are deleted in the background, page by page.
 
 One member does both for a service, the owner of its empty key, so the load on the database does not grow with the
 nodes. It sweeps by itself. But it only finds the rows to purge, and sends them to their owners: only the owner knows

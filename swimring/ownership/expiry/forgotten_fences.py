@@ -1,8 +1,7 @@
 """Keeps fences rising through a rolling restart, after the wall clock was set back.
 
-A fence is a number that must rise with each new owner of a key. If no node has a copy of the key any more, its next
-fence is computed from the wall clock and from `ReplicaStore.forgotten`, an upper bound on the fences of all keys that
-this node has forgotten. A restart loses that bound:
+Fences must rise. If no node has a copy of a key any more, its next fence comes from the wall clock and from
+`ReplicaStore.forgotten`, an upper bound on the fences of all keys that this node has forgotten. A restart loses it:
 
     the clocks are an hour ahead, and a lock gets the fence 13:00
     the clocks are corrected, the lock is forgotten, and each node is restarted

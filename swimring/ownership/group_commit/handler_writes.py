@@ -1,14 +1,12 @@
 """The writes that an ordinary handler asks for: ``own.checkpoint()``, ``own.delete()``, and a change of its reminders.
 
-Each function queues a write of the key's state, and waits until it is committed. ``kept`` is the state of the open key.
-`wait_writable` waits while another call runs a transaction (``once=True``) on the key, and the ``write_...`` functions
-raise if this handler's change conflicts with that of an overlapping call.
+Each function queues a write, and waits for its commit. `wait_writable` waits while another call runs a transaction on
+the key, and the ``write_...`` functions raise if this handler's change conflicts with that of an overlapping call.
 
 Two special cases appear below:
 
-- A key is *missing* if it has ``auto_create=False`` and no state. A write must not create it.
-- A *start* is a handler's request for a workflow run. It is stored among the reminders, but outlasts a deletion. So a
-  missing or deleted key may still have something to commit.
+- A write must not create a missing key.
+- A start outlasts a deletion. So a missing or deleted key may still have something to commit.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """Group commit for one key: writers that arrive while a commit is in flight share the next commit.
 
-Handlers change the *working* state, a Python object. A *write* encodes it and queues the bytes in a `WriteLog`, where
-they are *pending*. A *commit* sends the last write to the backend, which is the key's replicas or a database. Each
-write is the whole state, so the commit of the last one covers all earlier ones.
+Each write is the whole state, so the commit of the last one covers all earlier ones.
 
 No task exists for commits. The first writer, the *leader*, makes the commit, and later writers wait behind it:
 
@@ -12,8 +10,7 @@ No task exists for commits. The first writer, the *leader*, makes the commit, an
 
 Invariant: a writer returns only after a commit that contains its write, and at most one commit is in flight.
 
-A transaction is a call with ``once=True``. Its answer is committed with its write, so that a repeated call gets the
-same answer. A write is *abandoned* if its handler was cancelled while it waited; `commit_abandoned` finishes it.
+A write is *abandoned* if its handler was cancelled while it waited; `commit_abandoned` finishes it.
 
 Writes are numbered. In the `WriteLog`, ``begun`` is the number of the last write, ``last`` are its bytes, and
 ``last_sent`` is the number of the last write that went to the backend.

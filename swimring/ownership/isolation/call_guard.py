@@ -1,11 +1,7 @@
 """Runs one handler step by step, to notice if it changes a state that its key has given up meanwhile.
 
-Calls that overlap in a key share one state object. When the key is deleted or rolled back, that object may become
-*stale*: it is no longer stored, but handlers may still have it in variables. A call that changes it has to be
-*aborted*: it runs on, but its next write or its answer raises `OwnershipLost`.
-
-Python does not report changes of an object. But Trio runs one task at a time, so whatever changes in a *step*, the code
-between two waits of a handler, is that handler's work. So a `CallGuard` acts around each step:
+A call that changes a stale object has to be aborted, but Python does not report changes of an object. Trio runs one
+task at a time, so whatever changes in a step is that handler's work. So a `CallGuard` acts around each step:
 
     account = own.state        `before_state_access`   notes which object the call reads, by its `Lifetime`
     await check_for_fraud()    `_end_step`             another call deletes the key, and so makes ``account`` stale
@@ -15,10 +11,6 @@ between two waits of a handler, is that handler's work. So a `CallGuard` acts ar
 
 The guard only takes notes, and most calls need no more. Once a call `CallGuard.may_conflict`, the guard makes a
 `Validator` and reports each event to it. The validator decides about the abort.
-
-A *transaction* is a handler with ``once=True``, which is rolled back if it fails. The *deleter* is the call that has
-deleted the key. It alone may change the stale object, and *undelete* it by a write. An *edit* is a change beside the
-state object: of a record (a further stored value of the key), or a request to start a workflow.
 
 ``key_state`` is what all calls of the key share. A `Lifetime` stands for one state object, and leads to that object
 once it is stale. `Level` names what a call is about to do, such as to write, to stream an item, or to answer.

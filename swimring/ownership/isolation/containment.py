@@ -1,12 +1,10 @@
 """Keeps an aborted call from changing what other calls will commit.
 
-A call is *aborted* if it conflicts with a deletion or a rollback of its key. That is only a mark: the handler runs on
-until its next write or its answer raises, and may even catch that error. So at the end of each *step*, the code between
-two of its waits, two kinds of changes are taken back:
+An abort is only a mark: the handler runs on until its next write or its answer raises, and may even catch that error.
+So at the end of each step, two kinds of changes are taken back:
 
 1. A change of the key's live state, through a variable, by a call that was aborted before the step.
-2. An *edit* (a changed record, or a request to start a workflow) that was computed from a *stale* object, a state that
-   the key has given up. That object is the edit's *basis*. Unlike a change of the object, the edit would be stored:
+2. An edit that was computed from a stale object, its *basis*. Unlike a change of the object, the edit would be stored:
 
        account = own.state
        await trio.sleep(1)         another call deletes the key, and pays out its 10

@@ -4,10 +4,9 @@ Isolation keeps the calls that overlap in one key from losing each other's chang
 back. For that it queues writes, looks up the state to which a rollback returns, and takes back the changes of a call
 that has to fail. A change is stored in three stages:
 
-1. The handler changes the state object, or makes an *edit*: it changes a record (a further stored value of the key),
-   or asks to start a workflow. Isolation can still take these back.
-2. A *write* encodes the state, and queues it in memory together with all edits so far.
-3. A *commit* stores the queued writes on replicas or in the database.
+1. The handler changes the state object, or makes an edit. Isolation can still take these back.
+2. A write queues the state together with all edits so far.
+3. A commit stores the queued writes.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Between a state object and its bytes. No function here changes its arguments.
 
-``owned`` is the program's declaration of its keys, by ``own_keys``. Its ``form`` encodes states by their declared type.
+The ``form`` of a declaration encodes states by their declared type.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Finds out whether a call has lost a change, because it has tried too late to take back its deletion of a key.
 
-The call that has deleted a key, its *deleter*, may *undelete* the old state by a checkpoint, until the key has a new
-one:
+The deleter may undelete the old state by a checkpoint, until the key has a new one:
 
     the deleter                 another call
     account = own.state

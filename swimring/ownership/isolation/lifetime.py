@@ -1,9 +1,7 @@
 """The life of a key's state object, by which its readers learn of a deletion or a rollback.
 
-Calls that overlap in a key share one state object. Its *readers* are the running calls that have used it, and so may
-have it in a variable. A deletion or a rollback can make the object *stale*: the key no longer stores it, so a change of
-it would be lost. The key has no list of its readers. Each of them refers to the `Lifetime` that it has read last, and
-finds the phase there when it next runs:
+A change of a stale object would be lost, but the key has no list of its readers. Each of them refers to the `Lifetime`
+that it has read last, and finds the phase there when it next runs:
 
     call A --> Lifetime(REPLACED, stale: the account of 10)     A has read before the deletion
     call B --> Lifetime(LIVE) <-- the key                       B has read the key's next state

@@ -9,12 +9,8 @@ be out of date. A write is only queued in ``key_state.log``; the caller then wai
     ``own.remind()``         `wait_writable`, and then `write_reminders`
     ``own.delete()``         `write_deletion`
 
-After a deletion, the old object stays in ``own.state``, but is *stale*. Only the *deleter*, the call that has deleted
-the key, may bring it back by a write, which *undeletes* the key. A key is *missing* if it has ``auto_create=False`` and
-no state.
-
-A *transaction*, a handler with ``once=True``, puts its writes off until it has returned and is validated. It then
-writes by itself, and reports a deletion by `mark_deleted` or `orphan_reminders`.
+After a deletion, the stale object stays in ``own.state``. A transaction puts its writes off until it has returned and
+is validated. It then writes by itself, and reports a deletion by `mark_deleted` or `orphan_reminders`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Finds out whether a call has changed a state object that its key has given up, so that the change would be lost.
 
-Such an object is *stale*: the key was deleted or rolled back while the call had the object in a variable. A call that
-changes it has to fail. The exception is the *deleter*, the call that has deleted the key, and may still bring it back.
+A call that changes such a stale object has to fail, unless it is the deleter.
 
 Comparing an object with a snapshot of its bytes shows a change, but not its author. So a call *watches* an object: it
-compares before and after a *step*, its code between two waits, during which no other call runs. In this example,
-``own.state`` is the key's state, an account with 10 cents:
+compares before and after a step. In this example, ``own.state`` is an account with 10 cents:
 
     account = own.state
     await trio.sleep(1)       another call deletes the account of 10
@@ -15,7 +13,7 @@ compares before and after a *step*, its code between two waits, during which no 
 
 Such a change is surely this call's, so no other call suffers. A change of an unwatched object, or one by a task that
 the handler has started, is found only by a later comparison, as before a write or an answer. Its author is unknown by
-then, so it counts against every *reader*, each call that has used the object.
+then, so it counts against every reader.
 
 To *settle* an object is to compare it, and to blame calls for its change. The `Validator` makes a blamed call fail.
 """

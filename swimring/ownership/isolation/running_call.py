@@ -1,7 +1,4 @@
-"""What a key and the rules for its conflicts may know of a running call.
-
-A state object is *stale* once its key has given it up, by a deletion or a rollback.
-"""
+"""What a key and the rules for its conflicts may know of a running call."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """A running transaction, as the other calls of its key see it.
 
-A *transaction* is a handler with ``once=True``: its changes are stored together, or rolled back if it raises. The
-writes of other calls wait for its end, or they would store half of its change. But a *follower*, a handler that streams
-``own.changes()`` beside other calls, can change the shared state without a write:
+The writes of other calls wait for the end of a transaction, or they would store half of its change. But a follower can
+change the shared state without a write:
 
     the transaction                 a follower
     own.state.cents -= 5
@@ -10,9 +9,8 @@ writes of other calls wait for its end, or they would store half of its change. 
     raises, and is rolled back
 
 The rollback restores the state object in place, so the 100 are gone, and nothing shows that to the follower. Therefore
-the follower becomes a *dependent* of the transaction, and a rollback *aborts* it: its next write or its answer raises
-`OwnershipLost`. It becomes one at its next wait if it has changed the key through ``own.state``, and otherwise when it
-asks for a write.
+the follower becomes a dependent of the transaction, and a rollback aborts it. It becomes one at its next wait if it has
+changed the key through ``own.state``, and otherwise when it asks for a write.
 
 `../transactions/transaction.py` runs the handler, and calls these methods of the key's `SharedState`, left to right:
 

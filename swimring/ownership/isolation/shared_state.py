@@ -1,14 +1,7 @@
 """The state object of one key, which overlapping calls share, and what a deletion or a rollback does to it.
 
-A *reader* is a running call that has used ``own.state``, and so may have the object in a variable. When the key gives
-the object up, it becomes *stale*, and a reader that changes it has to be *aborted*: it gets `OwnershipLost`. This file
-only records such events, in the `Lifetime` that the readers of an object share. Each call checks that by itself.
-
-    deleter       the call that has deleted the key. It alone may bring the object back by a write, an *undelete*
-    transaction   a handler with ``once=True``, which is rolled back if it fails
-    follower      a handler that streams ``own.changes()``, while other calls of the key run
-    edit          a change beside the object: of a record (a further stored value), or a request to start a workflow
-    write         the encoded state with all edits, queued in ``log`` until a *commit* stores it
+A reader that changes a stale object has to be aborted. This file only records that an object has become stale, in the
+`Lifetime` that its readers share. Each call checks that by itself.
 
 These are the ways in which ``own.state`` stops being what a reader took it for:
 

@@ -1,8 +1,7 @@
 """A state object that its key has given up, and the comparisons that show whether a call has changed it since.
 
-A deletion or a rollback makes a key's state object *stale*, but running calls may still have it in variables. A change
-of it would be lost, so the call that makes one is *aborted*: its next write or its answer raises `OwnershipLost`. Only
-the *deleter*, the call that has deleted the key, may change the object, and *undelete* it by a write.
+Running calls may still have a stale object in variables. A change of it would be lost, so the call that makes one is
+aborted, unless it is the deleter.
 
 Python can neither freeze an object nor report its changes. So a `StaleObject` keeps a `Snapshot` of the object's bytes,
 and each call that may have the object in a variable encodes it again to compare. A snapshot also has a `Memento`, a

@@ -1,13 +1,6 @@
 """Decides whether a call has to fail because its key was deleted or rolled back while it ran.
 
-Calls that overlap in a key share one state object. A deletion or a rollback can make it *stale*: the key no longer
-stores it, but calls may still have it in variables. A call with a conflict is *aborted*: it runs on, but its next write
-or its answer raises `OwnershipLost`. `CONFLICTS` is all that can abort a call.
-
-    step          a handler's code between two waits, during which no other call runs
-    deleter       the call that has deleted the key. It alone may change the stale object, and *undelete* it by a write
-    transaction   a handler with ``once=True``, which is rolled back if it fails
-    edit          a change beside the object: of a record (a further stored value), or a request to start a workflow
+`CONFLICTS` is all that can abort a call.
 
 A validation has two parts. First, stale objects are *settled*: each is compared with a snapshot, a call is blamed for
 any change, and the change may be reverted. Then the rules judge what was found, and change nothing.

@@ -1,8 +1,4 @@
-"""The life cycle of a lease as a table: each state, the events that may happen in it, and the state that follows.
-
-A lease is a node's right to serve one key. Its fence is a number that rises with each new lease of that key, so that
-the writes of an earlier owner can be refused. The budget is the time that running calls get when their key moves.
-"""
+"""The life cycle of a lease as a table: each state, the events that may happen in it, and the state that follows."""
 
 from __future__ import annotations
 

@@ -19,8 +19,7 @@ and the others ask it.
 Two other things are completed in the same way, and so are listed among the indexes:
 
 - The view, which shows the stored states to SQL queries.
-- `LIVES`. The records of a key, values stored beside its state, are stored under an id, their *life*. Release 0.3
-  deletes a key without queueing its life for removal, so this pass looks for lives that no row names.
+- `LIVES`. Release 0.3 deletes a key without queueing its life for removal, so this pass finds lives that no row names.
 """
 
 from __future__ import annotations

@@ -3,9 +3,7 @@
     carts = shop.own_keys(Cart, replicas=1)     # a million carts, nearly all of them closed
     await node.drain()                          # a deploy, and the supervisor grants 30 s
 
-A *copy* is the stored state of one key. Its *keepers* are the owner of the key and the replicas behind the owner. A
-call fetches the copy of its key, but most keys get no call. Without rebalancing, they would end with the node that
-leaves.
+A call fetches the copy of its key, but most keys get no call. Without rebalancing, they would end with their node.
 
 This is the hand-off of key ranges in Dynamo and Cassandra. A change of the ring makes *ranges* of positions due, and
 one loop sends the copies in them to their keepers as *parcels*: up to 1,024 copies as packed bytes, none of them

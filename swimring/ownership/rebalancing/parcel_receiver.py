@@ -3,8 +3,7 @@
 Each copy is one byte string, its *entry*, which begins with its version. A parcel has either *whole* entries, or only
 their beginnings as an *offer*. So a copy here has the same version exactly if its entry begins with the one that was
 sent. The sender drops its copy when they have confirmed theirs. A parcel is sorted in the order of the ring, so copies
-with the same keepers are neighbours in it: a *run*. A node *drains* when it hands all its keys to others in order to
-leave.
+with the same keepers are neighbours in it: a *run*.
 
 The receiver only compares and stores bytes. For whatever needs more, such as a decision between two versions, it
 answers `Answer.SINGLY`, and the sender then transfers that key by itself. The handler never waits, so nothing changes

@@ -1,12 +1,7 @@
 """Sends the stored states (copies) of many keys at once to other nodes, after a change of the ring.
 
-The *targets* of a copy are the keepers that have to confirm it to this node. A *parcel* is one message with the copies
-of up to 1,024 keys, each as a byte string (its *entry*) that is never decoded. Only *plain* copies fit: small states
-without reminders that are not deleted. These others, and each copy that a target cannot simply accept, go *singly*,
-through `SingleTransfer`.
-
-A change of the ring makes ranges of positions *due*. One loop goes around the ring, takes the copies in these ranges,
-and gathers those with the same targets into parcels. Each parcel gets a task:
+One loop goes around the ring, takes the plain copies in the due ranges, and gathers those with the same targets into
+parcels. Each parcel gets a task:
 
     sender                          owner               replica
     parcel -----------------------> kept, brought       |           the other keys leave the parcel
@@ -17,8 +12,8 @@ A target confirms a copy as *kept* if it had that version, and as *brought* if i
 of the loop is a *lap*.
 
 The picture shows the way from a node that is no keeper. Its copy may be stale, so a replica gets only a version that
-the owner has, too. A keeper visits all targets at once. So does a node that *drains* (gives its copies away to leave):
-if the owner has crashed unnoticed, it has the last copy, and may have to end before the ring changes.
+the owner has, too. A keeper visits all targets at once. So does a node that drains: if the owner has crashed unnoticed,
+it has the last copy, and may have to end before the ring changes.
 
 Invariant: from the moment that its range is added, each copy is in a due range, in a parcel, in the queue of
 `SingleTransfer`, or confirmed by all its targets. It passes from one to the next without an await between them.

@@ -1,7 +1,6 @@
 """Moves stored states (copies) to the nodes that should have them, key by key.
 
-This serves the keys whose copies have changed, and those that the bulk transfer cannot handle, which sends many small
-copies in one *parcel*. The *targets* of a copy are the keepers that have to confirm it to this node. The keys wait in a
+This serves the keys whose copies have changed, and those that a parcel cannot handle. The keys wait in a
 `TransferQueue`, and one task works it off:
 
 1. It offers the versions of a batch of keys to their targets (``offer``).
@@ -17,11 +16,10 @@ slow peer does not hold up the others.
 The transfer can be interrupted at any point and repeated: a copy that has arrived costs only one item of an offer.
 
 A queued key is *due* (`TransferQueue.ready`) if the next batch may take it. It is *rejected* if its batch has ended
-without all confirmations, and then waits for a retry. It is *unsettled* from its queueing until its copy is where it
-belongs. A *refusal* is one negative answer of a peer. If a key's owner keeps refusing the copy of a draining node for
-ten seconds, the copy is *declined*, and that is recorded for the drain.
+without all confirmations, and then waits for a retry. A *refusal* is one negative answer of a peer. If a key's owner
+keeps refusing the copy of a draining node for ten seconds, the copy is *declined*, and that is recorded for the drain.
 
-A node *drains* when it hands off all its keys in order to leave. A ``state_key`` is the pair of a service and a key.
+A ``state_key`` is the pair of a service and a key.
 
 Waits use Trio's clock. The expiry of copies uses ``boot_time``, which also advances while the machine sleeps.
 """

@@ -1,17 +1,15 @@
 """Moves this node's stored states (copies) to where the ring wants them, and tracks how far that has come.
 
-After a change of the rings, this file finds the ranges whose keepers have changed, and makes them *due*. `ParcelSender`
-sends their copies in bulk, up to 1,024 in one message, a *parcel*. `SingleTransfer` sends the others key by key: large
-or deleted ones, those with reminders, and those that a node has not simply accepted. A key's new owner can also fetch
-its copy at once, by a claim. Transfers begin after a short delay, the *head start*, so that those claims, for which
-callers wait, go first.
+After a change of the rings, this file makes the ranges due whose keepers have changed. `ParcelSender` and
+`SingleTransfer` send their copies. A key's new owner can also fetch its copy at once, by a claim. Transfers begin after
+a short delay, the *head start*, so that those claims, for which callers wait, go first.
 
 A copy is *unsettled* while either of them has it, or while the rings have changed and the copies were not compared with
 them yet. Three things depend on that:
 
 - The marker of a deleted key is forgotten only when no member has an unsettled copy, which could bring the key back.
 - A node whose copies stay unsettled for long announces them as *overdue*. Each node that opens a key then asks it, too.
-- A node that *drains*, in order to leave, stays until it has none.
+- A node that drains stays until it has none.
 """
 
 from __future__ import annotations

@@ -1,9 +1,6 @@
 """The rules and the counters that are shared by the two ways in which stored states (copies) move between nodes.
 
-`ParcelSender` moves many at once as packed bytes, and `SingleTransfer` moves the keys that need a closer look. The
-*keepers* of a copy are the nodes that should have it by the ring: the owner, and then the replicas. A node that
-*drains* gives all its copies away in order to leave, and its drain is *late* when it is short of time. A key is *due*
-while its copy has yet to be sent.
+A drain is *late* when it is short of time. A key is *due* while its copy has yet to be sent.
 """
 
 from __future__ import annotations

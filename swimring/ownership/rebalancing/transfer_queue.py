@@ -1,7 +1,6 @@
 """The queue of the keys whose stored states (copies) this node has to send to other nodes, one by one.
 
-A key in the queue is due, waits for a moment (`LATER`), or was rejected by a node and waits for a retry. From when it
-is added until the other nodes have confirmed its copy, it counts as *unsettled*, also while it is in flight.
+A key is due, waits a moment (`LATER`), or waits for a retry after a rejection. In flight, it is still unsettled.
 
 `Declines` records the copies that a leaving node cannot get rid of, because their new owners keep refusing them.
 """

@@ -1,9 +1,8 @@
 """The recovery after a partition of the network: which of its keys in memory has the other side opened?
 
-Both sides of a partition serve a key, each under its own fence, a number that rises with each opening of the key. When
-the sides meet again, the ring can name the owner of either side. If that is the owner with the earlier fence, each
-checkpoint that it acknowledges from then on is lost. So this node asks the members that return about its open keys. It
-ends the lease of a key in two cases:
+Both sides of a partition serve a key, each under its own fence. When the sides meet again, the ring can name the owner
+of either side. If that is the owner with the earlier fence, each checkpoint that it acknowledges from then on is lost.
+So this node asks the members that return about its open keys. It ends the lease of a key in two cases:
 
     takeover                                    missed write
     this side         the other side            this side                 the other side

@@ -1,8 +1,5 @@
 """One attempt of a reminder: the commit that counts it, its handler, and the write that ends it.
 
-A reminder is a timer that is stored with the state of a key, and an attempt is one run of its handler. A *write* queues
-the encoded state, and a *commit* stores the last write with the key's reminders, so that they survive a crash.
-
     commit 1   attempt + 1, lost + 1     `_count`          a crash from here on leaves a *lost attempt*
                the handler runs          `_handle`
     commit 2   the reminder is removed   `_write_end`      together with the state that the handler has left

@@ -27,8 +27,7 @@ that is due later is taken depends on why the key is opened:
     an *orphan*      `_orphans`                `add_found`, its opening        taken: its last owner has ended
     a call           neither                                                   taken, unless the call only reads
 
-The state of a lease is in `FENCED` while its key is in use, or waits for a check after the process has stalled. A
-*declaration* is one ``own_keys`` of a service.
+The state of a lease is in `FENCED` while its key is in use, or waits for a check after the process has stalled.
 """
 
 from __future__ import annotations

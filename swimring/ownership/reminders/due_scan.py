@@ -12,8 +12,7 @@ only three reasons:
 The rows come in pages, which `DuePages` may take from a cache. The first two reasons need a *fresh* page, whose read
 begins after the scan does.
 
-A *declaration*, in the variable ``owned``, is one ``own_keys`` of the program. Each has a *timetable* in `DueKeys`,
-with the times at which its keys are to be opened.
+Each declaration has a *timetable* in `DueKeys`, with the times at which its keys are to be opened.
 
 `DueScan.run` starts the scans, `_read_pages` is one scan, and `_enter_rows` puts a page into the timetable.
 """

@@ -4,8 +4,7 @@
     own.state.status = "shipping"
 
 A commit between these two lines would store the start without the change, and a crash would leave it so. So a start
-waits in ``kept.log`` for the next *write*, in which the whole state is encoded and queued for a commit. This file makes
-sure that such a write comes:
+waits in ``kept.log`` for the next write. This file makes sure that such a write comes:
 
 - If the handler ends normally or raises, `commit_after` makes the write before its answer or error leaves.
 - If it is cancelled, or does not hold the key's lock (its turn), the task `_commit_later` takes the lock and writes.

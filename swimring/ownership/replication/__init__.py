@@ -9,6 +9,7 @@
 
 `ReplicatedBackend` joins these steps. `PeerHandlers` answers the other nodes by the rules of
 `swimring.state.replication`.
+Of two copies, the one with the greater *precedence* wins: the pair (version of its last write, its own version).
 """
 
 __all__: list[str] = []

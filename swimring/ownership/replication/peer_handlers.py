@@ -1,8 +1,5 @@
 """Answers the requests of other nodes about keys in memory: who may serve a key, and who stores its state.
 
-Of two copies, the one with the greater *precedence* wins, which is the pair (version of the last write, version of the
-copy).
-
     request      sent by                  this node
     claim(s)     a key's new owner        closes the key, *promises* to refuse lower fences, returns a newer copy
     inherit      a key's last owner       opens the keys that were in use there, before their next call
@@ -13,8 +10,7 @@ copy).
 A claim with the number `CLOSE` in place of a fence only closes the key. The field ``records`` has gossip records of
 members. They are merged first, so that both nodes decide by the same ring.
 
-A *holder* is any node that has a copy, keeper or not. A *checkpoint* is an owner's write of a new copy. A node *drains*
-when it hands all its keys over to leave.
+A *holder* is any node that has a copy, keeper or not.
 
 A sender drops its own copy once the keepers have confirmed theirs. So this node confirms only a copy that it will keep.
 """

@@ -6,8 +6,7 @@ transferred to no node until the next call of the key, which may never come. So 
 closes it at once, which puts the copy under a new fence.
 
 A refusal can also show that the key is open here without its latest state, or under a fence that others refuse. The key
-is then closed, so that it is claimed again. A copy's *precedence* is the pair (version of its last write, own version),
-by which the newer of two copies is chosen.
+is then closed, so that it is claimed again.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ Step 3 cannot be undone, so a member that differs still counts while it is dead.
 same, updated members copy rows back into memory for it. If it reaches none of them, it begins a key from nothing, a
 *blank* state, and `Rollout.outranks` keeps that state from replacing the row.
 
-A *declaration*, in the variable ``owned``, is one ``own_keys`` of the program.
-
 A member that *lags* is one that differs, and `LaggingMembers` tracks them for one declaration. A member with a higher
 *generation* has started later.
 

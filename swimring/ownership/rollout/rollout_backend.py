@@ -13,7 +13,6 @@ with the later *last write*, a fence and a sequence number, normally wins.
     a *shared* row        its content was also put into memory, where a later state may replace it
     a *blank* state       an old member found no copy and began from nothing. Such a state must lose against the row
     the *mark*            a deletion in memory, which says that the key has moved into its row
-    a *lease*             this node's hold on one open key, with its fence and the sequence number of its last write
     a *hand-off*          the last save when a key closes. It stores changes, but does not count as a write
     ``row.owned``         the declaration of the key. ``rollout.differing`` has those for which some member differs
     ``row.in_memory``     whether the open key is written to memory as well

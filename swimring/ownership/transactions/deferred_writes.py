@@ -1,6 +1,5 @@
 """What ``own`` does in a transaction: it collects the handler's requests to write, and stores nothing.
 
-A transaction is a handler with ``once=True``. Its changes are committed together at its end, or undone if it raises.
 A checkpoint in the middle of the handler could not be rolled back. And if the key got a reminder at once, a commit that
 is made meanwhile for earlier writes would store it, and it would run although the handler raises.
 
@@ -14,8 +13,7 @@ it to a `DeferringKeeper`. After ``own.delete()``, the handler's last request de
     sets or removes a reminder             the same, since that includes a checkpoint
     assigns ``own.state``                  the same with ``auto_create=False``, where that creates a key; else deleted
 
-A *workflow* is a long job that runs in a key of its own, and a *start* is a handler's request to begin one. A start is
-stored in the form of a reminder, but outlasts a deletion. `WriteLog.only_starts` picks the starts from such reminders.
+`WriteLog.only_starts` picks the starts from the reminders, because they outlast a deletion.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Runs the handler of a transaction, and writes or rolls back what it has changed.
 
-A transaction is a handler with ``once=True``. Its changes to the state, the reminders and the records of its key are
-stored together, or not at all. The handler changes the state in place, and an error restores a snapshot. A *write*
-queues the encoded state, and a *commit* stores it on the replicas or in the database. These may *refuse* a write if
-they are full, which undoes it. "With turns" means that the key runs one handler at a time, the default. Even then a
-*follower*, a handler that streams ``own.changes()``, runs beside it. An *aborted* call runs on, but its next write or
-its end raises `OwnershipLost`.
+The changes to the state, the reminders and the records of the key are stored together, or not at all. The handler
+changes the state in place, and an error restores a snapshot. A backend that is full may *refuse* a write, which undoes
+it. "With turns" means that the key runs one handler at a time, the default. Even then a follower runs beside it. An
+*aborted* call runs on, but its next write or its end raises `OwnershipLost`.
 
 The handler's changes to reminders, and its deletion of the key, are *deferred*: its ``keeper`` collects them until the
 handler ends. The *answer* is the encoded result, which is stored so that a repeated call gets it again.

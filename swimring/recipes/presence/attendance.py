@@ -1,9 +1,5 @@
 """The state of the recipe `Presence`: who is in which place, such as the users of a chat room.
 
-The places are spread over *partitions*, each of which is one key. On every node, a *hub* reports the people that have
-joined there to the owner of their partition. One `Entry` stands for one open ``async with presence.join(...)``, a
-*block*.
-
 A person with two browser tabs has two entries with the same name, but should be shown once, until the last one ends.
 `AttendanceTable` therefore derives a `Roster` for each place from the entries, and reports whether it has changed.
 """

@@ -1,8 +1,6 @@
 """The owner's end of a *feed*: the stream of messages from one partition of `Topics` to one subscribing node.
 
-A partition is a key with a log of messages, and a `Line` is a position in that log: a tuple of pairs, each an epoch of
-the log and the number of its last message. The feed sends the messages that match the filters of the node's
-subscribers, and those filters change as subscribers come and go.
+The feed sends the messages that match the filters of the node's subscribers, which come and go.
 
 A filter such as ``sport/+`` concerns all 256 partitions, and reopening 256 streams for each new filter would cost too
 much. So a separate call changes the filters of an open stream. Its answer and the items of the stream may overtake each

@@ -1,7 +1,6 @@
 """A workflow's unfinished step, call, sleep or wait as it is stored, and the rules for retrying it with backoff.
 
-Such an operation is `Pending` until it has an *outcome*: the result or declared error that the workflow gets. A *try*
-is one attempt at a step or call. A *child* is another run for whose result the workflow waits.
+Such an operation is `Pending` until it has an outcome. A *child* is another run for whose result the workflow waits.
 
 A step or call is in one of four phases. The stored format has no field for the phase, so it follows from others:
 

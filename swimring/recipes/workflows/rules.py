@@ -1,8 +1,4 @@
-"""The options of one `Workflows` service, and the decision whether an error is expected or a mistake.
-
-An error that the service has *declared*, such as a refused payment, is an outcome of a step: it is stored, and the
-workflow gets it. Any other error is taken for a fault, and the step is tried again.
-"""
+"""The options of one `Workflows` service, and the decision whether an error is expected or a mistake."""
 
 from __future__ import annotations
 

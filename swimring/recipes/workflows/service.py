@@ -2,7 +2,6 @@
 
 Each public method for callers is a call of a handler, which runs on the owner of the run's key. No handler executes a
 run: it changes the state and calls `RunKeys.wake`. That sets the run's reminder, whose handler executes the workflow.
-The *journal* of a run has the stored outcomes of its steps.
 
 The parameter ``swimring_given`` of a handler is what the web server knows about its client, such as
 ``{"user": "ann"}``, and None for any other caller. A web client gets only at its own runs (`check_access`), and does

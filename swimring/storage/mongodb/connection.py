@@ -6,8 +6,7 @@ ids, whether the loss of one server would stop the database, and the files with 
 A statement that is cancelled returns at once. Its thread goes on until the deadline that its caller had, which the
 driver also sends to the server. So its write may still happen.
 
-A *shard* is one replica set of a sharded database, and a *router* (mongos) passes each statement to the shards with its
-ids. A key is *closed* while no node has it in memory. A periodic scan finds the closed keys with a due reminder.
+A key is *closed* while no node has it in memory. A periodic scan finds the closed keys with a due reminder.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The blocking commands to one database, each with the read or write concern that makes it safe.
 
-Each new owner of a key raises the fence of its row, when it *takes* the row. A node checks that it still owns a key by
-reading that fence. But after a network cut, a replica set can have two primaries for a while, and the old one still
-answers ordinary reads::
+A node checks that it still owns a key by reading the fence of its row. But after a network cut, a replica set can have
+two primaries for a while, and the old one still answers ordinary reads::
 
     old owner            old primary          new primary           new owner
                          fence 7, cut off     fence 8  <----------- take

@@ -4,15 +4,13 @@ None may take long or return much, because calls share the database with them. S
 examines at most one *window* of documents, and returns at most one *portion* of bytes, with the place at which the next
 read goes on. A *space* is the cluster and the service that a document belongs to.
 
-The *entries* of a row are its values in the indexes of ``find_by``. Reads through ``database.current`` see all that was
-committed. Those through ``database.recent`` are cheaper, and may be out of date.
+Reads through ``database.current`` see all that was committed. Those through ``database.recent`` are cheaper, and may be
+out of date.
 
 MongoDB cannot limit a reply by its bytes. So a search or a read of records first gets only the sizes of large values,
 and is then repeated for as many as fit into a portion.
 
-A row's *intent* is the edits of records that its last save has committed, and that may not be written yet. `first`
-returns the options that read the start of an index, and `to_text` stores bytes as a text that sorts alike. The *router*
-is MongoDB's ``mongos``.
+`first` returns the options that read the start of an index, and `to_text` stores bytes as a text that sorts alike.
 """
 
 from __future__ import annotations

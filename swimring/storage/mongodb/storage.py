@@ -1,15 +1,9 @@
 """The storage for durable keys in MongoDB. `Storage` and `RecordStorage` say what each method has to do.
 
-Each durable key has one document, its row, with its state and the fence of its owner. A new owner *takes* the row by
-raising that fence, and a *save* replaces the row only if it still has the fence of the saving node. So an owner that
-has been replaced can overwrite nothing.
+A row is one document, and its records are further ones. To change them together without a transaction, a save writes an
+intent, and applies it afterwards. So each take first finishes the intent that a dead owner may have left.
 
-The key's records are further documents. To change them together with the row without a transaction, a save writes their
-edits into the row, as its *intent*, and applies them afterwards. So each take first finishes the intent that a dead
-owner may have left. *Entries* are a row's values in the indexes of ``find_by``.
-
-A cluster of MongoDB may divide the documents among servers, its *shards*. A *space* is the field that all documents of
-one service share. A row's *sequence* is the number of its last save.
+A *space* is the field that all documents of one service share. A row's *sequence* is the number of its last save.
 
 The driver, pymongo, blocks. So each method of `MongoStorage` hands a plain function to a thread, where it gets the
 `Database`. The reads that return many documents are in `Scans`.

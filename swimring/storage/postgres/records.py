@@ -2,8 +2,7 @@
 
 Besides its row in ``swimring_states``, a key can have rows in two further tables:
 
-    ``swimring_records``   its *records*. Each has a *life*, an id that changes when the key is deleted and made anew,
-                           and a *place*, by which the records of one life are sorted
+    ``swimring_records``   its records, sorted by life and place
     ``swimring_entries``   for each index an *entry*: the indexed fields of its state, as bytes that sort correctly.
                            It counts only while its *stamp*, ``sequence`` and ``used``, equals that of the key's row.
                            The entry with the empty name has all fields as JSON, for the view ``swimring_fields``

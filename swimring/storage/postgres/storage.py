@@ -1,8 +1,6 @@
 """Durable keys in PostgreSQL, for nodes on several machines: the tables and the statements.
 
-Each key has one row, with its state and the fence of its owner. A node that opens a key *takes* the row by raising its
-fence. A *save* changes a row only if it still has the fence of the saving node, so an owner that has been replaced can
-overwrite nothing. ``due`` is the time of the key's next reminder.
+Each key has one row, with its state and the fence of its owner. ``due`` is the time of the key's next reminder.
 
 Takes and saves come in batches, each of which is one statement. There ``b`` is the batch, which arrives as one array
 for each column, and ``s`` is the stored row. `Primary` finds the server, and runs each statement as a transaction.

@@ -9,8 +9,7 @@ use, and ``due`` that of its next reminder. An entry is current (`IS_CURRENT`) w
 ``used`` of its row. The index with the empty name feeds the view ``swimring_fields``, which shows states to SQL
 queries. `OURS` selects one service of this cluster.
 
-A new owner *takes* a row by raising its fence. A *save* changes a row only if it still has the fence of that owner, so
-an old owner that does not know of its successor cannot overwrite anything. A batch of either is one transaction.
+A batch of takes or of saves is one transaction.
 
 This file does not open a database. A real storage runs these statements in threads, on a file. A simulation runs the
 same ones in memory under virtual time, and so tests the real SQL.

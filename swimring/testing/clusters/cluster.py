@@ -3,8 +3,7 @@
 Annotate the fixture with `Cluster` in a test that runs on both. A method that a cluster of processes cannot offer skips
 the test and names the reason.
 
-A *sweep* runs a test under many seeds. To *explore* a test is to run it again with one fault after the other, and to
-*reduce* it is to shrink a failing run. A *tunnel* carries calls through a third node while the direct link is broken.
+A *sweep* runs a test under many seeds. A *tunnel* carries calls through a third node while the direct link is broken.
 """
 
 from __future__ import annotations

@@ -3,10 +3,10 @@
     test_pay     an extra trial cancels a call, and a semaphore of the module loses its permit    warns
     test_refund  would wait for that permit for good, although it has no bug
 
-An *explored* test runs many times, each time with another injected fault. An *extra trial* is such a run with a harsh
-fault, such as a cancelled call, whose failure only warns. It can leave a global of the user's code damaged. Nothing can
-repair such a global, and no report shows whether the global or a bug has failed a later test. So pytest starts again
-with the same arguments. That *replacement* runs each test on request, and returns its reports.
+An *extra trial* is one with a harsh fault, such as a cancelled call, whose failure only warns. It can leave a global of
+the user's code damaged. Nothing can repair such a global, and no report shows whether the global or a bug has failed a
+later test. So pytest starts again with the same arguments. That *replacement* runs each test on request, and returns
+its reports.
 
 A fork before each extra trial would lack the threads of fixtures, share their connections, and not work on Windows.
 

@@ -5,8 +5,7 @@ shrinks an example: worker processes run the test again with fewer faults, calls
 kept if it fails in the same way. "The same way" means an equal `Run.signature`: the same kind of error at the same
 lines of the test. Last, it tries whether the order in which tasks run matters.
 
-The *picture* is a page of HTML that draws the run. `reduction` has the search itself. This file gives it its time
-limit, and writes the report.
+`reduction` has the search itself. This file gives it its time limit, and writes the report.
 """
 
 from __future__ import annotations

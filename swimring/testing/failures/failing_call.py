@@ -9,8 +9,7 @@ the one call or key that most surely points to it, and lists by time the events 
 
 ``>`` marks the call's own events, ``--`` a fault, and a line without a mark is another call to the same key.
 
-A `Load` makes many numbered calls during a test, and keeps a `Record` of each. It may *check* afterwards that an
-acknowledged call has had its effect, and the call is *lost* if not.
+A load may *check* afterwards that an acknowledged call has had its effect, and the call is *lost* if not.
 """
 
 from __future__ import annotations

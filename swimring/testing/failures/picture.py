@@ -1,8 +1,7 @@
 """Draw a simulation as one HTML file that needs no network: a lane for each node, with time from left to right.
 
 The picture shows where a failed test has gone wrong. From the top, a lane has faults and pauses, then the bar of each
-*life* (a process from its start to its end) with the calls on it, and then the node's events. A *load* is a stream of
-calls that a test makes from random nodes. Rings mark the *blamed* calls, at which a check has failed.
+life with the calls on it, and then the node's events. Rings mark the *blamed* calls, at which a check has failed.
 
 All text passes `html.escape`, and the script only copies text, so names and errors of users stay text.
 """

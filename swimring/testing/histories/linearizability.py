@@ -3,9 +3,8 @@
 Keys are checked one by one, by the search of Wing and Gong with Lowe's memory of visited states. A call with an unknown
 outcome may take effect at any moment after it began, or never. It is tried only where no other call fits.
 
-A test wraps each call in `operation`, which adds it to the history of a *load* (``cluster.load``, which makes calls in
-the background) or of `record_operations`. `check_linearizable` then looks for an order in which a `Model`, a sequential
-version of the service, gives the same results. The *picture* is a diagram of a run, and shows these calls.
+A test wraps each call in `operation`, which adds it to the history of a load or of `record_operations`. Then
+`check_linearizable` looks for an order in which a `Model`, a sequential version of the service, gives the same results.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Tracks whether a running try of a workflow step can have been overtaken by another try of the same step.
 
-A *try* is one attempt to run a step. It stays on its node even if the workflow run moves to another owner, which then
-waits for it. A run begins another try only after it has stopped waiting for this one. So a try that some owner has
-awaited all the time is the *sole* one, and can send its calls as new ones. Otherwise this can happen:
+A try stays on its node even if the workflow run moves to another owner, which then waits for it. A run begins another
+try only after it has stopped waiting for this one. So a try that some owner has awaited all the time is the *sole* one,
+and can send its calls as new ones. Otherwise this can happen:
 
     this node                                  the next owner of the run
     begins a try, and pauses for ten minutes   begins another try, which makes a debit

@@ -1,9 +1,6 @@
 """Executes one workflow run on its owner, until the run ends, is suspended, or moves to another node.
 
-A run is a durable key. Each ``await`` of its function is an *operation*, such as a step or a sleep, whose result or
-error is its *outcome*. The *journal* stores the outcomes. An execution first replays the function against the journal,
-and then goes on live. A *try* is one attempt at a step or call. A *suspended* run is only stored, until it is due, and
-a *stuck* one waits for an operator.
+An execution first replays the function against the journal, and then goes on live.
 
 `Execution._advance` is the loop. Its invariant: a try begins only after a checkpoint has stored that it does, together
 with all earlier outcomes.
@@ -24,9 +21,8 @@ One pass of the loop, whose order matters:
 During each await an operator may cancel the run by force. So whatever begins a try or sets the status looks at the
 state again after its last await.
 
-An `Invocation` is one call of the workflow's function, with the operations that it waits for. A *signal* is a message
-from outside to a run. If a wait for one has timed out, `LateSignals` briefly holds its senders back, since the run may
-be about to end. An execution runs in the run's reminder, and `RunSlots` counts those of a service.
+If a wait for a signal has timed out, `LateSignals` briefly holds its senders back, since the run may be about to end.
+An execution runs in the run's reminder, and `RunSlots` counts those of a service.
 """
 
 from __future__ import annotations

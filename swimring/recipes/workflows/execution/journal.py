@@ -1,14 +1,9 @@
 """Reads and writes the stored progress of one workflow run, while a node executes that run.
 
-A run is a durable key. Each step, call or sleep that its workflow asks for is an *operation*. While an operation has no
-outcome, it is a `Pending` in the key's state. With its outcome it becomes an `Entry` of the *journal*, a list of
-records beside the state, from which a later execution replays the workflow.
+An operation is a `Pending` in the key's state until its outcome makes it an `Entry` of the journal.
 
 The methods of `Journal` change only the key in memory, and `Journal.checkpoint` commits all changes at once. A commit
 has a bounded size, so the class also counts the bytes that wait for one.
-
-A run is executed by its reminder. Each time that it fires is an *attempt*. A reminder whose attempts keep ending with
-the death of their node is *parked*: it is held back, as it may be the cause.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Runs the steps of workflows on one node, and keeps each result until it is stored.
 
-A *try* is one attempt at a step, and the run that it belongs to is a durable key. A try is a task of the node, and not
-of the key. So the key moves at once in a deploy, while a step of two minutes goes on where it began. Its result then
-has to reach the next owner, or the step would run again.
+A try is a task of the node, and not of the run's key. So the key moves at once in a deploy, while a step of two minutes
+goes on where it began. Its result then has to reach the next owner, or the step would run again.
 
 If the key stays, the task that drives the run gets the result from `StepTasks.begin`, stores it, and calls
 `release`. If the key moves:

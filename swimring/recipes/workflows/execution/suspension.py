@@ -1,9 +1,7 @@
 """Decides whether a workflow run that has nothing to do stays in memory, or is suspended.
 
-A node executes at most ``at_once`` runs; each takes a *slot*. A suspended run is only stored, and takes none. But to
-go on it needs a *replay*: its function is called again with the results that its journal has stored. So a run stays for
-a short wait, unless all slots are taken. A *stuck* run is one that waits for an operator. An
-*execution* is one stay of a run in memory, from its replay until it ends or is suspended.
+A node executes at most ``at_once`` runs; each takes a *slot*. A suspended run takes none, but needs a replay to go on.
+So a run stays for a short wait, unless all slots are taken.
 
 The hard case is a Trio time limit, such as ``with trio.move_on_after(30): await event.wait()``. It is not stored, and
 begins anew in each replay, so in a suspended run the limit would never end. When it ends, the run has to be stuck,

@@ -1,7 +1,6 @@
 """Takes the steps and calls of a workflow run from the function's request to their outcome, which its journal stores.
 
-Steps and calls are *effects*, and a *try* is one attempt at an effect. An *execution* is a period in which one node has
-the run in memory. An effect goes through these stages:
+An effect goes through these stages:
 
     queued ──plan──> planned ──checkpoint, begin──> in flight ──> ended ──take_outcome──> has an outcome
                         ^                                                       │
@@ -11,10 +10,6 @@ A queued effect is only in memory; a replay asks for it again. From `plan` on it
 
 Invariant: an effect has at most one try that the run waits for. So an execution first takes over the tries that the
 state shows in flight, and only their results let it plan further ones.
-
-The *state* is what the run's key stores, and a *checkpoint* commits it together with new journal entries. A *replay*
-runs the workflow's function again from its start, with the outcomes in the journal. The `Invocation` is that call of
-the function: ``invocation.waiting`` has, by id, the *operations* (effects, sleeps and waits) that it awaits.
 """
 
 from __future__ import annotations

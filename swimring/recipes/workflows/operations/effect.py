@@ -1,12 +1,10 @@
 """The base class of the operations by which a workflow acts on the world: steps, and calls of handlers.
 
-Unlike a sleep, such an `Effect` can fail halfway, so it is *tried* until it has an outcome. An outcome is a result, or
-an error that the service has declared or that is built in. It is stored in the run's journal, and the workflow gets it
-again at each replay. Any other error cannot be stored and rebuilt, so it is no outcome.
+Unlike a sleep, such an `Effect` can fail halfway, so it is tried until it has an outcome. An error that is neither
+declared nor built in cannot be stored and rebuilt, so it is no outcome.
 
-A *replay* runs the workflow's function from its beginning, as after a restart. It finds the outcome of each operation
-by its ``identity``: its ``title`` (kind and name), and a digest of its arguments. `Stuck` does not reach the workflow:
-it stops the run until an operator acts, who may *resolve* the operation by choosing its outcome.
+A replay finds each outcome by the operation's ``identity``: its ``title`` (kind and name), and a digest of its
+arguments. `Stuck` does not reach the workflow. An operator may then *resolve* the operation by choosing its outcome.
 """
 
 from __future__ import annotations

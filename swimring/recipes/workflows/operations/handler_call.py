@@ -1,7 +1,6 @@
 """Makes a workflow's call of a handler, ``await run.call(...)``. The wait for a child run is such a call, too.
 
-The call is repeated under one id until it has an *outcome*: a result or a declared error, which the run stores and the
-workflow gets. Each attempt is a *try*, and only reports how it has ended:
+The call is repeated under one id until it has an outcome. Each try only reports how it has ended:
 
     "returned", "raised"   the handler has run
     "refused"              the handler has not run

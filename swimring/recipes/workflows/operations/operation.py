@@ -1,9 +1,7 @@
 """The operations that a workflow function can await: their base class, and the kinds that have no side effect.
 
 When the function awaits ``run.sleep(5)``, for example, its task hands a `Timer` to the code that drives the run, and
-waits for the *outcome*: an encoded result or error. Outcomes are stored in the run's journal under the id of their
-operation, so that a replay of the function gets the same ones. If the function breaks a rule of replay, the run becomes
-*stuck*: it stops until an operator mends it.
+waits for the outcome. The journal stores that under the id of the operation, so that a replay gets the same one.
 """
 
 from __future__ import annotations

@@ -1,9 +1,7 @@
 """Encodes the arguments and results of workflows, steps and called handlers, by the annotations of their functions.
 
-A *run* of a workflow stores these values in its journal, and may read them weeks later on another node. `Signature`
-encodes and decodes them for one function. To continue, a run is *replayed*: its function is called again, and each step
-that has ended returns its stored outcome. To match outcomes with steps, `Signature` makes a short *digest* of a step's
-arguments, which becomes part of the step's id.
+A run stores these values in its journal, and may read them weeks later on another node. So that a replay can match
+outcomes with steps, `Signature` also makes a short *digest* of a step's arguments, which becomes part of its id.
 """
 
 from __future__ import annotations

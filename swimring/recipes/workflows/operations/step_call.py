@@ -3,9 +3,8 @@
 The journal identifies a step by the name of its function, and encodes its values by that function's annotations. A
 callable object, or a mock in a test, has neither. For those, `declaration_of` finds the function that has them.
 
-A try ends with an *outcome*, which the journal stores for good: a result, or an error that the service has declared.
-After any other error the step is tried again. The next try then gets *notes* of the calls that this one has made, with
-their answers, so that these calls do not take effect twice.
+If a try ends without an outcome, the next one gets *notes* of the calls that it has made, with their answers, so that
+these calls do not take effect twice.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """One call of a workflow function, an *invocation*, whose tasks run only when it is given an outcome.
 
-Each ``await`` of the run, such as a step or a sleep, is an *operation*, and its result or error is its *outcome*. The
-run's journal stores the outcomes, so that a *replay* can call the function again and bring it to the same point. A
-function that could not be replayed makes its run *stuck*, which means that it waits for an operator.
-
 The invariant: **the function gets one outcome at a time, and only when all its tasks wait.** Without it, a race could
 have another winner in the replay:
 

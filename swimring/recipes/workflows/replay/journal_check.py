@@ -1,9 +1,8 @@
 """Tests whether a new version of a program could continue a stored workflow run, for ``swimring state check``.
 
 An operator runs that command before a deploy, on an export and without any node. `check_values` loads the run's
-arguments, result and signals with the new types. The *journal*, which has the outcomes of the finished steps, does not
-say what types they have: only the workflow's code does. So `check_journal` *replays* that code against the journal, as
-an owner would, and stops where the first new step would begin.
+arguments, result and signals with the new types. Only the workflow's code knows the types of the outcomes. So
+`check_journal` replays that code as an owner would, and stops where the first new step would begin.
 """
 
 from __future__ import annotations

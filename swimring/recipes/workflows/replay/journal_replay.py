@@ -1,8 +1,6 @@
 """Replays a workflow function against its journal, and notices on the way if its code has changed.
 
-The *journal* has an `Entry` for each finished operation of a run, such as a step or a sleep, with its *outcome*: the
-result or error. A replay calls the function anew (an `Invocation`) and gives it these outcomes in order. If the
-function asks for something else, the run is *stuck*, and waits for an operator.
+A new `Invocation` gets the outcome of each `Entry` in order. If it asks for something else, the run is stuck.
 
 Invariant: a stored outcome reaches only the operation that has produced it. Three checks hold that:
 
