@@ -5,9 +5,8 @@ run meanwhile may be captured halfway. And an export in format version 1, which 
 for some data: the stored answers by which a repeated call counts once, and the workflow runs that a deleted key has
 requested. `to_first_version` removes that data, and `ExportGaps` counts the keys that it concerns.
 
-Three words appear in the warnings. A *receipt* is the stored answer of a call. *Notes* are what the failed attempts of
-a reminder have recorded about their calls. A *start* is a workflow run that a key has requested, and that has not
-begun.
+*Notes* are what the failed attempts of a reminder have recorded about their calls. A *start* is a workflow run that a
+key has requested, and that has not begun.
 """
 
 from __future__ import annotations

@@ -7,11 +7,9 @@ An export is a file of JSON Lines: for each service a header, a line for each ke
 which an import notices a file that was cut off. `state_file` has that format, and `state_records` the lines for
 records. Here, `read_service` and `_Output` write an export, and `read_export` and `_Import` read one.
 
-A *durable* key, which lives in a database, can have more than its state: *records*, which are any number of further
-values, and *receipts*, the stored answers by which a repeated call counts once. Their lines come before the line of
-their key. A deleted key is exported only if it has *starts*: workflow runs that it has requested, and that have not
-begun. Starts are stored among the key's *reminders*, its timers. An `Entry` is the line of a key, and its ``answers``
-are those that have not become receipts yet.
+The lines of records and receipts come before the line of their key. A deleted key is exported only if it has *starts*:
+workflow runs that it has requested, and that have not begun. Starts are stored among the key's reminders. An `Entry` is
+the line of a key, and its ``answers`` are those that have not become receipts yet.
 
 All commands pass ``endless=True``, so that ``--within`` limits the connecting and each call, but not the whole command.
 """

@@ -5,8 +5,8 @@ imports the new program, and reads the lines of an export, from a file or straig
 key, `_Trial` loads the state, the records, the reminders and the stored answers with the new classes, and encodes them
 again. Nothing is written to the cluster.
 
-The export of one service is a `Header`, an `Entry` for each key, and an `End`. The records of a key (values that it
-stores beside its state) come before its `Entry`, in `RecordsLine` objects. So do its *receipts*, the stored answers.
+The export of one service is a `Header`, an `Entry` for each key, and an `End`. The records and receipts of a key come
+before its `Entry`, in `RecordsLine` objects.
 
 It also counts the work that is *between attempts*: reminders and steps of workflows that have begun and will run again.
 Their calls count once only if the new program repeats them with the same arguments.

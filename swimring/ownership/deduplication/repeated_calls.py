@@ -169,9 +169,7 @@ async def _commit_before_error(
 
 
 async def _find_after_waits(key: OpenKey, answers: KeyAnswers, call: CallId) -> bytes | None:
-    """Return the stored answer of ``call``, or None, after waiting for any concurrent delivery of it.
-
-    This also reads the *receipts*: old answers that a durable key has moved from its table into the database.
+    """Return the stored answer or the receipt of ``call``, or None, after waiting for any concurrent delivery of it.
 
     Raises:
         DeletedMeanwhile: the handler would have to run, but the key was deleted during these waits.

@@ -13,8 +13,7 @@ Step 3 cannot be undone, so a member that differs still counts while it is dead.
 same, updated members copy rows back into memory for it. If it reaches none of them, it begins a key from nothing, a
 *blank* state, and `Rollout.outranks` keeps that state from replacing the row.
 
-A member that *lags* is one that differs, and `LaggingMembers` tracks them for one declaration. A member with a higher
-*generation* has started later.
+A member that *lags* is one that differs, and `LaggingMembers` tracks them for one declaration.
 
 This file only observes and answers questions. `rollout_backend` does the reading and writing.
 """
