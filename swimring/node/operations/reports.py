@@ -64,7 +64,7 @@ def describe_node(name: str, statistics: NodeStatistics, hand_off: HandOff, *, w
         "blocked": statistics.calls.blocked,
         "calling": statistics.calls.calling,
         "handling": statistics.calls.handling,
-        "handlers_in_flight": statistics.calls._for_services,  # noqa: SLF001 - no program needs it
+        "handlers_in_flight": statistics.calls.for_services,
         "reminders_paused": statistics.ownership is not None and statistics.ownership.reminders_paused,
         "expected_members": statistics.expected_members,
         "certificate_end": statistics.certificate_end,

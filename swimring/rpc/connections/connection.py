@@ -110,7 +110,7 @@ class CallStatistics:
     handling: int = 0
     relayed: int = 0
     relaying: int = 0
-    _for_services: int = 0
+    for_services: int = 0
     """For monitors: ``handling`` without swimring's own commands."""
 
     def __add__(self, other: CallStatistics) -> CallStatistics:
@@ -123,7 +123,7 @@ class CallStatistics:
             handling=self.handling + other.handling,
             relayed=self.relayed + other.relayed,
             relaying=self.relaying + other.relaying,
-            _for_services=self._for_services + other._for_services,
+            for_services=self.for_services + other.for_services,
         )
 
 
@@ -354,7 +354,7 @@ class Connection(CallConnection):
             blocked=self.streams.credit.waiting,
             calling=len(self.outbound),
             handling=len(self.inbound),
-            _for_services=self.inbound.count_for_services(),
+            for_services=self.inbound.count_for_services(),
         )
 
     # ---------------------------------------------------------------------------------------------------- duties

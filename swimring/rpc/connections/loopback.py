@@ -162,7 +162,7 @@ class Loopback:
             return CallStatistics()
         found = self._calling.statistics()
         for_services = self._calling.outbound.count_for_services()
-        return replace(found, connections=0, handling=found.calling, _for_services=for_services)
+        return replace(found, connections=0, handling=found.calling, for_services=for_services)
 
     async def drain(self) -> None:
         """Take no more calls, and wait until those in flight are over."""
