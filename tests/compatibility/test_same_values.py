@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.compatibility.conftest import ROOT
+from tests.support.suite.tiers import all_but_first
 
 SEEDS = 100
 
@@ -18,7 +19,7 @@ def outcomes(source):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_release", ["8dc49e9e", "51d47908"], indirect=True)
+@pytest.mark.parametrize("each_release", all_but_first(pytest.mark.release, ["8dc49e9e", "51d47908"]), indirect=True)
 def test_drawn_classes_are_written_read_and_refused_as_in_the_release(each_release):
     released = outcomes(each_release)
     assert len(released) == SEEDS

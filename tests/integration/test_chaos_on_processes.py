@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.databases.tcp_postgres import tcp_postgres
 from tests.support.suite.pytest_process import ENVIRONMENT, PYTEST, ROOT
+from tests.support.suite.tiers import all_but_first
 
 __all__ = ["tcp_postgres"]
 pytestmark = pytest.mark.slow
@@ -65,7 +66,7 @@ def test_the_naive_carts_lose_items_and_the_report_begins_with_one(result_of):
     assert re.search(title, output), output
 
 
-@pytest.mark.parametrize("name", ["carts", "hello", "web", "shop"])
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, ["carts", "hello", "web", "shop"]))
 def test_it_passes_and_nothing_is_skipped(result_of, name):
     status, output = result_of(name)
     assert status == 0, output

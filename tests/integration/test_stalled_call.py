@@ -8,6 +8,7 @@ import trio
 from swimring import CallError
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.processes import started
 
 PROGRAM = """
@@ -41,7 +42,7 @@ async def compute(request: Request) -> str:
 """
 
 
-@pytest.mark.parametrize("place", ["handler", "middleware", "initial"])
+@pytest.mark.parametrize("place", all_but_first(pytest.mark.release, ["handler", "middleware", "initial"]))
 async def test_a_repeated_call_that_blocks_spares_two_of_four_processes(tmp_path, place):
     (tmp_path / "shop.py").write_text(PROGRAM)
     options = "run", "shop:app", "--listen", "127.0.0.1:0", "--admin", "off"

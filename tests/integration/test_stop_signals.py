@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.processes import running, started, swimring
 
 PROGRAM = """
@@ -117,7 +118,11 @@ async def nodes(*options, workers, prefix=(), target="kept:app"):
                         os.kill(int(pid), signal.SIGKILL)
 
 
-@pytest.mark.parametrize(("prefix", "workers"), [(UV, 1), (("timeout", "600"), 1), ((), 2)], ids=["uv", "timeout", "2"])
+@pytest.mark.parametrize(
+    ("prefix", "workers"),
+    all_but_first(pytest.mark.release, [(UV, 1), (("timeout", "600"), 1), ((), 2)]),
+    ids=["uv", "timeout", "2"],
+)
 async def test_no_key_is_lost_when_each_process_gets_one_signal(cluster, prefix, workers):
     if prefix and shutil.which(prefix[0]) is None:
         pytest.skip(f"needs {prefix[0]}")

@@ -29,6 +29,7 @@ from swimring.state import (
     WriteLog,
     read_place,
 )
+from tests.support.suite.tiers import all_but_first
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -468,6 +469,6 @@ def test_the_invariants_hold_for_every_order_of_four_events() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("number", range(len(SETTINGS)))
+@pytest.mark.parametrize("number", all_but_first(pytest.mark.release, range(len(SETTINGS))))
 def test_the_invariants_hold_for_every_longer_order(number: int) -> None:
     assert explore(SETTINGS[number], DEPTHS[number]).total() > 3 ** DEPTHS[number]

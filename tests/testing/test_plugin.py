@@ -13,6 +13,7 @@ import pytest
 
 from swimring.testing.failures.seed_sweep import hash_seed
 from tests.support.suite.pytest_process import ENVIRONMENT, PLUGIN
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.slow
 
@@ -144,7 +145,9 @@ async def test_in_the_order_of_a_set(cluster):
 
 
 @pytest.mark.parametrize(
-    "program", [["-m", "pytest"], [str(Path(sys.executable).with_name("pytest"))]], ids=["module", "script"]
+    "program",
+    all_but_first(pytest.mark.release, [["-m", "pytest"], [str(Path(sys.executable).with_name("pytest"))]]),
+    ids=["module", "script"],
 )
 def test_a_seed_alone_repeats_in_a_fresh_process_whatever_is_in_the_order_of_sets(
     project: Project, program: list[str]

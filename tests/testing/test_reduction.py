@@ -14,6 +14,7 @@ from swimring.testing.failures.reduction import Reduction
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ENVIRONMENT
 from tests.support.suite.reduction_reports import Report
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.slow
 
@@ -142,10 +143,13 @@ class Page(HTMLParser):
 
 @pytest.mark.parametrize(
     ("source", "fault", "options"),
-    [
-        (LOST_WRITE, "freeze", ("--swimring-seed=4",)),
-        (LOST_COUNT, "crash", ("--swimring-seeds=2", "--swimring-processes=1")),
-    ],
+    all_but_first(
+        pytest.mark.release,
+        [
+            (LOST_WRITE, "freeze", ("--swimring-seed=4",)),
+            (LOST_COUNT, "crash", ("--swimring-seeds=2", "--swimring-processes=1")),
+        ],
+    ),
     ids=["lost write", "lost count in a sweep"],
 )
 def test_a_planted_bug_is_reduced_to_lines_that_fail_in_the_same_way(run, source, fault, options):

@@ -19,6 +19,7 @@ from swimring.recipes import Step, WorkflowRun, Workflows
 from swimring.testing import allow, open_sim_cluster, run_simulation
 from tests.support.access.certificate_authority import Authority
 from tests.support.monitoring.prometheus import POD_MONITOR, RULES, Prometheus
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.skipif(not shutil.which("promtool"), reason="needs promtool: apt install prometheus")
 
@@ -523,7 +524,7 @@ def scraped(name, monitor=POD_MONITOR):
     return run_simulation(main, seed=1, time_limit=40 * MINUTE)
 
 
-@pytest.mark.parametrize("name", SITUATIONS)
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, SITUATIONS))
 def test_exactly_the_alerts_of_a_situation_fire(name, tmp_path):
     assert scraped(name).fired(tmp_path) == SITUATIONS[name][1]
 

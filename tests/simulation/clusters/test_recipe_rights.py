@@ -10,6 +10,7 @@ from swimring import Request, Service, ServiceDown, StateUnavailable, recipes
 from swimring.recipes import WorkflowRun
 from swimring.recipes.workflows.run_state import Waiter
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
+from tests.support.suite.tiers import all_but_first
 
 # ruff: noqa: F811 - the fixture
 
@@ -198,7 +199,7 @@ def allow(teams, name, rights, **others):
     teams.write(f'{text}[services.{name}]\nrun_by = "inventory"\nallow.orders = {rights}\n{rules}')
 
 
-@pytest.mark.parametrize("name", SERVICES)
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, SERVICES))
 async def test_each_method_outlasts_crashes_and_hours_with_only_its_own_right(cluster, teams, caplog, name):
     blocks = BLOCKS.get(name, {})
     holders = {f"only{number}": right for number, right in enumerate(blocks)}

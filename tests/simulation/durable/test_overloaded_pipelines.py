@@ -13,6 +13,7 @@ from swimring.testing import run_simulation
 from swimring.testing.storage.database import SimulatedStorage
 from tests.support.calls.queues import Gate, Queue, serving
 from tests.support.databases.distance import Operations, app
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.costly
 
@@ -78,13 +79,16 @@ async def reading(monkeypatch, *, round_trip, answers=LENGTH):
 
 @pytest.mark.parametrize(
     ("operation", "round_trip", "answers", "capacity"),
-    [
-        pytest.param(Operations.find, 0.8, LENGTH, 20, id="searches"),
-        pytest.param(Operations.read_records, 0.4, LENGTH, 20, id="records"),
-        pytest.param(Operations.read_records, 0.6, LENGTH, 13.3, id="records whose checks are late"),
-        pytest.param(Operations.find, 0.2, 1, 5, id="slow searches"),
-        pytest.param(Operations.read_records, 0.2, 1, 2.5, id="slow records"),
-    ],
+    all_but_first(
+        pytest.mark.release,
+        [
+            pytest.param(Operations.find, 0.8, LENGTH, 20, id="searches"),
+            pytest.param(Operations.read_records, 0.4, LENGTH, 20, id="records"),
+            pytest.param(Operations.read_records, 0.6, LENGTH, 13.3, id="records whose checks are late"),
+            pytest.param(Operations.find, 0.2, 1, 5, id="slow searches"),
+            pytest.param(Operations.read_records, 0.2, 1, 2.5, id="slow records"),
+        ],
+    ),
 )
 def test_pipelines_serve_under_overload(monkeypatch, seed, operation, round_trip, answers, capacity):
     async def scenario():

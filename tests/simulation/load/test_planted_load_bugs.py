@@ -12,6 +12,7 @@ import trio.testing
 from swimring.policies import admission
 from swimring.rpc.connections import connection
 from tests.simulation.load import test_overload as overload
+from tests.support.suite.tiers import all_but_first
 
 
 def put_readers_in_line(monkeypatch):
@@ -35,7 +36,7 @@ BUGS = {
 }
 
 
-@pytest.mark.parametrize("bug", BUGS)
+@pytest.mark.parametrize("bug", all_but_first(pytest.mark.release, BUGS))
 def test_a_planted_bug_is_found(bug, monkeypatch):
     apply, test = BUGS[bug]
     apply(monkeypatch)

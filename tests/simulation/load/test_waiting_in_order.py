@@ -11,6 +11,7 @@ from swimring import Channel, Request, Service
 from swimring.testing import run_simulation
 from tests.support.calls import queues
 from tests.support.calls.caller_and_servers import with_a_caller
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.costly
 
@@ -74,13 +75,20 @@ def test_a_long_line_of_searches_that_does_not_grow_fails_none(seed, pause):
 
 @pytest.mark.parametrize(
     ("open_queue", "limit", "limits", "least", "most"),
-    [
-        pytest.param(partial(queues.streams, needs=1), 5, 6, 0.85, math.inf, id="streams"),
-        pytest.param(partial(queues.streams, needs=3), 5, 16, 0.7, math.inf, id="streams that need most of their time"),
-        pytest.param(queues.searches, 2, 12, 0.85, math.inf, id="searches"),
-        pytest.param(partial(queues.streams, load_control=False), 2, 1, 0, 0.2, id="streams without load control"),
-        pytest.param(partial(queues.searches, load_control=False), 2, 1, 0, 0.2, id="searches without load control"),
-    ],
+    all_but_first(
+        pytest.mark.release,
+        [
+            pytest.param(partial(queues.streams, needs=1), 5, 6, 0.85, math.inf, id="streams"),
+            pytest.param(
+                partial(queues.streams, needs=3), 5, 16, 0.7, math.inf, id="streams that need most of their time"
+            ),
+            pytest.param(queues.searches, 2, 12, 0.85, math.inf, id="searches"),
+            pytest.param(partial(queues.streams, load_control=False), 2, 1, 0, 0.2, id="streams without load control"),
+            pytest.param(
+                partial(queues.searches, load_control=False), 2, 1, 0, 0.2, id="searches without load control"
+            ),
+        ],
+    ),
 )
 def test_the_goodput_of_an_overload_that_lasts(seed, open_queue, limit, limits, least, most):
     async def scenario():

@@ -8,6 +8,7 @@ import trio
 
 from swimring import CallError, Request, Service, Status
 from swimring.client import connect
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.slow
 
@@ -115,14 +116,17 @@ def status_of(node, *, at):
 
 @pytest.mark.parametrize(
     ("slow", "callers", "up", "down"),
-    [
-        pytest.param("relay", 1, SIZE, 0, id="argument"),
-        pytest.param("relay", 1, 0, SIZE, id="result"),
-        pytest.param("target", 1, SIZE, 0, id="argument, slow behind the relay"),
-        pytest.param("dialler", 1, 0, SIZE, id="result, slow behind the relay"),
-        pytest.param("relay", 1, SIZE // 2, SIZE // 2, id="both"),
-        pytest.param("relay", 250, 0, SIZE // 250, id="small results"),
-    ],
+    all_but_first(
+        pytest.mark.release,
+        [
+            pytest.param("relay", 1, SIZE, 0, id="argument"),
+            pytest.param("relay", 1, 0, SIZE, id="result"),
+            pytest.param("target", 1, SIZE, 0, id="argument, slow behind the relay"),
+            pytest.param("dialler", 1, 0, SIZE, id="result, slow behind the relay"),
+            pytest.param("relay", 1, SIZE // 2, SIZE // 2, id="both"),
+            pytest.param("relay", 250, 0, SIZE // 250, id="small results"),
+        ],
+    ),
 )
 async def test_a_transfer_fills_a_slow_link_in_a_tunnel_and_no_node_is_declared_dead(cluster, slow, callers, up, down):
     async def call():

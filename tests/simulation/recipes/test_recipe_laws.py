@@ -20,6 +20,7 @@ from tests.support.recipe_laws.blocks import BLOCKS, FEEDS, prepared
 from tests.support.recipe_laws.cuts import WAYS, sweep
 from tests.support.recipe_laws.operations import NOT_INTERRUPTED, TRIALS
 from tests.support.recipe_laws.world import enter, open_world
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.costly
 
@@ -66,7 +67,7 @@ def test_the_table_has_each_operation_block_and_iterator():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TRIALS)
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, TRIALS))
 async def test_an_interrupted_operation_leaves_nothing_half_done(cluster, seed, name):
     service, trial = TRIALS[name]
     caller, durable = choose(list(itertools.product(CALLERS, [False, True])), seed, TRIALS, name)

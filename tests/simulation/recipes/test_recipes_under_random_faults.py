@@ -15,6 +15,7 @@ from swimring.recipes._shared.topic_log import TopicLog
 from swimring.recipes.locks.lock_queue import LockQueue
 from swimring.testing import FAULT_KINDS, Latency, Outcome, open_sim_cluster, run_simulation
 from tests.support.recipes import recipe_workloads as recipes
+from tests.support.suite.tiers import all_but_first
 
 SLOW = Latency(low=0.002, high=0.03)
 """Packets and queries take so long that many faults meet calls that are in flight."""
@@ -148,7 +149,7 @@ PLANTED = {
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.parametrize("bug", all_but_first(pytest.mark.release, PLANTED))
 def test_the_checks_find_a_planted_bug_within_50_seeds(bug, monkeypatch):
     name, faults, finding, *change = PLANTED[bug]
     if change:

@@ -19,6 +19,7 @@ from swimring.testing import SimCluster, also_on_kill, current_seed, dice
 from tests.support.simulation.quick_profile import QUICK
 from tests.support.state.counter_cluster import fail_one, grown
 from tests.support.suite.planted_bugs import is_found
+from tests.support.suite.tiers import all_but_first
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -118,7 +119,7 @@ PLANTED = {
 }
 
 
-@pytest.mark.parametrize("bug", PLANTED)
+@pytest.mark.parametrize("bug", all_but_first(pytest.mark.release, PLANTED))
 def test_planted_bugs_are_found(monkeypatch: pytest.MonkeyPatch, bug: str) -> None:
     monkeypatch.setattr(*PLANTED[bug])
     assert is_found(run_under_faults)

@@ -22,9 +22,16 @@ COMMANDS = {"slow": ".ci/run, or nox -s tests -- -m slow", "release": "nox -s re
 
 
 def marked(mark, cases):
-    """Return these cases of a parametrised test with ``mark``. A tuple has one value for each parameter."""
-    rows = [case if isinstance(case, tuple) else (case,) for case in cases]
-    return [pytest.param(*row, marks=mark) for row in rows]
+    """Return these cases of a parametrised test with ``mark``."""
+    return [pytest.param(*case.values, id=case.id, marks=[*case.marks, mark]) for case in map(_to_param, cases)]
+
+
+def _to_param(case):
+    if isinstance(case, type(pytest.param())):
+        return case
+    if isinstance(case, tuple):  # it has one value for each parameter
+        return pytest.param(*case)
+    return pytest.param(case)
 
 
 def all_but_first(mark, cases):
