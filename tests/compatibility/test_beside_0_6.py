@@ -1,6 +1,7 @@
 """The same programs under release 0.6 and today: the places of keys, replayed faults, the times of reminders."""
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +15,11 @@ from tests.support.system.processes import environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["51d47908"], indirect=True)]
 
+RENAMED = {
+    "storage/database.py": (r"\b_(create_states|create_records|read_rows?|take_row|save_row|purge_row)\b", r"\1"),
+    "clusters/sim_cluster.py": (r"leak\.place", "leak.connection"),
+}
+"""The private names of the nodes that the test kit of 0.6 uses, by its file."""
 RINGS = """
 import hashlib, random
 from swimring.ring import HashRing, ring_seed
@@ -46,8 +52,11 @@ def with_testing_of(release, folder):
             (folder / "swimring" / entry.name).symlink_to(entry)
     without_bytecode = shutil.ignore_patterns("__pycache__")
     shutil.copytree(release / "swimring/testing", folder / "swimring/testing", ignore=without_bytecode)
-    report = "swimring/testing/clusters/resource_report.py"  # it reads private fields, so it belongs to the nodes
-    shutil.copy(ROOT / report, folder / report)
+    for file, (old, new) in RENAMED.items():
+        path = folder / "swimring/testing" / file
+        path.write_text(re.sub(old, new, path.read_text()))
+    for name in ("killed_node.py", "resource_report.py"):  # they read private fields, so they belong to the nodes
+        shutil.copy(ROOT / "swimring/testing/clusters" / name, folder / "swimring/testing/clusters")
     return folder
 
 

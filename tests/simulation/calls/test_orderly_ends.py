@@ -155,6 +155,7 @@ async def commit_slowly(stream):
         (commit_slowly, b"row", 0, 80),
     ],
 )
+@pytest.mark.quick
 def test_a_function_outlives_its_client_by_how_it_reads(play, caplog, function, data, stays, outlives_by):
     @play
     async def scenario(site):
@@ -186,6 +187,7 @@ def test_a_subscription_of_a_former_client_delays_nothing(play, ending):
 @pytest.mark.parametrize(
     ("key", "options", "is_lost"), [(None, {}, False), ("k", {}, True), ("k", {"budget": 25}, False)]
 )
+@pytest.mark.quick
 def test_a_drain_waits_for_the_slow_upload_of_a_closed_client_or_warns_if_its_key_moves(
     play, caplog, key, options, is_lost
 ):
@@ -324,6 +326,7 @@ def test_a_client_whose_uploads_have_arrived_does_not_wait_for_a_paused_node(pla
 
 
 @pytest.mark.parametrize(("event", "short", "long"), [("rotation", 10, 11), ("forwarder_leaves", 2, 6)])
+@pytest.mark.quick
 def test_only_a_call_that_outlasts_the_grace_of_its_connection_fails(play, event, short, long):
     @play
     async def scenario(site):
@@ -348,6 +351,7 @@ def test_the_next_connection_does_not_wait_for_the_handler_of_a_cast(play):
             await site.other.node.call(site.work, "k")
 
 
+@pytest.mark.quick
 def test_the_next_connection_waits_only_a_second_for_a_cast_in_a_dead_one(play):
     @play
     async def scenario(site):

@@ -11,7 +11,8 @@ from tests.support.suite.tiers import all_but_first
 
 
 @pytest.mark.parametrize("every", all_but_first(pytest.mark.release, [7, 1]), ids=["sample", "whole"])
-@pytest.mark.parametrize("name", EVENTS)
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.slow, EVENTS))
+@pytest.mark.quick
 def test_no_kind_of_call_notices_a_routine_event(name, every, seed, caplog):
     """The sample has every seventh case, and begins at another one for each event and seed."""
     events = EVENTS[name]
