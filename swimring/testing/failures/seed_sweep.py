@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 
 from swimring.errors import ConfigError
+from swimring.testing.run_summary import HIDDEN_ERRORS
 from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
 
-from . import hidden_errors
 from .pytest_workers import hash_seed as hash_seed
 from .pytest_workers import read_report, start_worker
 
@@ -118,9 +118,9 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
     for seed, counts in (each for result in results for each in result["reached"]):
         if seed <= last:
             summary.add(SweepSummary(**counts))
-    hidden = {line for result in results for one in result["reports"] for line in one.get(hidden_errors.ATTRIBUTE, ())}
+    hidden = {line for result in results for one in result["reports"] for line in one.get(HIDDEN_ERRORS, ())}
     for report in chosen["reports"]:
-        report[hidden_errors.ATTRIBUTE] = sorted(hidden)
+        report[HIDDEN_ERRORS] = sorted(hidden)
     return Swept(
         reports=[read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
         seeds=len(traces),
