@@ -23,10 +23,11 @@ export function text(element, words) {
 }
 
 // Update the children of `parent` to match `items`. Children that remain are reused, so focus and scroll position survive.
-export function keyed(parent, items, keyOf, create, update) {
+export function keyed(parent, items, keyOf, create, update, { alwaysSorted = false } = {}) {
   const before = new Map([...parent.children].map((child) => [child.dataset.key, child]));
-  // While the focus is inside, no child moves: it would lose the focus, or Tab would skip it.
-  const keepsOrder = parent.contains(document.activeElement);
+  // While the focus is inside, no child moves, since Tab would skip it. With `alwaysSorted`, only the child with the
+  // focus stays, which a move would take from it.
+  const stays = (child) => (alwaysSorted ? child : child.parentNode)?.contains(document.activeElement);
   let at = parent.firstElementChild;
   for (const item of items) {
     const key = keyOf(item);
@@ -37,7 +38,7 @@ export function keyed(parent, items, keyOf, create, update) {
       child.dataset.key = key;
     }
     update(child, item);
-    if (child === at || (keepsOrder && child.parentNode)) at = child.nextElementSibling;
+    if (child === at || stays(child)) at = child.nextElementSibling;
     else parent.insertBefore(child, at);
   }
   for (const child of before.values()) child.remove();

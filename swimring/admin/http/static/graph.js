@@ -116,7 +116,7 @@ function showBoxes(parent, boxes, runBy, update) {
     element.title = isOutside ? "clients, web requests, and nodes that report no calls" : `${one.name}\n${on.join(", ")}`;
     element.classList.toggle("bad", !isOutside && !on.length);
     update?.(element, one);
-  });
+  }, { alwaysSorted: true });
 }
 
 export function showGraph(cluster, members) {
