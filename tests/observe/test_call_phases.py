@@ -1,6 +1,7 @@
 """A slow or failed call shows where it has spent its time, and other observers still see only handlers that run."""
 
 from contextlib import suppress
+from contextvars import ContextVar
 from types import SimpleNamespace
 
 import pytest
@@ -167,6 +168,33 @@ async def test_middleware_runs_in_the_trace_and_its_refusal_has_a_span_unless_a_
     assert {span.context.trace_id for span in collector.spans()} == {int("a" * 32, 16)}
     found = [(span.attributes["rpc.status_code"], phases(span)) for span in collector.spans(kind=SpanKind.SERVER)]
     assert found == [("ok", {"middleware": 2}), ("PermissionError", {"middleware": 2})]
+
+
+async def test_a_subclass_that_needs_the_context_of_a_handler_outlives_a_call_without_one(cluster, collector):
+    tenant = ContextVar("tenant")
+
+    class WithTenant(Tracing):
+        def span_started(self, span):
+            is_recorded = super().span_started(span)
+            if is_recorded and span.kind is instrument.SpanKind.HANDLER:
+                trace.get_current_span().set_attribute("tenant", tenant.get())
+            return is_recorded
+
+    async def authenticate(request: Request, call_next: CallNext) -> object:
+        if request.key != "ada":
+            raise PermissionError
+        tenant.set("acme")
+        return await call_next(request)
+
+    shop, buy = shop_with(authenticate)
+    [one] = await cluster.start(1, shop)
+    with one.node.observed_by(WithTenant(tracer_provider=collector.provider)):
+        with pytest.raises(PermissionError):
+            await one.node.call(buy, "eve")
+        await one.node.call(buy, "ada")
+    refused, served = collector.spans(kind=SpanKind.SERVER)
+    assert refused.attributes["error.type"] == "PermissionError"
+    assert served.attributes["tenant"] == "acme"
 
 
 @pytest.mark.parametrize(("chosen", "parent"), [(PARENT, int("b" * 16, 16)), ("", None)])
