@@ -198,7 +198,7 @@ _DETAILS: Final = {
         The command reads the last checkpoint of each key, and opens none. It prints a line for each name of a reminder,
         each job and each workflow, with the times at which the oldest and the newest became due. `begun` counts those
         that have had an attempt, and so may have had an effect. Work that is running counts as due. Work that has
-        failed and waits for its next attempt has the kind `retry`, with the time of that attempt.
+        failed and waits for its next attempt is listed apart, under `retries`, with the time of that attempt.
     """,
     "state export": """
         An export keeps types, unknown fields, reminders and records. Of a deleted key, it has only the workflow runs

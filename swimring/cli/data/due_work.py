@@ -123,17 +123,26 @@ class DueSurvey:
 def print_survey(survey: DueSurvey, *, now: float, as_json: bool) -> int:
     """Print the answers, and return the exit status. ``now`` is in seconds since 1970."""
     rows = [_to_row(service, group, now=now) for (service, _, _), group in sorted(survey.groups.items())]
+    # Scripts wait until nothing is due, and work that keeps failing would keep them waiting for ever.
+    due_rows = [row for row in rows if row["kind"] != "retry"]
+    retries = [row for row in rows if row["kind"] == "retry"]
     paused = sorted(node for node, is_paused in survey.is_paused.items() if is_paused)
     running = sorted(survey.is_paused.keys() - set(paused))
     if as_json:
-        work = [{**row, "oldest_key": key_to_json(row["oldest_key"])} for row in rows]
-        print_json({"due": work, "paused": paused, "running": running, "complete": not survey.gaps})
+        for row in rows:
+            row["oldest_key"] = key_to_json(row["oldest_key"])
+        document = {"due": due_rows, "paused": paused, "running": running, "complete": not survey.gaps}
+        if retries:
+            document["retries"] = retries
+        print_json(document)
     else:
-        if rows:
-            columns = ("service", "kind", "name", "due", "begun", "oldest", "newest", "oldest key")
-            print_table(columns, [_to_cells(row) for row in rows], title="due work", keep=6)
+        columns = ("service", "kind", "name", "due", "begun", "oldest", "newest", "oldest key")
+        if due_rows:
+            print_table(columns, [_to_cells(row) for row in due_rows], title="due work", keep=6)
         elif not survey.gaps:
             print_text("nothing is due")
+        if retries:
+            print_table(columns, [_to_cells(row) for row in retries], title="later retries", keep=6)
         if paused:
             print_text(_describe_pause(paused, running))
     for warning in sorted(survey.warnings):

@@ -223,7 +223,7 @@ async def test_a_silent_node_makes_the_list_incomplete(cluster, state_due):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
-async def test_a_reminder_that_waits_for_its_retry_is_listed_until_it_has_succeeded(cluster, state_due, durable):
+async def test_a_reminder_that_waits_for_its_retry_is_listed_apart_until_it_has_succeeded(cluster, state_due, durable):
     app = Service("mail")
     letters = app.own_keys(int, durable=durable)
     outages = [ConnectionError("the mail server is down")]
@@ -242,8 +242,13 @@ async def test_a_reminder_that_waits_for_its_retry_is_listed_until_it_has_succee
     await one.node.call(write, "ada")
     for _ in range(8):
         await trio.sleep(100)
-        [row] = (await state_due(one))[1]["due"]
+        _, shown = await state_due(one)
+        assert shown["due"] == []  # a script that waits for the end of a backlog must not wait for this reminder
+        [row] = shown["retries"]
         assert (row["kind"], row["name"], row["due"], row["begun"]) == ("retry", "send", 1, 1)
+    _, printed = await state_due(one, as_json=False)
+    assert printed.out.startswith("nothing is due")
+    assert "send" in printed.out
     outages.clear()
     await trio.sleep(301)
-    assert (await state_due(one))[1]["due"] == []
+    assert "retries" not in (await state_due(one))[1]
