@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from swimring.errors import CallError
 
+from .nested_errors import linked_errors
+
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable
 
 E = TypeVar("E", bound=BaseException)
 
@@ -100,20 +102,6 @@ def _reworded(error: BaseException, reword: Callable[[str], str]) -> BaseExcepti
 def _namesake(error: BaseException, text: str) -> BaseException:
     kind: type[Exception] = type(type(error).__name__, (Exception,), {"__module__": type(error).__module__})
     return kind(text)
-
-
-def linked_errors(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield ``error``, and then its causes, contexts and group members, which are printed with it."""
-    seen: set[int] = set()
-    left = [error]
-    while left:
-        current = left.pop()
-        if current is None or id(current) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        left += [current.__cause__, current.__context__, *members]
 
 
 def _quotes_of(error: BaseException) -> dict[str, str]:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from swimring._internal.nested_errors import leaves_of, single_error
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -48,21 +50,6 @@ def unwrap_single_error() -> Iterator[BlockOutcome]:
 
 def _unwrapped(group: BaseExceptionGroup[BaseException], own: BaseException | None) -> BaseException:
     # Cancel scopes rebuild the groups that pass through them. Only the leaves stay the same objects.
-    if own is not None and list(map(id, _leaves(group))) == list(map(id, _leaves(own))):
+    if own is not None and list(map(id, leaves_of(group))) == list(map(id, leaves_of(own))):
         return own
     return single_error(group)
-
-
-def single_error(error: BaseException) -> BaseException:
-    """Return the only error inside a group, and inside groups in it; any other error unchanged."""
-    while isinstance(error, BaseExceptionGroup) and len(error.exceptions) == 1:
-        error = error.exceptions[0]
-    return error
-
-
-def _leaves(error: BaseException) -> Iterator[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        for each in error.exceptions:
-            yield from _leaves(each)
-    else:
-        yield error

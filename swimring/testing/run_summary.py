@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from swimring._internal.nested_errors import leaves_of
 from swimring.errors import CallError
 
 from .clusters.skips import is_our_skip
@@ -95,7 +96,7 @@ class HiddenErrors:
 
         def note(record: logging.LogRecord) -> bool:
             is_crash = getattr(record, "event", "") == "duty.crashed"
-            for error in _leaves(record.exc_info[1] if record.exc_info else None):
+            for error in leaves_of(record.exc_info[1] if record.exc_info else None):
                 # A fault of the test explains a failed call.
                 if isinstance(error, AssertionError) or (is_crash and not isinstance(error, CallError)):
                     text = traceback.format_exception_only(error)[0].splitlines()[0]
@@ -127,9 +128,3 @@ class HiddenErrors:
         """Print the lines."""
         for line in self._lines:
             terminalreporter.write_line(line, yellow=True)
-
-
-def _leaves(error: BaseException | None) -> list[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        return [leaf for member in error.exceptions for leaf in _leaves(member)]
-    return [] if error is None else [error]

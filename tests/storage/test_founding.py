@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service, open_node
-from swimring.node.exception_groups import single_error
+from swimring._internal.nested_errors import single_error
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from rich.console import Console
 
+from swimring._internal.nested_errors import leaves_of
 from swimring.admin.config import clean_variable
 from swimring.cli.running.fleet import clean_environment, open_fleet
 from swimring.codec import decode
@@ -31,7 +32,7 @@ from .corpus import count_sequentially, differences, source_files
 from .display import Display, Result, print_next, print_result, print_result_json
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Iterator, Mapping
+    from collections.abc import AsyncIterator, Mapping
     from pathlib import Path
 
     from swimring.cli.running.fleet import Fleet
@@ -159,17 +160,9 @@ async def _count(console: Console, cluster: str, files: list[Path], fleet: Fleet
                 print_result(console, result)
     except* SwimringError as errors:
         result = None
-        for error in _leaves(errors):
+        for error in leaves_of(errors):
             console.print(f"{type(error).__name__}: {error}", style="red", markup=False)
     return result
-
-
-def _leaves(group: BaseExceptionGroup[BaseException]) -> Iterator[BaseException]:
-    for error in group.exceptions:
-        if isinstance(error, BaseExceptionGroup):
-            yield from _leaves(error)
-        else:
-            yield error
 
 
 class _WordCount:

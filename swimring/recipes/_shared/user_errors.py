@@ -9,6 +9,8 @@ from __future__ import annotations
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final
 
+from swimring.service.recipe_interface import single_error
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -29,10 +31,8 @@ def catch_error(caller: Caller) -> Iterator[list[Exception]]:
         yield caught
     except BaseException as error:
         failure, propagating = caller.event_loop.failure_in(error)
-        while isinstance(failure, ExceptionGroup) and len(failure.exceptions) == 1:
-            failure = failure.exceptions[0]
         if failure is not None:
-            caught.append(failure)
+            caught.append(single_error(failure))
         if propagating is error:
             raise
         if propagating is not None:

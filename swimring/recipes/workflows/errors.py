@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from swimring import HandlerFailed, SwimringError
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Iterable
     from types import FrameType
 
     from swimring import Endpoint, Service
@@ -51,15 +51,6 @@ def rebuild_error(declaring: Service | Endpoint[..., object], name: str, argumen
     if name == RunCancelled.__name__:  # an operator may cancel a call of a service that knows nothing of workflows
         return RunCancelled()
     return None
-
-
-def leaves_of(error: BaseException) -> Iterator[BaseException]:
-    """Yield the members of nested exception groups, or ``error`` itself."""
-    if isinstance(error, BaseExceptionGroup):
-        for member in error.exceptions:
-            yield from leaves_of(member)
-    else:
-        yield error
 
 
 def describe_error(error: BaseException, *, module: str = "") -> str:

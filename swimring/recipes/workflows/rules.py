@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from .errors import leaves_of
+from swimring.service.recipe_interface import leaves_of
 
 if TYPE_CHECKING:
     from swimring import Service
@@ -32,7 +32,7 @@ class Rules:
 
     def deciding_error(self, error: BaseException) -> BaseException:
         """Return the member of an exception group that counts. A mistake must not hide behind a declared error."""
-        leaves = list(leaves_of(error))
+        leaves = leaves_of(error)
         for leaf in leaves:
             if not self.is_declared(leaf):
                 return leaf

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring._internal.nested_errors import leaves_of
 from swimring.testing.clusters.fault_plans import Scenario
 from swimring.testing.clusters.sim_cluster import InvariantBroken
 from swimring.testing.histories.linearizability import NotLinearizable
@@ -73,25 +74,19 @@ class Run:
     @property
     def signature(self) -> str:
         """A text that is equal for the same kinds of errors at the same lines or rules; empty if the run passed."""
-        return "\n".join(sorted({_signature(error) for error in _leaves(self.error)}))
+        return "\n".join(sorted({_signature(error) for error in leaves_of(self.error)}))
 
     @property
     def message(self) -> str:
         """The errors in words."""
-        texts = (traceback.format_exception_only(error)[0] for error in _leaves(self.error))
+        texts = (traceback.format_exception_only(error)[0] for error in leaves_of(self.error))
         return "".join(texts).strip()[:_LONGEST_ERROR]
 
     def picture(self, title: str) -> str:
         """Return the run as a page of HTML."""
-        blamed = [error for error in _leaves(self.error) if isinstance(error, NotLinearizable)]
+        blamed = [error for error in leaves_of(self.error) if isinstance(error, NotLinearizable)]
         title = f"{title}, seed {self.cluster.seed}"
         return draw(self.cluster, title=title, error=self.message, ended=self.ended, violations=blamed)
-
-
-def _leaves(error: BaseException | None) -> list[BaseException]:
-    if isinstance(error, BaseExceptionGroup):
-        return [leaf for inner in error.exceptions for leaf in _leaves(inner)]
-    return [] if error is None else [error]
 
 
 def _signature(error: BaseException) -> str:

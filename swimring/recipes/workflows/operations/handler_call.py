@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from swimring import Endpoint, HandlerFailed, InvalidRequest
 from swimring.recipes._shared.rights import is_access_refusal
-from swimring.recipes.workflows.errors import describe_error, leaves_of
+from swimring.recipes.workflows.errors import describe_error
 from swimring.recipes.workflows.pending import CALL_WITHIN, TryResult
 from swimring.recipes.workflows.run_state import Waiter
-from swimring.service.recipe_interface import is_deadlock, maybe_executed
+from swimring.service.recipe_interface import is_deadlock, leaves_of, maybe_executed
 
 from .effect import Effect, encode_error
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from swimring.recipes.workflows.errors import leaves_of
+from swimring.service.recipe_interface import leaves_of
 
 from .trio_details import errors_held_by
 
