@@ -69,7 +69,6 @@ class PacketCounters:
     bytes_sent: int = 0
     datagrams_received: int = 0
     bytes_received: int = 0
-    sends_failed: int = 0
     packets: Counter[tuple[str, str]] = field(default_factory=Counter)
 
     def received(self, size: int, message: Message | None) -> None:
@@ -271,7 +270,6 @@ class PacketSender:
         try:
             await self._datagrams.send(payload, await self._resolver.numeric(to))
         except OSError as error:
-            self.traffic.sends_failed += 1
             _log.debug("a datagram to %s could not be sent: %s", to, error)
             return False
         self.traffic.sent(len(payload), message)

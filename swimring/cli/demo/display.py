@@ -72,7 +72,6 @@ class Display:
         """Prepare the bar for `total` files; `service` is the one that the nodes offer."""
         self._service = service
         self._own_calls = 0
-        self._console = console
         self._node = node
         self._progress = Progress(
             BarColumn(bar_width=12),
