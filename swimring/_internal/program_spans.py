@@ -14,7 +14,7 @@ def span_ids(among: Iterable[Any] | None = None) -> dict[str, str]:
     module = sys.modules.get("opentelemetry.trace")
     if module is None or not hasattr(module, "Span") or not hasattr(module, "get_current_span"):  # not fully imported
         return {}
-    for one in [module.get_current_span()] if among is None else among:
-        if issubclass(type(one), module.Span) and (ids := one.get_span_context()).is_valid:
+    for candidate in [module.get_current_span()] if among is None else among:
+        if issubclass(type(candidate), module.Span) and (ids := candidate.get_span_context()).is_valid:
             return {"trace_id": f"{ids.trace_id:032x}", "span_id": f"{ids.span_id:016x}"}
     return {}

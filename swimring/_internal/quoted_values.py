@@ -51,35 +51,36 @@ def _without_values(error: BaseException) -> BaseException:
     """Return ``error``, or if it quotes values, a stand-in with the same name, frames and causes, and without them."""
     errors = list(linked_errors(error))
     copies: dict[int, BaseException] = {}
-    quoting = [one for one in errors if _quotes_of(one)]
+    quoting = [linked for linked in errors if _quotes_of(linked)]
     if not quoting:
         return error
     # An error that wraps another one repeats its text.
-    quotes = {quote: instead for one in quoting for quote, instead in _quotes_of(one).items()}
+    quotes = {quote: instead for quoter in quoting for quote, instead in _quotes_of(quoter).items()}
     # The library that has refused the value, such as pydantic, quotes it in a way of its own.
-    refusals = {id(one.__cause__) for one in quoting if one.__cause__ and not _quotes_of(one.__cause__)}
+    refusals = {id(quoter.__cause__) for quoter in quoting if quoter.__cause__ and not _quotes_of(quoter.__cause__)}
 
     def reword(text: str) -> str:
         for quote in sorted(quotes, key=len, reverse=True):  # one may be the beginning of another
             text = text.replace(quote, quotes[quote])
         return text
 
-    def copy(one: BaseException) -> BaseException:
-        if id(one) in copies:
-            return copies[id(one)]
-        if isinstance(one, BaseExceptionGroup):
-            made: BaseException = BaseExceptionGroup(one.message, [copy(member) for member in one.exceptions])
+    def copy(original: BaseException) -> BaseException:
+        if id(original) in copies:
+            return copies[id(original)]
+        if isinstance(original, BaseExceptionGroup):
+            members = [copy(member) for member in original.exceptions]
+            made: BaseException = BaseExceptionGroup(original.message, members)
         else:
-            made = _namesake(one, "") if id(one) in refusals else _reworded(one, reword)
-        made.__notes__ = [reword(str(note)) for note in getattr(one, "__notes__", ())]
-        copies[id(one)] = made
-        return made.with_traceback(one.__traceback__)
+            made = _namesake(original, "") if id(original) in refusals else _reworded(original, reword)
+        made.__notes__ = [reword(str(note)) for note in getattr(original, "__notes__", ())]
+        copies[id(original)] = made
+        return made.with_traceback(original.__traceback__)
 
-    for one in errors:
-        if one.__cause__ is not None:
-            copy(one).__cause__ = copy(one.__cause__)
-        elif one.__context__ is not None and not one.__suppress_context__:
-            copy(one).__context__ = copy(one.__context__)
+    for original in errors:
+        if original.__cause__ is not None:
+            copy(original).__cause__ = copy(original.__cause__)
+        elif original.__context__ is not None and not original.__suppress_context__:
+            copy(original).__context__ = copy(original.__context__)
     return copy(error)
 
 
@@ -120,7 +121,7 @@ def _text_of(error: BaseException) -> str:
 
 def _reword_record(record: logging.LogRecord) -> bool:
     if isinstance(record.args, tuple):
-        record.args = tuple(_without_values(one) if isinstance(one, BaseException) else one for one in record.args)
+        record.args = tuple(_without_values(arg) if isinstance(arg, BaseException) else arg for arg in record.args)
     if record.exc_info and record.exc_info[1] is not None:
         error = _without_values(record.exc_info[1])
         record.exc_info = type(error), error, record.exc_info[2]

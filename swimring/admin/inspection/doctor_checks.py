@@ -310,12 +310,12 @@ def sole_relay_findings(
     for name, unreached in [*relays.items(), *(missed or {}).items()]:
         broken.update(frozenset((name, other)) for other in unreached)
     findings = []
-    for one, other in sorted({tuple(sorted((name, target))) for name in relays for target in relays[name]}):
-        thirds = relays.keys() - {one, other}
-        ways = [third for third in thirds if {one, third} not in broken and {third, other} not in broken]
+    for first, second in sorted({tuple(sorted((name, target))) for name in relays for target in relays[name]}):
+        thirds = relays.keys() - {first, second}
+        ways = [third for third in thirds if {first, third} not in broken and {third, second} not in broken]
         if len(ways) == 1:
             findings.append(Finding(
-                check="reach", subject=f"{one} to {other}", verdict=WARN, found=f"only {ways[0]} reaches both",
+                check="reach", subject=f"{first} to {second}", verdict=WARN, found=f"only {ways[0]} reaches both",
                 means=f"if {ways[0]} stops, as in a deploy, the two are partitioned",
                 do=f"repair their link before you stop {ways[0]}, or add a member that reaches both",
             ))  # fmt: skip
