@@ -71,6 +71,21 @@ def test_a_loan_ends_at_the_quarter_also_when_the_credit_of_the_connection_retur
     assert writer.send(stream, DATA) == 0
 
 
+@pytest.mark.parametrize("size", [100, 3 * KIB, 4 * KIB - 1, 5 * KIB])
+def test_the_smallest_share_beside_a_loan_is_enough_for_credit_to_return(size):
+    writer, reader, [paused, stream] = connected(Limits())
+    borrow(writer, paused, 4 * MIB)
+    writer.streams._borrowers[paused] = writer.streams._streams[paused].allowance
+    writer.send(paused, DATA)
+    writer._state.data_allowance.spend(11 * MIB)  # as hundreds of paused streams would
+    for _ in range(50):
+        count = writer.send(stream, DATA[:size])
+        assert 0 < count <= 4 * KIB
+        reader.receive(writer.bytes_to_send(16 * MIB))
+        reader.consume(stream, count)
+        writer.receive(reader.bytes_to_send())
+
+
 @pytest.mark.parametrize("limits", [Limits(stream_window=256 * KIB), Limits(connection_window=2 * MIB)])
 def test_a_reader_that_lends_nothing_is_not_pinged_and_refuses_a_loan(limits):
     writer, reader, [stream, _] = connected(limits)

@@ -191,3 +191,21 @@ def test_a_paused_stream_with_a_loan_does_not_make_credit_scarce():
 
     with_loan, without = (run_simulation(rate_beside_paused_streams, reads, seed=1) for reads in (16 * MIB, 0))
     assert with_loan > 0.9 * without
+
+
+@pytest.mark.slow
+def test_a_stream_gets_through_beside_600_paused_ones_of_which_one_has_a_loan():
+    async def scenario():
+        async with open_link(0.04) as link, trio.open_nursery() as nursery:
+            nursery.start_soon(link.send, borrower := Upload(64 * MIB, slow_from=16 * MIB, pause=1000))
+            await trio.sleep(2)
+            for _ in range(599):
+                nursery.start_soon(link.send, Upload(64 * MIB, slow_from=0, pause=1000))
+                await trio.sleep(0.01)
+            await trio.sleep(2)
+            with trio.fail_after(10):
+                await link.send(Upload(128 * KIB))
+            nursery.cancel_scope.cancel()
+        assert borrower.unread[-1] > 3 * MIB
+
+    run_simulation(scenario, seed=1)
