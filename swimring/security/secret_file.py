@@ -48,7 +48,10 @@ def secret_keys(secret: bytes | str | Iterable[bytes] | None, *, setting: str = 
         return ()
     if isinstance(secret, str):
         return parse_secret(secret, setting=setting)
-    return Keyring([secret] if isinstance(secret, bytes) else secret).keys
+    keys = [secret] if isinstance(secret, bytes) else list(secret)
+    if str in map(type, keys):
+        raise ConfigError(setting, "a list with text", "use bytes.fromhex for each key, or join the keys with newlines")
+    return Keyring(keys).keys
 
 
 def read_secret_file(path: str | Path, *, setting: str = "secret_file") -> tuple[bytes, ...]:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.errors import ConfigError
-from swimring.security import parse_secret, read_secret_file
+from swimring.security import parse_secret, read_secret_file, secret_keys
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -84,3 +84,10 @@ def test_a_file_of_bytes_is_a_config_error(tmp_path: Path) -> None:
     path.chmod(0o600)
     with pytest.raises(ConfigError, match="line 2"):
         read_secret_file(path)
+
+
+@pytest.mark.parametrize("keys", [[A.hex(), B.hex()], [A, B.hex()], ["x" * 32]])
+def test_text_in_a_list_of_keys_is_refused_with_the_remedy_and_not_quoted(keys) -> None:
+    with pytest.raises(ConfigError, match=r"bytes\.fromhex") as raised:
+        secret_keys(iter(keys))
+    assert keys[-1] not in str(raised.value)
