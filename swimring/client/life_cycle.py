@@ -278,12 +278,13 @@ class LifeCycle:
         try:
             if delivers:
                 link = self.link
+                closing_since = anyio.current_time()
                 with anyio.move_on_after(self.opener.limits.idle_patience):
                     await self._wait_tasks(lambda task: not isinstance(task, _Attempt))
                     release_link()
                     await self._wait_tasks(lambda task: isinstance(task, _Attempt) and task.link is not None)
                 if link is not None:
-                    await link.pool.wait_uploaded()
+                    await link.pool.wait_uploaded(since=closing_since)
         finally:
             release_link()
             if self.link is not None:

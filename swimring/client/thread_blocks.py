@@ -211,6 +211,12 @@ class Block(Generic[T]):
         finally:
             self._awaited.discard(outcome)
 
+    def call_soon(self, function: Callable[[T], object]) -> None:
+        """Have the event loop call ``function`` with the block's value, if it has one, even while the block ends."""
+        has_value = self.entered.is_set and self.entered.error is None
+        if has_value and self._doorbell is not None and self.process == os.getpid():
+            self._doorbell.ring(partial(function, self.wait_entered()))
+
     def _post(self, step: Callable[[TaskGroup], None]) -> None:
         if self._doorbell is not None:
             self._doorbell.ring(partial(self._take_step, step))

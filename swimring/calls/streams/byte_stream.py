@@ -165,6 +165,10 @@ class SessionStream(LiveStream):
         self.replay_buffer: ReplayBuffer | None = None  # only in a caller; None once the handler has begun
         self.unread_items: Sized | None = None  # decoded objects not yet read; None for a stream of plain bytes
         self.is_read_to_end = False
+        self.is_duplex = False
+        """Whether one task has sent while another waited for further input, as in a chat."""
+        self.reset_at = -math.inf
+        """When the other side gave the stream up, as a caller does when it leaves its block."""
         self.received = 0
         self.sent = 0
         self.item_limit, self.peer_item_limit = item_limits
@@ -253,6 +257,8 @@ class SessionStream(LiveStream):
         while not self._chunks and self._more_may_come:
             await self._readable.wait()
             self._begin_read_batch()
+            if self._sent_in_batch and self.received:
+                self.is_duplex = True
         return self.receive_nowait(max_bytes) or self._end()
 
     async def checkpoint(self) -> None:
@@ -315,6 +321,7 @@ class SessionStream(LiveStream):
     def on_reset(self, event: ResetArrived) -> None:
         """Note that the other side gave up. What it sent before its own end remains valid."""
         text = f"stream {self.name!r} was reset: {event.reason}"
+        self.reset_at = self.event_loop.now()
         if not self._at_end:
             self._drop_chunks()
         self._break(lambda _offset: StreamReset(text, code=event.code))

@@ -82,7 +82,7 @@ _log = logging.getLogger("swimring.rpc")
 _BULK_READ: Final = 512
 """Bytes from which on a read counts as bulk data, which may fill a slow link."""
 _REASSURE_EVERY: Final = 1.0
-"""Seconds between two pings to a peer that gossip suspects of being dead, while its data arrives.
+"""Seconds between two pings to a peer that needs to learn that its data arrives.
 
 It is well below 3 s, the shortest time after which any preset declares a suspect dead.
 """
@@ -393,15 +393,16 @@ class Connection(CallConnection):
         return lone
 
     def note_bulk(self) -> None:
-        """Record that bulk data has arrived, and send a ping if gossip suspects its sender of being dead.
+        """Record that bulk data has arrived, and send a ping if its sender needs to learn that.
 
         The data may fill a slow link, which then loses the gossip probes of both sides, so each suspects the other. A
         node keeps a suspect alive while data between them gets through. The sender learns that only from this ping.
+        Likewise, a closing client waits for its upload to the function of a reply only while the node is not silent.
         """
         now = self.carried_bulk_at = self.now()
         if now >= self._reassure_at:
             self._reassure_at = now + _REASSURE_EVERY
-            if self.open and self.owner.is_suspect(self.peer_name):
+            if self.open and (self.streams.reply_functions or self.owner.is_suspect(self.peer_name)):
                 self.ping(REASSURANCE)
 
     def _on_pong(self, event: PongArrived) -> None:

@@ -8,8 +8,9 @@ at its next send, and must not linger if there is none. So the time that a funct
 
     the function                                         goes on for
     has unread input                                     ``call_lifetime``
-    else, mainly sends                                   a second from its last read, as in a drain
+    else, mainly sends, or sends while it reads          a second from its last read, as in a drain
     else, has read the input's end                       ``call_lifetime``
+    else, read only at its start, and its caller stayed  no time: that input was a name or a topic
     else                                                 `IDLE_AFTER` from its last read
 """
 
@@ -32,6 +33,8 @@ IDLE_AFTER: Final = 60.0
 
 One read may return many rows. This is also the longest time for which a surplus connection stays open without calls.
 """
+_OPENING: Final = 1.0
+"""Seconds from its start in which a function may read its name or topic. Later reads suggest a loop over rows."""
 _CHECK_INTERVAL: Final = 1.0
 """Seconds between two looks at a function's progress. An event for each read would cost every stream time."""
 
@@ -42,6 +45,7 @@ _log = logging.getLogger("swimring.rpc")
 class _Task:
     name: str
     scope: trio.CancelScope
+    started_at: float = field(default_factory=trio.current_time)
     ended: trio.Event = field(default_factory=trio.Event)
 
 
@@ -86,16 +90,22 @@ class ReplyFunctions:
                     await task.ended.wait()
 
 
-def _idle_at(stream: SessionStream) -> float:
+def _idle_at(stream: SessionStream, task: _Task) -> float:
     """Return when the function of ``stream`` counts as a subscription, unless it reads again."""
-    if stream.has_unread or stream.is_mainly_sending:
+    if stream.has_unread or stream.is_mainly_sending or stream.is_duplex:
         return stream.busy_until
-    return math.inf if stream.is_read_to_end else stream.last_read_at + IDLE_AFTER
+    if stream.is_read_to_end:
+        return math.inf
+    has_read_only_at_start = stream.last_read_at < task.started_at + _OPENING
+    has_caller_stayed = stream.reset_at > stream.busy_until  # an uploader leaves when it has sent all
+    if has_read_only_at_start and has_caller_stayed:
+        return stream.busy_until
+    return stream.last_read_at + IDLE_AFTER
 
 
 async def _cancel_when_idle(stream: SessionStream, task: _Task) -> None:
     while not task.ended.is_set():
-        idle_in = _idle_at(stream) - trio.current_time()
+        idle_in = _idle_at(stream, task) - trio.current_time()
         if idle_in <= 0:
             text = "%s is cancelled: its connection has ended, and it has stopped reading"
             _log.info(text, task.name, extra={"event": "reply.idle"})

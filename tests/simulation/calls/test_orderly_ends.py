@@ -1,6 +1,7 @@
 """A connection that ends in good order loses nothing, and keeps nothing waiting without need."""
 
 import math
+from contextlib import suppress
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from tests.support.calls.stream_pairs import logged, read_all
 
 SECRET = [b"1" * 32, b"2" * 32]
 LIFETIME = 100
+PATIENCE = Limits().idle_patience
 
 
 class Site:
@@ -131,6 +133,11 @@ async def greet_and_commit(stream):
     await commit_slowly(stream)
 
 
+async def store_each_byte(stream):
+    while await stream.receive(1):  # noqa: ASYNC110 - the sleep is the work
+        await trio.sleep(10)
+
+
 async def never_read(_stream):
     await trio.sleep_forever()
 
@@ -145,7 +152,8 @@ async def commit_slowly(stream):
     [
         (wait_for_news, b"", 0, 0),
         (wait_for_news, b"topic", 0, IDLE_AFTER),
-        (wait_for_news, b"topic", IDLE_AFTER, 0),
+        (wait_for_news, b"topic", 1.1, 0),
+        (store_each_byte, b"12", 12, 8),
         (send_news, b"topic", 0, 5),
         (send_latest_news, b"topic", 2, 0),
         (send_latest_news, b"topic", 0.5, 0.5),
@@ -164,8 +172,77 @@ def test_a_function_outlives_its_client_by_how_it_reads(play, caplog, function, 
         closed_at = trio.current_time()
         await site.function_ended.wait()
         assert trio.current_time() - closed_at == pytest.approx(outlives_by, abs=0.1)
+        await trio.sleep(0.1)  # the node logs after the function has ended
 
     assert bool(logged(caplog, "reply.unread")) == (function is never_read)
+
+
+async def chat(stream):
+    async def send_messages_of_others():
+        await trio.sleep(1)
+        await stream.send(b"hi")
+        await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(send_messages_of_others)
+        await read_all(stream)
+
+
+async def greet_beside_a_commit(stream):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(commit_slowly, stream)
+        await trio.sleep(0.1)
+        await stream.send(b"ready")
+
+
+async def confirm_each_and_commit(stream):
+    async for _ in stream:
+        await stream.send(b"ok")
+    await trio.sleep(80)
+
+
+@pytest.mark.parametrize(
+    ("function", "outlives_by"), [(chat, 1), (greet_beside_a_commit, 80), (confirm_each_and_commit, 80)]
+)
+@pytest.mark.quick
+def test_a_chat_ends_with_its_client_but_an_upload_with_answers_does_not(play, function, outlives_by):
+    @play
+    async def scenario(site):
+        async def talk(mesh):
+            async with mesh.open(site.open_pipe, "k") as call:
+                pipe = (await call.result()).streams["pipe"]
+                await trio.sleep(0.5)
+                for line in b"hello", b"goodbye":
+                    await pipe.send(line)
+                    await trio.sleep(2)
+
+        site.function = function
+        await (await site.script(talk)).wait()
+        closed_at = trio.current_time()
+        await site.function_ended.wait()
+        assert trio.current_time() - closed_at == pytest.approx(outlives_by, abs=0.1)
+
+
+def test_a_single_message_is_stored_although_its_client_closes_a_while_after_the_call(play):
+    stored = []
+
+    async def store_slowly(stream):
+        message = await stream.receive()
+        await trio.sleep(10)
+        stored.append(message)
+
+    @play
+    async def scenario(site):
+        async def send_and_rest(mesh):
+            async with mesh.open(site.open_pipe, "k") as call:
+                await (await call.result()).streams["pipe"].send(b"row")
+            await trio.sleep(3)
+
+        site.function = store_slowly
+        await site.script(send_and_rest)
+        await site.function_ended.wait()
+
+    assert stored == [b"row"]
 
 
 @pytest.mark.parametrize("ending", ["crash", "drain", "remove_service"])
@@ -323,6 +400,37 @@ def test_a_client_whose_uploads_have_arrived_does_not_wait_for_a_paused_node(pla
 
         with trio.fail_after(0.2):
             await (await site.script(upload_and_pause)).wait()
+
+
+@pytest.mark.parametrize(
+    ("ending", "seconds"),
+    [("normal", PATIENCE), ("cast", PATIENCE), ("error", 0), ("interrupt", 0), ("cancel", 0), ("deadline", 1)],
+)
+@pytest.mark.quick
+def test_an_upload_to_a_silent_node_delays_a_close_no_more_than_a_cast(play, ending, seconds):
+    @play
+    async def scenario(site):
+        async def upload_and_close():
+            with suppress(LookupError, KeyboardInterrupt), trio.CancelScope() as scope:
+                async with connect(f"{site.server.name}:7979", secret=SECRET, encrypt="off") as mesh:
+                    async with mesh.open(site.open_pipe, "k") as call:
+                        pipe = (await call.result()).streams["pipe"]
+                        site.server.pause()
+                        await pipe.send(b"row")
+                    began = trio.current_time()
+                    match ending:
+                        case "cast":
+                            await mesh.cast(cast_of())
+                        case "error":
+                            raise LookupError
+                        case "interrupt":
+                            raise KeyboardInterrupt
+                        case "cancel" | "deadline":
+                            scope.deadline = began + seconds
+            return trio.current_time() - began
+
+        process = await site.cluster.run("script", upload_and_close)
+        assert await process.wait() == pytest.approx(seconds, abs=0.1)
 
 
 @pytest.mark.parametrize(("event", "short", "long"), [("rotation", 10, 11), ("forwarder_leaves", 2, 6)])
