@@ -42,16 +42,13 @@ class MongoTables:
     """One side of a copy. Its methods block, and mean what those for the SQL databases do."""
 
     AFTER_FAILURE: Final = "the target is incomplete and has to be dropped"
-    AGAINST_WRITES: Final = (
-        "the copy has outlasted its snapshot: raise minSnapshotHistoryWindowInSeconds on each mongod, or stop all nodes"
-    )
 
     def __init__(self, url: str) -> None:
         self._database = open_database(MongoUrl(url), creates=False)
         self.name = self._database.url.name
         self._is_marked = False
         self._snapshot = self._database.client.start_session(snapshot=True)  # its first read chooses the moment
-        self.allows_writes = True
+        self.has_snapshot = True
         """Whether all documents so far have come from the snapshot."""
 
     def close(self) -> None:
@@ -99,7 +96,7 @@ class MongoTables:
         """Yield documents in the order of their ids, from the snapshot for as long as it lasts."""
         options: Document = {"sort": [("_id", 1)], "hint": "_id_", "batch_size": 10 * _BATCH}
         last = ""
-        if self.allows_writes:
+        if self.has_snapshot:
             try:
                 with self._database.current.find(wanted, session=self._snapshot, **options) as cursor:
                     for document in cursor:
@@ -109,7 +106,7 @@ class MongoTables:
             except OperationFailure as error:
                 if error.code not in _SNAPSHOT_IS_GONE:
                     raise
-            self.allows_writes = False
+            self.has_snapshot = False
         with self._database.current.find({**wanted, "_id": {"$gt": last}}, **options) as cursor:
             yield from cursor
 
