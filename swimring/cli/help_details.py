@@ -188,7 +188,7 @@ _DETAILS: Final = {
         with the deleted keys. So runs and reminders go on exactly where they stopped. The nodes build the indexes anew.
 
         The command refuses a target that has keys, and a source that is written meanwhile. It cannot notice a node that
-        is idle. With --backup, nodes may go on writing, and the copy is a backup as of its start.
+        is idle. Only MongoDB may be written meanwhile: the copy is then a backup as of its start, and says so.
     """,
     "state delete": """
         Like `state show`, it also works on a state that does not fit its type. Workflow runs that the key has requested

@@ -111,7 +111,6 @@ async def test_runs_in_progress_go_on_exactly_in_postgresql_and_back_in_sqlite(s
         with monkeypatch.context() as patched:
             patched.setattr(database_copy, "QUIET_FOR", 1.0)
             status, _, err = await state("copy", old, new)
-        assert (await state("copy", "--backup", old, tmp_path / "backup.sqlite"))[0] == 0
         assert (status, "it is being written, so nothing was copied" in err) == (2, True)
 
     states, records = rows_of(old)

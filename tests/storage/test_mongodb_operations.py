@@ -100,6 +100,7 @@ async def test_ten_backups_under_load_restore_with_no_torn_key(mongodb, url, sta
     monkeypatch.setattr(tables, "_BATCH", 1)  # so that each cursor has several batches
     acknowledged = Counter()
     backups = {}
+    warnings = ""
 
     async def add(key):
         acknowledged[key] = await node.call(tallies.add, key)
@@ -115,13 +116,11 @@ async def test_ten_backups_under_load_restore_with_no_torn_key(mongodb, url, sta
         for number in range(10):
             file = tmp_path / f"{number}.sqlite"
             backups[file] = acknowledged.copy()
-            status, _, err = await state("copy", "--backup", url, file)
+            status, _, err = await state("copy", url, file)
             assert status == 0, err
-        with monkeypatch.context() as patched:
-            patched.setattr("swimring.storage.database_copy.QUIET_FOR", 1.0)
-            status, _, err = await state("copy", url, tmp_path / "moved.sqlite")
+            warnings += err
         load.cancel_scope.cancel()
-    assert (status, "it is being written" in err, "--backup" in err) == (2, True, True), "a move would lose writes"
+    assert "a backup as of its start" in warnings
 
     for file, at_its_start in backups.items():
         mongodb.client().restored.swimring_states.delete_many({})
@@ -163,13 +162,13 @@ async def test_a_copy_may_outlast_its_snapshot_only_without_writes(
                 short_snapshots()
                 mongodb.client().shop.swimring_states.update_many({}, {"$inc": {"sequence": int(is_written)}})
             yield batch
-        assert not source.has_snapshot, "the snapshot has lasted"
+        assert not source.allows_writes, "the snapshot has lasted"
 
     async with open_storage(url, cluster="c") as storage:
         await storage.save(saves(range(60)))
     monkeypatch.setattr(tables, "_BATCH", 1)
     monkeypatch.setattr(tables.MongoTables, "read", read_slowly)
-    status, out, err = await state("copy", "--backup", url, file := tmp_path / "copy.sqlite")
+    status, out, err = await state("copy", url, file := tmp_path / "copy.sqlite")
     if is_written:
         assert (status, "minSnapshotHistoryWindowInSeconds" in err) == (2, True), err
         async with open_storage(file, cluster="c") as copy:

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
+from typing import Annotated, Final
 
 import trio
 from cyclopts import Parameter
 
 from swimring.admin.options.client_options import AsJson
-from swimring.cli.common.output import print_json, print_text, show_progress
+from swimring.cli.common.output import print_json, print_text, report, show_progress
 from swimring.storage.database_copy import copy_database
+
+_WRITTEN: Final = (
+    "swimring: warning: nodes have written during the copy, which is a backup as of its start. "
+    "To move to another storage, stop all nodes and copy again"
+)
 
 
 def copy(
@@ -18,7 +23,6 @@ def copy(
     target: Annotated[str, Parameter(help="The path or URL of an empty database.")],
     /,
     *,
-    backup: Annotated[bool, Parameter(negative="", help="Let nodes write meanwhile; the copy lacks that.")] = False,
     as_json: AsJson = False,
 ) -> None:
     """Copy the states, reminders, records and receipts of all clusters as of one moment."""
@@ -27,7 +31,9 @@ def copy(
         show_progress(f"{count:,} {table}")
 
     try:
-        counts = trio.run(partial(copy_database, source, target, on_progress=show, is_backup=backup))
+        counts = trio.run(
+            partial(copy_database, source, target, on_progress=show, on_written=partial(report, _WRITTEN))
+        )
     finally:
         show_progress("")
     if as_json:

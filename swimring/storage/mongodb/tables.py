@@ -42,13 +42,16 @@ class MongoTables:
     """One side of a copy. Its methods block, and mean what those for the SQL databases do."""
 
     AFTER_FAILURE: Final = "the target is incomplete and has to be dropped"
+    AGAINST_WRITES: Final = (
+        "the copy has outlasted its snapshot: raise minSnapshotHistoryWindowInSeconds on each mongod, or stop all nodes"
+    )
 
     def __init__(self, url: str) -> None:
         self._database = open_database(MongoUrl(url), creates=False)
         self.name = self._database.url.name
         self._is_marked = False
         self._snapshot = self._database.client.start_session(snapshot=True)  # its first read chooses the moment
-        self.has_snapshot = True
+        self.allows_writes = True
         """Whether all documents so far have come from the snapshot."""
 
     def close(self) -> None:
@@ -96,7 +99,7 @@ class MongoTables:
         """Yield documents in the order of their ids, from the snapshot for as long as it lasts."""
         options: Document = {"sort": [("_id", 1)], "hint": "_id_", "batch_size": 10 * _BATCH}
         last = ""
-        if self.has_snapshot:
+        if self.allows_writes:
             try:
                 with self._database.current.find(wanted, session=self._snapshot, **options) as cursor:
                     for document in cursor:
@@ -106,7 +109,7 @@ class MongoTables:
             except OperationFailure as error:
                 if error.code not in _SNAPSHOT_IS_GONE:
                     raise
-            self.has_snapshot = False
+            self.allows_writes = False
         with self._database.current.find({**wanted, "_id": {"$gt": last}}, **options) as cursor:
             yield from cursor
 
