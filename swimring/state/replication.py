@@ -17,6 +17,7 @@ import enum
 import math
 from typing import TYPE_CHECKING, Final
 
+from .copy_memory import RESCUE_SHARE
 from .reminders import next_reminder
 
 if TYPE_CHECKING:
@@ -93,4 +94,7 @@ def put_copy(store: ReplicaStore, copy: StateCopy, *, is_owner: Callable[[StateK
     # such a call: if its copy were refused, it would not run.
     reminder = next_reminder(copy.reminders) if copy.reminders else None
     is_called = reminder is not None and reminder.due <= now and is_owner(copy.state_key)
-    return store.put(copy, share=math.inf if is_called else 1.0)
+    if is_called:
+        return store.put(copy, share=math.inf)
+    # A deletion frees its memory only after all keepers have had the tombstone, also one that was too full for the key.
+    return store.put(copy, share=RESCUE_SHARE if copy.is_deleted else 1.0)

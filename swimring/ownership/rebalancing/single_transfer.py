@@ -27,6 +27,7 @@ Waits use Trio's clock. The expiry of copies uses ``boot_time``, which also adva
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import compress
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
@@ -196,7 +197,7 @@ class SingleTransfer:
         await self._in_flight.wait_ended()
 
     async def wait_settled(self) -> None:
-        """Wait until each key that is unsettled at this moment is settled."""
+        """Wait until each key that is unsettled at this moment is settled, or belongs here and has met a full node."""
         # The queue numbers keys as they arrive, so those that are queued later do not prolong this wait.
         last = self._queue.arrivals
         while self._queue.first_unsettled <= last:
@@ -279,6 +280,10 @@ class SingleTransfer:
                 self._call_counts.pop(state_key, None)
             if state_key in batch.unconfirmed:
                 self._queue.add_rejected(state_key, now=trio.current_time())
+                if state_key in batch.without_capacity and self._is_where_it_belongs(state_key, now=now):
+                    # The other keeper may stay full until tombstones are forgotten, so no round may wait for it. The
+                    # key is queued, and therefore stays unsettled: its own tombstone still needs all keepers.
+                    self._queue.settle(state_key)
             elif self._is_where_it_belongs(state_key, now=now):
                 self._queue.settle(state_key)
             elif self._context.rings.sequence != rings_sequence:
@@ -379,8 +384,10 @@ class SingleTransfer:
                 self._confirm(copy, name, batch)
             else:
                 self._stats.count(REFUSED)
-                if answer.result == PutResult.FULL and self._is_owner(name, copy):
-                    without_capacity.append(copy)
+                if answer.result == PutResult.FULL:
+                    batch.without_capacity.add(copy.state_key)
+                    if self._is_owner(name, copy):
+                        without_capacity.append(copy)
         refused_at = trio.current_time()
         declined = [copy for copy in without_capacity if self.declines.is_final(copy.state_key, now=refused_at)]
         await self._send_to_stand_ins(name, declined, batch)
@@ -420,9 +427,11 @@ class SingleTransfer:
     async def _replicate(
         self, name: str, copies: list[StateCopy], batch: Batch
     ) -> Iterable[tuple[StateCopy, StateCopy, PutAnswer]]:
-        """Send the latest copies of these keys; return each of ``copies`` with the one that was sent and its answer."""
+        """Send the latest copies of these keys; for each, return the one in ``copies``, itself and its answer."""
         await self._wait_to_send(batch)
-        latest = [self._context.store.get(copy.state_key) or copy for copy in copies]
+        # A key that has no copy here any more may be deleted and forgotten. Its copy in the batch would bring it back.
+        held = [self._context.store.get(copy.state_key) for copy in copies]
+        latest = [copy for copy in held if copy is not None]
         size = sum(copy.cost for copy in latest)
         now = self._context.boot_time()
         copies_to_send = [
@@ -430,7 +439,7 @@ class SingleTransfer:
         ]
         answers = await self._request(name, "replicate", {"copies": copies_to_send}, size=size)
         self._stats.count_sent(len(latest))
-        return zip(copies, latest, map(PutAnswer.read, answers), strict=False)
+        return zip(compress(copies, held), latest, map(PutAnswer.read, answers), strict=False)
 
     async def _wait_to_send(self, batch: Batch) -> None:
         """Wait until the bandwidth allows a request of ``batch``.

@@ -7,7 +7,7 @@ a short delay, the *head start*, so that those claims, for which callers wait, g
 A copy is *unsettled* while either of them has it, or while the rings have changed and the copies were not compared with
 them yet. Three things depend on that:
 
-- The marker of a deleted key is forgotten only when no member has an unsettled copy, which could bring the key back.
+- The marker of a deleted key is forgotten only when no member has an unsettled copy that could bring the key back.
 - A node whose copies stay unsettled for long announces them as *overdue*. Each node that opens a key then asks it, too.
 - A node that drains stays until it has none.
 """
@@ -267,7 +267,8 @@ class StateTransfer:
     async def wait_settled(self) -> None:
         """Wait until each copy that is due elsewhere at this moment is there, and dropped here if it belongs elsewhere.
 
-        Single keys that become due meanwhile do not matter: a busy node always has some.
+        Single keys that become due meanwhile do not matter: a busy node always has some. Neither does a copy that
+        belongs here, and that another keeper has refused for lack of memory.
         """
         current = self._context.rings.sequence
         while self.compared < current or self._has_unsettled_ranges:

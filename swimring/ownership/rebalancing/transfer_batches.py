@@ -24,6 +24,8 @@ class Batch:
         """For each node, the copies that it has yet to confirm, as they were at the start of the batch."""
         self.unconfirmed: Final[dict[StateKey, list[str]]] = {}
         """For each key that is not done, the nodes that should keep it and have not confirmed that they do."""
+        self.without_capacity: Final[set[StateKey]] = set()
+        """The keys whose copies a full node has refused."""
         self.rings: Final[dict[str, HashRing]] = {}
         """For each service, the ring that named these nodes."""
         self.has_begun = False

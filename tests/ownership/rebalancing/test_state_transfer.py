@@ -20,7 +20,7 @@ from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AF
 from swimring.placement import RingSnapshot
 from swimring.ring import HashRing, ring_seed
 from swimring.service import Endpoint, Request, StateForm, StateOptions
-from swimring.state import MAX_FENCE, copy_table
+from swimring.state import MAX_FENCE, CopyFlag, copy_table
 from swimring.state.packed_copies import LARGE
 from swimring.swim import Status
 from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes
@@ -379,3 +379,34 @@ def test_batches_grow_with_the_number_of_nodes_up_to_a_bound(nodes: int, keys: i
     empty = RingSnapshot(sequence=1, version="", members={}, offering={}, rings={})
     assert batch_size(empty) == AT_ONCE
     assert batch_size(replace(empty, rings={"kv": ring})) == keys
+
+
+async def test_a_batch_does_not_bring_back_a_key_that_was_forgotten_during_its_offer(autojump_clock):
+    async with open_nodes("a", "b") as (a, b):
+        for one in (a, b):
+            one.believe(a=1, b=1)
+        await trio.sleep(1)
+        a.ownership.store.put(copy(replicas=1))
+        a.ownership._transfer.touch(STATE_KEY)
+        await trio.sleep(JOURNEY / 2)
+        tombstone = replace(copy(replicas=1), sequence=2, state=b"", flags=CopyFlag.DELETED)
+        a.ownership.store.put(tombstone)
+        a.ownership.store.forget(STATE_KEY, tombstone.version)
+        await trio.sleep(10)
+        assert (offers_to(b), holds(a), holds(b)) == (1, False, False)
+        assert a.ownership.statistics().keys_left == 0
+
+
+@pytest.mark.parametrize("is_keeper", [True, False])
+async def test_a_round_waits_for_a_full_node_only_with_a_copy_that_belongs_elsewhere(autojump_clock, is_keeper):
+    async with open_nodes("a", "b") as (a, b):
+        a.ownership.store.put(copy(replicas=1))
+        b.ownership.store._memory.bound = 1
+        for one in (a, b):
+            one.believe(a=int(is_keeper), b=1)
+        transfer = a.ownership._transfer
+        transfer.touch(STATE_KEY)
+        with trio.move_on_after(10) as wait:
+            await transfer.wait_settled()
+        assert wait.cancelled_caught is not is_keeper
+        assert (holds(a), holds(b), transfer.is_settled(STATE_KEY)) == (True, False, False)
