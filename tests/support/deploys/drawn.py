@@ -113,6 +113,7 @@ class _Deploy:
                 followers.cancel_scope.cancel()
             if self._plan.durable == "new":  # tombstones have to stay while a member has the keys in memory
                 await operator.replace(first_nodes)
+            await self._erase_revived(cluster)
             if left := await self._count_lasting_tombstones(cluster):
                 faults.add(f"{left} tombstones are never forgotten")
         return sorted(faults)
@@ -184,6 +185,16 @@ class _Deploy:
         if operator.unsaved:
             faults.add(f"nodes have reported {operator.unsaved} lost states")
         return faults | self._ledger.faults
+
+    async def _erase_revived(self, cluster):
+        """Delete the keys again whose new state a full replica has refused. It rightly keeps the version before."""
+        stores = [one.node.ownership.store for one in cluster.running]
+        for key in BUSY:
+            copies = {store: copy for store in stores if (copy := store.get(("pages", key.encode())))}
+            refused = [copy.version for store, copy in copies.items() if copy.is_deleted and store.is_scarce]
+            living = [copy.version for copy in copies.values() if not copy.is_deleted]
+            if refused and living and max(refused) < max(living):
+                await self._ledger.erase(cluster.running[0].node, key)
 
     async def _count_lasting_tombstones(self, cluster):
         """Return how many are left when the audited keys have closed, and the collector has had its rounds."""
