@@ -39,6 +39,7 @@ from swimring.testing import (
 )
 from swimring.testing.clusters.fault_plans import plan_faults
 from swimring.testing.failures.picture import draw
+from swimring.testing.histories import linearizability
 from swimring.testing.plugin import failure_report
 from tests.support.simulation.quick_profile import QUICK
 
@@ -74,7 +75,8 @@ def has_an_order(calls, model):
 
 @pytest.mark.parametrize("unknown", [0.3, 0.6])
 @pytest.mark.parametrize("model", OPERATIONS)
-def test_the_verdict_is_that_of_trying_all_orders(model, unknown):
+def test_the_verdict_is_that_of_trying_all_orders(monkeypatch, model, unknown):
+    monkeypatch.setattr(linearizability, "_BATCH", 1)  # so that both searches take part in these short histories
     rng, verdicts = random.Random(0), []
     for _ in range(300):
         moments, calls = rng.sample(range(10), 10), []
@@ -126,6 +128,16 @@ def test_a_stale_read_is_found_after_many_writes_that_timed_out(model, write, re
     check_linearizable([*calls, call(read, result=1_007, began=50, ended=51)], model, steps=60_000)
     with pytest.raises(NotLinearizable):
         check_linearizable([*calls, call(read, result=0, began=50, ended=51)], model, steps=60_000)
+
+
+def test_a_long_sound_history_with_many_writes_that_timed_out_is_decided():
+    """Only the last of the unknown writes is read. Each pair of later writes ends in the wrong order: a dead end."""
+    calls = [call("write", -number, began=0) for number in range(1, 101)]
+    calls.append(call("read", result=-100, began=1, ended=2))
+    for at in range(10, 500, 10):
+        calls += call("write", at, began=at, ended=at + 1), call("write", at + 1, began=at, ended=at + 2)
+        calls.append(call("read", result=at, began=at + 3, ended=at + 4))
+    check_linearizable(calls, RegisterModel, steps=10_000)
 
 
 def test_no_verdict_is_a_failure():

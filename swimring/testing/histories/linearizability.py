@@ -212,7 +212,7 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
         by_key[call.operation.key].append(call)
     if all(call.ended == math.inf for some in by_key.values() for call in some):
         raise NotDecided("no call has returned in a block of `with operation(...)`, so there is nothing to check")
-    searches = deque((key, _search(some, instance)) for key, some in by_key.items())
+    searches = deque((key, _race(some, instance)) for key, some in by_key.items())
     while searches:
         if steps <= 0:
             keys = ", ".join(repr(key) for key, _ in searches)
@@ -223,7 +223,19 @@ def check_linearizable(calls: Iterable[RecordedCall], model: Model | type[Model]
             steps -= _BATCH
 
 
-def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, None]:
+def _race(calls: list[RecordedCall], model: Model) -> Iterator[object]:
+    """Advance two searches in turns, until one has the verdict. Each is slow where the other is quick.
+
+    The *thrifty* search reaches a state by the fewest unknown calls. So it finds a violation without trying all their
+    subsets, but it tries the unused ones again at each dead end. The other uses them up, which suits a sound history.
+    """
+    thrifty = _search(calls, model, is_thrifty=True)
+    if all(call.ended < math.inf for call in calls):
+        return thrifty
+    return zip(thrifty, _search(calls, model, is_thrifty=False), strict=False)
+
+
+def _search(calls: list[RecordedCall], model: Model, *, is_thrifty: bool) -> Generator[bool, None, None]:
     """Find an order of the calls of one key, depth first. It yields now and then, and raises if there is none.
 
     The calls are sorted by their ends. So the first ``known`` calls have returned and must all be placed in the order,
@@ -238,7 +250,8 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
     # list: (last call, earlier ones).
     stack: list[tuple[int, Any, Any]] = [(0, model.initial, None)]
     visited = _Visited(known)
-    visited.add(0, model.initial)
+    if is_thrifty:
+        visited.add(0, model.initial)
     # For the error: the highest `first` that was reached, followed by that position.
     furthest = (-1, 0, None, None)
     steps = 0
@@ -247,6 +260,8 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
         first = ((placed + 1) & ~placed).bit_length() - 1  # the lowest 0 bit: the first call not yet placed
         if first >= known:
             return
+        if not is_thrifty and not visited.add(placed, state):
+            continue
         if first > furthest[0]:
             furthest = first, placed, state, path
         # The next call must have begun before `first` ended. It must not be placed yet, and an equal unknown call that
@@ -263,9 +278,10 @@ def _search(calls: list[RecordedCall], model: Model) -> Generator[bool, None, No
                 if call.operation.name in model.reads:  # a read that fits loses nothing by being placed at once
                     del following[:-1]
                     break
-        # Positions are marked when they are pushed. If they were marked when they are popped, the search would reach a
-        # state by many unknown writes before it knew that the last alone leads there, and would try all their subsets.
-        stack.extend(position for position in reversed(following) if visited.add(*position[:2]))
+        if is_thrifty:
+            # Marked only when popped, a state is reached by many unknown writes, although the last alone leads there.
+            following = [position for position in following if visited.add(*position[:2])]
+        stack.extend(reversed(following))
     first, placed, state, path = furthest
     left = [calls[i] for i in running[first] if not placed >> i & 1]
     raise _violation(calls[first], path, left, f"After that order, {type(model).__name__} has the state {state!r:.200}")
