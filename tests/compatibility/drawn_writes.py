@@ -11,16 +11,17 @@ import logging
 import math
 import random
 import sys
-from datetime import date
+from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Annotated, Any, Literal, NamedTuple, NewType
+from zoneinfo import ZoneInfo
 
 import pydantic
 import trio
 from pydantic import AfterValidator, BeforeValidator, Field
 from typing_extensions import TypeAliasType
 
-from swimring import HandlerFailed, Request, Service
+from swimring import Converted, HandlerFailed, Request, Service
 from swimring.ownership.durable.row_content import read_stored
 from swimring.testing import open_sim_cluster, run_simulation
 
@@ -57,6 +58,30 @@ def refuse_seven(self):
     return self
 
 
+def sort_inner_lists(entries):
+    for items in entries.values():
+        items.sort()
+    return entries
+
+
+def changed(original, name, value):
+    made = copy.deepcopy(original)
+    setattr(made, name, value)
+    return made
+
+
+class Cat(pydantic.BaseModel):
+    age: Annotated[int, AfterValidator(refuse_odd)] = 2
+
+
+class Kitten(Cat): ...
+
+
+class Dog(pydantic.BaseModel):
+    name: Annotated[str, AfterValidator(str.lower)] = "rex"
+    _walks: int = 0
+
+
 def run_hook(self):
     refuse_seven(self)
 
@@ -66,6 +91,8 @@ FLOATS = [0.5, 0.0, -0.0, 1.0, 1, 2, math.nan, math.inf]
 TEXTS = ["ab", "", "a", "äöü", "abcd", " AB", 1]
 DECIMALS = [*map(Decimal, ["1.00", "1.0", "0", "-0.01", "NaN", "Infinity"])]
 LISTS = [[1], [], [2, 1], (1, 2), [1, 2, 3], [-1], ["x"]]
+PETS = [Cat(), Cat(age=4), changed(Cat(), "age", 3), Kitten()]
+PETS += [Dog(), changed(Dog(), "name", "REX"), changed(Dog(), "_walks", 1)]
 PLAIN = [
     Drawn(int, INTS),
     Drawn(float, FLOATS),
@@ -77,6 +104,8 @@ PLAIN = [
     Drawn(Size, [*Size, "small"]),
     Drawn(Literal[1, "a"], [1, "a", True, 2]),
     Drawn(date, [date(2030, 1, 1), date(1999, 1, 1), "x"]),
+    Drawn(datetime, [datetime(2030, 1, 1, tzinfo=zone) for zone in (UTC, ZoneInfo("Europe/London"), None)]),
+    Drawn(Dog, PETS[4:]),
     Drawn(Any, [1, [1], {"$as_is": ["a"]}, {}]),
     Drawn(pydantic.JsonValue, [1, {"a": [1]}, {"a": b"x"}]),
 ]
@@ -98,29 +127,33 @@ VALIDATED = [
     Drawn(Annotated[str, AfterValidator(lambda text: f"#{text}")], TEXTS),
     Drawn(Annotated[Decimal, AfterValidator(lambda price: round(price, 2))], DECIMALS),
     Drawn(Annotated[list[int], BeforeValidator(sort_in_place)], LISTS),
+    Drawn(Annotated[dict[str, Any], AfterValidator(sort_inner_lists)], [{}, {"a": [2, 1]}, {"a": [1, 2]}]),
+    Drawn(Annotated[str, AfterValidator(lambda text: f"#{text}"), Converted], TEXTS),
+]
+READ_BACK = [
+    Drawn(Cat | Kitten | Dog, PETS),
+    Drawn(dict[float, Cat | Dog], [*({0.5: one} for one in PETS), {"0.5": Cat()}]),
+    Drawn(pydantic.AnyUrl, [pydantic.AnyUrl("a://b"), pydantic.AnyUrl("a://c"), "a://b"]),
 ]
 CONFIGS = [*[{}] * 8, {"strict": True}, {"str_strip_whitespace": True}, {"extra": "allow"}, {"use_enum_values": True}]
 
 
-def changed(original, name, value):
-    made = copy.deepcopy(original)
-    setattr(made, name, value)
-    return made
-
-
-def draw_field(rng, depth, *, hides_rules):
+def draw_field(rng, depth, *, hides_rules, in_model):
     if depth and rng.random() < 0.35:
         inner, fields = draw_class(rng, depth - 1, hides_rules=hides_rules)
         values = [inner(), type("Subclass", (inner,), {})()]
         values += [changed(inner(), name, value) for name, one in fields.items() for value in one.values]
         return rng.choice([Drawn(inner, values), Drawn(list[inner], [[one] for one in values])])
+    if in_model and rng.random() < 0.15:
+        return rng.choice(READ_BACK)
     return rng.choice(rng.choice([PLAIN, PLAIN, BOUNDED, BOUNDED, VALIDATED]))
 
 
 def draw_class(rng, depth, *, hides_rules):
     """Return a class and its fields. Unless it ``hides_rules``, its first rule stands behind no alias."""
-    fields = {name: draw_field(rng, depth, hides_rules=hides_rules) for name in "abc"[: rng.randint(1, 3)]}
     is_model = rng.random() < 0.75
+    names = "abc"[: rng.randint(1, 3)]
+    fields = {name: draw_field(rng, depth, hides_rules=hides_rules, in_model=is_model) for name in names}
     has_hook = rng.random() < 0.2
     may_hide = hides_rules or has_hook or not is_model
     declared = {}

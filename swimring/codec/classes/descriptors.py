@@ -19,6 +19,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.codec.values.constraints import report
+from swimring.codec.values.drafts import reading_back
 from swimring.codec.values.validator import Drift, differs
 
 from .field_warnings import log_unstable
@@ -56,13 +57,11 @@ def refusing_drift(plain: Validator, found: ClassType, fields: list[tuple[Field,
             _in_trial.reset(token)
         return None
 
-    def dump(value: object) -> object:
-        wire = plain.dump(value)
+    def check(_value: object, wire: object) -> None:
         if (violation := try_out(wire)) is not None:
             if not form.may_stay_unread:
                 report(violation)  # it tolerates a value that is stored already, whose key has to open
             log_unstable(found.kind, violation.path)
-        return wire
 
     def load(wire: object) -> object:
         loaded = plain.load(wire)
@@ -70,7 +69,7 @@ def refusing_drift(plain: Validator, found: ClassType, fields: list[tuple[Field,
             raise violation
         return loaded
 
-    return replace(plain, dump=dump) if form.stored else replace(plain, load=load)
+    return replace(plain, dump=reading_back(plain.dump, check)) if form.stored else replace(plain, load=load)
 
 
 def _drifts(whole: Validator, wire: dict[str, Any], loaded: object, name: str, part: Validator) -> bool:

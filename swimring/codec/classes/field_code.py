@@ -14,14 +14,13 @@ In short, the reader of ``Line(sku: str)`` is::
     return Line(field0)
 
 A *reader* turns such a map into an object, with the ``load`` function of each field. A *writer* does the reverse, with
-each ``dump``.
+each ``dump``. A *rebuilder* runs the constructor on a written map, and is the only code that does.
 
 ``general`` is the slower, hand-written function of the class. It gets objects of subclasses, and maps with other names
 than the fields, such as swimring's own ``$zones``.
 
 Invariant: no field is converted twice. So the choice of ``general`` is made before the first conversion. Falling back
-to it after an error would run constructors twice, and 2 ** n times for a wrong value at depth n. Only the
-check that follows the conversions, `Rebuild`, is repeated after an error, to explain or tolerate it.
+to it after an error would run constructors twice, and 2 ** n times for a wrong value at depth n.
 
 The only text of the program that enters the source is the names of fields, quoted or checked to be identifiers. Every
 other object is passed as a global variable of the generated function.
@@ -35,6 +34,7 @@ from keyword import iskeyword
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from swimring.codec.values.drafts import current_checks
 from swimring.codec.values.shortcuts import shortcuts_of
 from swimring.codec.values.unknown_fields import IDS_WITH_UNKNOWN
 from swimring.codec.values.validator import ShapeError
@@ -42,6 +42,7 @@ from swimring.codec.values.validator import ShapeError
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 
+    from swimring.codec.values.drafts import Check
     from swimring.codec.values.shortcuts import Shortcut
     from swimring.codec.values.validator import Convert
 
@@ -49,7 +50,7 @@ if TYPE_CHECKING:
 
 _Fields: TypeAlias = "Sequence[tuple[Field, Convert]]"
 _MISSING: Final = object()
-_FIRST_CALL: Final = eval("lambda value: generate()(value)").__code__  # noqa: S307 - `generate` is not of this module
+_FIRST_CALL: Final = eval("lambda *args: generate()(*args)").__code__  # noqa: S307 - `generate` is not of this module
 """The code with which each function begins: `_generated` replaces it at the first call."""
 
 
@@ -117,13 +118,9 @@ class _Source:
             with self.block("except ShapeError as error:"):
                 self.add(on_error or f"error.add_path({slot.quoted}); raise")
 
-    def all_variables(self) -> str:
-        """Return the source of a map from the name of each field to its variable."""
-        return "{" + ", ".join(f"{slot.quoted}: {slot.variable}" for slot in self.slots) + "}"
-
     def collect(self, *, optional: Collection[str] = ()) -> None:
         """Make the map ``done`` of all variables, without those of ``optional`` that are missing."""
-        self.add(f"done = {self.all_variables()}")
+        self.add("done = {" + ", ".join(f"{slot.quoted}: {slot.variable}" for slot in self.slots) + "}")
         for slot in self.slots:
             if slot.field.name in optional:
                 self.add(f"if {slot.variable} is MISSING: del done[{slot.quoted}]")
@@ -138,7 +135,7 @@ class _Source:
         return f"{self.name(field.is_same_as_default)}({slot.variable}, {self.name(dump)})"
 
 
-def _generated(kind: type, fields: _Fields, write: Callable[[_Source], None]) -> Convert:
+def _generated(kind: type, fields: _Fields, write: Callable[[_Source], None]) -> Callable[..., Any]:
     """Return the function whose text ``write`` makes, at its first call.
 
     Generating takes a millisecond, and most of these functions are never called. Other code already has the function
@@ -163,23 +160,6 @@ def _is_identifier(name: str) -> bool:
     return type(name) is str and name.isascii() and name.isidentifier() and not iskeyword(name)
 
 
-class Rebuild(NamedTuple):
-    """How a writer makes a pydantic model from the map that it has written, so that the validators see its values."""
-
-    validate: Convert
-    loads: Mapping[str, Convert]
-    """The fields whose wire value is not their value, each with its ``load``."""
-    copies: Mapping[str, Convert]
-    """The fields that a validator could change in place, each with the function that copies it."""
-    unchecked_defaults: Collection[str]
-    """The fields that pydantic does not get if they have their default."""
-    note_changes: Callable[[dict[str, Any], object, dict[str, Any]], None]
-    """Gets the map, the new model and the loaded fields, unless the model holds those very objects."""
-    on_error: Convert
-    """Gets a map that was refused. It raises, or tolerates the error."""
-    check_exit: Callable[[BaseException, object], None]
-
-
 def writer(
     kind: type,
     fields: _Fields,
@@ -187,7 +167,7 @@ def writer(
     general: Convert | None = None,
     omissible: Collection[str] = (),
     bounds: Mapping[str, Shortcut] | None = None,
-    rebuild: Rebuild | None = None,
+    rebuild: Check | None = None,
 ) -> Convert:
     """Return the function from an object to the map of its fields.
 
@@ -197,7 +177,7 @@ def writer(
         general: gets the values of other classes, and the objects that were read with unknown fields.
         omissible: the fields of a model that are left out if they were not given and have their default.
         bounds: tests of fields. ``general`` gets an object that fails one.
-        rebuild: checks a model that has validators.
+        rebuild: the read-back of the map. Its correction has further ``entries``.
     """
 
     def write(source: _Source) -> None:
@@ -232,7 +212,9 @@ def writer(
                 source.convert(slot)
         source.collect(optional=omissible)
         if rebuild is not None:
-            _rebuild(source, rebuild)
+            checks = f"{source.name(current_checks.get)}()"
+            source.add(f"rebuilt = {checks}.read_back(({source.name(rebuild)}, value, done))")
+            source.add("if rebuilt is not None: done.update(rebuilt.entries)")
         source.add("return done")
 
     return _generated(kind, fields, write)
@@ -244,25 +226,73 @@ def _stays_as_it_is(slot: _Slot, bound: Shortcut) -> bool:
     return any(one.constants[:1] == exact_type and one.result == "{item}" for one in shortcuts_of(slot.convert))
 
 
-def _rebuild(source: _Source, rebuild: Rebuild) -> None:
-    """Write the lines that validate the map ``done``, and return it at once if no field has changed."""
-    with source.block("try:"):
-        source.add("given = done.copy()")
+class Rebuild(NamedTuple):
+    """The steps by which a writer runs the constructor of one class on a map that it has written."""
+
+    surely_keeps: Callable[[object], bool] | None
+    omissible: Collection[str]
+    loaded: Collection[str]
+    """The fields whose wire value is not their value."""
+    unfit: Callable[[str, object, ShapeError], tuple[str]]
+    copies: Mapping[str, Convert]
+    """The fields that the constructor could change in place, each with the function that copies it."""
+    unchecked_defaults: Mapping[str, Convert]
+    """The fields that pydantic does not get if they have their default, each with its ``dump``."""
+    build: Callable[..., object]
+    """As `ClassType.build`. If it ``needs_map``, it gets the fields, the map, and the names that did not fit."""
+    needs_map: bool
+    refuse: Callable[[BaseException, object], None]
+    finish: Callable[..., object]
+    """Gets the new object, unless that holds the very values that it was given and ``always_finishes`` is False."""
+    always_finishes: bool
+    keep: Callable[[Any, object], None] | None
+    """Gets the map and the new object if ``finish`` does not."""
+
+
+def rebuilder(kind: type, fields: _Fields, steps: Rebuild) -> Check:
+    """Return the read-back of an object and its map. Each of ``fields`` has its ``load``."""
+
+    def write(source: _Source) -> None:
+        source.lines[0] = "def convert(value, wire):"
+        if steps.surely_keeps is not None:
+            source.add(f"if {source.name(steps.surely_keeps)}(value): return None")
+        source.add("unparsed = ()")
         for slot in source.slots:
-            if load := rebuild.loads.get(slot.field.name):
-                source.convert(slot._replace(convert=load))
-                source.add(f"given[{slot.quoted}] = {slot.variable}")
-            if copy := rebuild.copies.get(slot.field.name):
-                source.add(f"given[{slot.quoted}] = {source.name(copy)}({slot.variable})")
-            if slot.field.name in rebuild.unchecked_defaults:
-                source.add(f"if {source.is_default(slot, slot.convert)}: del given[{slot.quoted}]")
-        source.add(f"made = {source.name(rebuild.validate)}(given)", "held = made.__dict__")
-        is_same = " and ".join(f"held[{slot.quoted}] is {slot.variable}" for slot in source.slots)
-        source.add(f"if {is_same or True}: return done")
-    source.add("except Exception: made = MISSING")
-    source.add(f"except BaseException as error: {source.name(rebuild.check_exit)}(error, done); raise")
-    source.add(f"if made is MISSING: {source.name(rebuild.on_error)}(done)")
-    source.add(f"else: {source.name(rebuild.note_changes)}(done, made, {source.all_variables()})")
+            may_be_missing = slot.field.name in steps.omissible
+            if may_be_missing:
+                source.add(f"{slot.variable} = MISSING")
+            with source.block(f"if {slot.quoted} in wire:") if may_be_missing else nullcontext():
+                source.add(f"{slot.variable} = wire[{slot.quoted}]")
+                if slot.field.name in steps.loaded:
+                    unfit = f"{source.name(steps.unfit)}({slot.quoted}, {slot.variable}, error)"
+                    source.convert(slot, on_error=f"unparsed += {unfit}")
+        source.collect(optional=steps.omissible)
+        with source.block("try:"):
+            for slot in source.slots:
+                if copy := steps.copies.get(slot.field.name):
+                    source.add(f"if {slot.quoted} in done: done[{slot.quoted}] = {source.name(copy)}({slot.variable})")
+                if dump := steps.unchecked_defaults.get(slot.field.name):
+                    source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
+            further = "wire, unparsed" if steps.needs_map else source.name({})
+            source.add(f"made = {source.name(steps.build)}(done, {further})")
+        source.add(f"except BaseException as error: return {source.name(steps.refuse)}(error, wire)")
+        if not steps.always_finishes:
+            _return_if_identical(source, kind, f"{source.name(steps.keep)}(wire, made)" if steps.keep else "None")
+        source.collect(optional=steps.omissible)
+        source.add(f"return {source.name(steps.finish)}(value, made, done, wire, unparsed)")
+
+    return _generated(kind, fields, write)
+
+
+def _return_if_identical(source: _Source, kind: type, result: str) -> None:
+    with source.block("try:"):
+        if _is_quicker_by_dict(kind, [slot.field.name for slot in source.slots]):
+            source.add("held = made.__dict__")
+            tests = [f"held[{slot.quoted}] is {slot.variable}" for slot in source.slots]
+        else:
+            tests = [f"getattr(made, {slot.quoted}) is {slot.variable}" for slot in source.slots]
+        source.add(f"if {' and '.join(tests) or True}: return {result}")
+    source.add("except (AttributeError, KeyError): pass")
 
 
 def _is_quicker_by_dict(kind: type, names: list[str]) -> bool:

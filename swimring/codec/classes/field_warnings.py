@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final
 
+from swimring.codec.values.drafts import Draft, current_checks
 from swimring.codec.values.unknown_fields import NOTES
 
 if TYPE_CHECKING:
@@ -97,6 +98,8 @@ def log_unbuildable(kind: type, reason: object) -> None:
 
 
 def _warn(kind: type, names: Iterable[str], text: str, facts: dict[str, str]) -> None:
+    if isinstance(current_checks.get(), Draft):  # it reads back a part that still lacks its notes
+        return
     collected = _collected.get()
     for name in sorted(names):
         if collected is None:

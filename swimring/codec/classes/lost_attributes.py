@@ -12,6 +12,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
+from swimring.codec.values.drafts import reading_back
 from swimring.codec.values.validator import Violation, differs
 
 from .field_warnings import log_unbuildable, warn_of_skipped
@@ -39,8 +40,7 @@ def refusing_dropped(made: Validator, found: ClassType, form: Form) -> Validator
         held = getattr(back, "__dict__", {})
         return not any(differs(getattr(back, name), getattr(value, name)) for name in unset if name not in held)
 
-    def dump(value: object) -> object:
-        wire = made.dump(value)
+    def check(value: object, wire: object) -> None:
         if not comes_back(value, wire):
             allowed = "a class that a reader can build: remove init=False, write an __init__, or codec.register it"
             refusal = Violation(f"{found.name}, whose constructor does not take its fields", allowed)
@@ -48,9 +48,8 @@ def refusing_dropped(made: Validator, found: ClassType, form: Form) -> Validator
             if not form.may_stay_unread:
                 raise refusal
             log_unbuildable(found.kind, refusal)
-        return wire
 
-    return replace(made, dump=dump)
+    return replace(made, dump=reading_back(made.dump, check))
 
 
 def may_compare_attributes(found: ClassType) -> bool:
@@ -89,14 +88,16 @@ class LostAttributes:
         ``rebuilt`` is the object that the constructor has made from ``wire``, if the caller has one. An attribute that
         is equal in it is not lost.
         """
-        held = getattr(value, "__dict__", {})
-        if self._settled.issuperset(held):
-            return
-        lost = [name for name in held.keys() - self._settled if not _has_equal(rebuilt, name, held[name])]
+        lost = self.find(value, rebuilt)
         self._settled.update(lost)
         if lost and not self._comes_back(value, wire):
             for name in sorted(lost):
                 warn_of_skipped(self._kind, name, "its class compares more than its fields. Declare it as a field")
+
+    def find(self, value: object, rebuilt: object) -> list[str]:
+        """Return the attributes of ``value`` that `check` has yet to look at."""
+        held = getattr(value, "__dict__", {})
+        return [name for name in held.keys() - self._settled if not _has_equal(rebuilt, name, held[name])]
 
     def _comes_back(self, value: object, wire: object) -> bool:
         try:

@@ -42,14 +42,15 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum
-from functools import partial
+from functools import cached_property, partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin
 
 from swimring.codec.native_choice import encode
-from swimring.codec.values.constraints import report
+from swimring.codec.values.constraints import report, report_unvalidated
 from swimring.codec.values.containers import is_small
 from swimring.codec.values.converted import built_fields, has_mark
+from swimring.codec.values.drafts import current_checks, rebuilt_objects
 from swimring.codec.values.hints import unwrap, without_arguments
 from swimring.codec.values.unknown_fields import (
     AS_IS,
@@ -80,7 +81,7 @@ from swimring.codec.values.validator import (
 )
 from swimring.errors import LocalProtocolError
 
-from .field_code import PlainModel, Rebuild, object_reader, writer
+from .field_code import PlainModel, Rebuild, object_reader, rebuilder, writer
 from .field_warnings import log_unstable, warn_of_preserved, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
 from .lost_attributes import LostAttributes, may_compare_attributes
 from .upgrades import UpgradedMap, newer_version, version_of
@@ -88,8 +89,11 @@ from .upgrades import UpgradedMap, newer_version, version_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
+    from swimring.codec.values.drafts import Check
+
     from .struct_types import ClassType, Field
 
+_Build: TypeAlias = "Callable[[dict[str, Any], Mapping[str, Any]], object]"
 _MISSING: Final = object()
 _MUTABLE: Final = frozenset({list, dict, set, deque, defaultdict, Counter, OrderedDict})
 
@@ -133,21 +137,27 @@ def load_serialized(kind: type, wire: dict[str, Any], form: Form) -> object:
 class _Parts:
     """A map from the wire, with its fields loaded."""
 
-    __slots__ = ("declared", "hidden", "inputs", "noted", "unknown", "unparsed", "values")
+    hidden: Mapping[str, Any] = {}
+    unknown: Mapping[str, Any] = {}
+    unparsed: tuple[str, ...] = ()
+    """The names in `values` that did not fit, and that the constructor may convert."""
+    noted: Collection[object] = ()
+    """The names in the note `AS_IS`."""
+    declared: Collection[str] = ()
+    """The names whose values come from an upgrade."""
 
-    def __init__(self) -> None:
-        self.values: dict[str, Any] = {}
+    def __init__(self, values: dict[str, Any]) -> None:
+        self.values = values
         """What the constructor takes, with the extra fields of a model that allows them."""
-        self.inputs = self.values
+        self.inputs = values
         """`values` for the first run. An int in a float field stays an int, as the validators first saw it."""
-        self.hidden: dict[str, Any] = {}
-        self.unknown: dict[str, Any] = {}
-        self.unparsed: tuple[str, ...] = ()
-        """The names in `values` that did not fit, and that the constructor may convert."""
-        self.noted: Collection[object] = ()
-        """The names in the note `AS_IS`."""
-        self.declared: Collection[str] = ()
-        """The names whose values come from an upgrade."""
+
+
+class _Rebuilt(NamedTuple):
+    """The object that a reader makes of a written map, and the entries that the map still needs."""
+
+    made: object
+    entries: Mapping[str, object]
 
 
 class ObjectValidator:
@@ -211,9 +221,12 @@ class ObjectValidator:
         """Whether the value is input that no constructor has converted yet."""
         self._is_built_without_note = not self._is_raw and (found.is_dataclass or found.is_root)
         """Whether the constructor has run at the writer, which had no place for the note `AS_IS`."""
-        has_rules = (found.has_checks and not form.for_comparison) or bool(self._hidden and not form.complete)
+        has_rules = found.has_checks or bool(self._hidden and not form.complete)
         self._rebuilds = has_rules and (form.stored or (self._is_argument and not found.is_dataclass))
         """Whether `dump` runs the constructor on what it has written, as rule 2 says."""
+        self._takes_note = not found.is_root and (form.complete or self._is_argument)
+        self._is_reloaded = form.is_reloaded and found.runs_code and not self._hidden
+        self._copied = self._containers if found.has_checks else []
         self._lost = LostAttributes(found, self.load) if form.stored and may_compare_attributes(found) else None
 
     def validator(self) -> Validator:
@@ -248,9 +261,18 @@ class ObjectValidator:
                 check_exit=found.check_exit,
             )
         loads = [(field, part.load) for field, part in self._visible]
-        return object_reader(
+        read = object_reader(
             found.kind, loads, general=self.load, unfit=self._leave_unparsed, finish=self._load_converted, model=model
         )
+        return partial(self._take_rebuilt, read) if self._is_reloaded else read
+
+    def _take_rebuilt(self, read: Convert, wire: Any) -> object:
+        """Return the object that `_rebuild` has just made of this very map, or else ``read`` the map."""
+        rebuilt = rebuilt_objects.get()
+        if rebuilt and (found := rebuilt.pop((self, id(wire)), None)):  # only once, since its taker may change it
+            _map, made = found
+            return made
+        return read(wire)
 
     def load(self, wire: Any) -> object:
         """Return the object of a wire value."""
@@ -260,15 +282,15 @@ class ObjectValidator:
 
     def _load_converted(self, wire: Any, values: dict[str, Any], unparsed: tuple[str, ...]) -> object:
         """Go on with a map whose fields the generated reader has loaded into ``values``."""
-        parts = _Parts()
-        parts.values = parts.inputs = values
+        parts = _Parts(values)
         parts.unparsed = unparsed
         return self._load_parts(self._with_written_ints(parts, wire), wire)
 
-    def _load_parts(self, parts: _Parts, wire: Any) -> object:
+    def _load_parts(self, parts: _Parts, wire: Any, made: object = None) -> object:
         """Build the object, set back what the constructor must not change, and add what it does not take."""
         found = self._type
-        made = self._make(parts, wire, trusted=self._form.trusted)
+        if made is None:
+            made = self._make(parts, wire)
         get = found.get
         # Usually the object holds the very values that it was given, and nothing has to be set back.
         for name, value in parts.values.items():
@@ -305,10 +327,9 @@ class ObjectValidator:
     def _is_whole(self, values: Mapping[str, Any]) -> bool:
         return self._names <= values.keys()
 
-    def _read(self, wire: Any) -> _Parts:
-        """Load each field of a map, and sort the entries into fields, hidden fields, notes and unknown names."""
+    def _sort(self, wire: Any, parts: _Parts) -> Any:
+        """Put the notes and the unknown names of a map into ``parts``; return the map without its aliases."""
         found = self._type
-        parts = _Parts()
         if type(wire) is not dict:
             if not isinstance(wire, Mapping):
                 raise mismatch(wire, found.name)
@@ -321,14 +342,23 @@ class ObjectValidator:
             self._take_unknown({name: item for name, item in wire.items() if name not in self._known}, parts)
         if AS_IS in wire and type(wire[AS_IS]) is list:
             parts.noted = wire[AS_IS]
+        return wire
+
+    def _read(self, wire: Any) -> _Parts:
+        """Load each field of a map, and sort the entries into fields, hidden fields, notes and unknown names."""
+        parts = _Parts({})
+        wire = self._sort(wire, parts)
         for name, load, is_hidden, is_required in self._loads:
             item = wire.get(name, _MISSING)
             if item is _MISSING:
-                if is_required and not found.parses:
-                    raise ShapeError("nothing", f"a value: {found.name} needs it", (name,))
+                if is_required and not self._type.parses:
+                    raise ShapeError("nothing", f"a value: {self._type.name} needs it", (name,))
                 continue
             try:
-                (parts.hidden if is_hidden else parts.values)[name] = load(item)
+                if is_hidden:
+                    parts.hidden = {**parts.hidden, name: load(item)}
+                else:
+                    parts.values[name] = load(item)
             except ShapeError as error:
                 parts.unparsed += self._leave_unparsed(name, item, error)
                 parts.values[name] = item
@@ -378,22 +408,36 @@ class ObjectValidator:
         """
         found = self._type
         given = values.copy()
-        for name in self._containers if found.has_checks else ():
+        for name in self._copied:
             if name in given:
                 given[name] = _copied(given[name])
         if not found.parses:
-            return self._construct(parts, given, parts.unknown)
+            return found.build(given, parts.unknown)
         unknown = parts.unknown if parts.unknown and not self._is_whole(values) else {}
-        if not with_defaults:
+        if self._optional and not with_defaults:
             given = self._without_defaults(given)
+        return self._constructor(parts)(given, unknown)
+
+    def _constructor(self, parts: _Parts) -> _Build:
+        """Return the function that runs the constructor, for the reader and for the writer."""
+        found = self._type
+        build: _Build = found.build
+        if not self._form.trusted and (parts.unparsed or found.checks_items):  # it may have very many errors
+            build = found.build_bounded
+        if self._converted:
+            build = partial(self._validate, parts, build)
+        if found.parses and self._optional:
+            build = partial(self._drop_refused_defaults, build)
+        return build
+
+    def _drop_refused_defaults(self, build: _Build, given: dict[str, Any], unknown: Mapping[str, Any]) -> object:
         while True:
             try:
-                build = self._validate if self._converted else self._construct
-                return build(parts, given, unknown)
+                return build(given, unknown)
             except Exception as error:
                 # A default need not fit its own field, as in `name: str = None`.
                 equal = self._equal_to_defaults(given)
-                refused = found.explain(error, given).path[:1] if equal else ()
+                refused = self._type.explain(error, given).path[:1] if equal else ()
                 if not (refused and refused[0] in equal):
                     raise
                 del given[str(refused[0])]
@@ -408,24 +452,17 @@ class ObjectValidator:
                 del given[field.name]
         return given
 
-    def _validate(self, parts: _Parts, given: dict[str, Any], unknown: Mapping[str, Any]) -> object:
+    def _validate(self, parts: _Parts, build: _Build, given: dict[str, Any], unknown: Mapping[str, Any]) -> object:
         """Return the model of ``given``, without the checks of those `Converted` fields that a built object had."""
         is_built = self._form.trusted or self._is_built_without_note
         built = [name for name in self._converted if name in given and (is_built or name in parts.noted)]
         token = built_fields.set([name for name in built if name not in parts.unparsed])
         try:
-            return self._construct(parts, given, unknown)
+            return build(given, unknown)
         finally:
             built_fields.reset(token)
 
-    def _construct(self, parts: _Parts, given: dict[str, Any], unknown: Mapping[str, Any]) -> object:
-        """Run the constructor once. For untrusted input that may have very many errors, bound pydantic's work."""
-        found = self._type
-        if (parts.unparsed or found.checks_items) and not self._form.trusted:
-            return found.build_bounded(given, unknown)
-        return found.build(given, unknown)
-
-    def _make(self, parts: _Parts, wire: object, *, trusted: bool) -> object:
+    def _make(self, parts: _Parts, wire: object) -> object:
         """Run the constructor, and turn its refusal into a `ShapeError`.
 
         A ``trusted`` value has to load even if a newer validator refuses it. It is then built without validation, if
@@ -434,19 +471,23 @@ class ObjectValidator:
         found = self._type
         try:
             return self._build(parts, parts.inputs)
-        except Exception as error:
+        except BaseException as error:  # noqa: BLE001 - `_raise_refusal` raises it
             has_required = all(field.name in parts.values for field, _part in self._visible if field.required)
-            if trusted and has_required and not parts.unparsed and (made := self._force(parts)) is not None:
+            may_force = isinstance(error, Exception) and self._form.trusted and has_required and not parts.unparsed
+            if may_force and (made := self._force(parts)) is not None:
                 if self._form.stored:
+                    report_unvalidated()
                     warn_of_unvalidated(found.kind, self._names.difference(parts.values))
                 return made
-            if not isinstance(error, (TypeError, ValueError)) and not (found.parses and type(error) is AttributeError):
-                raise
+            self._raise_refusal(error, wire)
+
+    def _raise_refusal(self, error: BaseException, wire: object) -> NoReturn:
+        found = self._type
+        if isinstance(error, (TypeError, ValueError)) or (found.parses and type(error) is AttributeError):
             # A value that the constructor refuses is as much the sender's error as one of the wrong type.
             raise found.explain(error, wire) from error
-        except BaseException as error:
-            found.check_exit(error, wire)
-            raise
+        found.check_exit(error, wire)
+        raise error
 
     def _force(self, parts: _Parts) -> object | None:
         try:
@@ -515,6 +556,7 @@ class ObjectValidator:
         Returns:
             The object, its changed fields, and those among them whose change does not count.
         """
+        report_unvalidated()
         changed = first
         noted = parts.noted
         if self._type.reads_input:  # a validator has to see the stored version number, also if that is the default
@@ -553,31 +595,17 @@ class ObjectValidator:
     # ---------------------------------------------------------------------------------------------------------- writing
 
     def _generated_dump(self) -> Convert:
-        """Return `dump`, generated for the objects that have nothing but fields, if its checks allow that."""
+        """Return `dump`, generated for the objects that have nothing but fields."""
         found = self._type
-        if found.takes_extra or self._enums or self._hidden or self._lost:
+        if found.takes_extra or self._enums or self._hidden or self._lost or (self._rebuilds and self._converted):
             return self.dump
         if not self._rebuilds:
             return self._writer(general=self.dump)
         # In an argument, only the surrounding model's rebuild runs the code of a dataclass.
         is_state = self._form.trusted and self._form.complete
-        if self._converted or (found.runs_code and not is_state):
-            return self.dump
-        if (bounds := found.tests_of_bounds()) is not None:
+        if (is_state or not found.runs_code) and (bounds := found.tests_of_bounds()) is not None:
             return self._writer(general=self.dump, bounds=bounds)
-        validate = found.direct_validation()
-        if validate is None or not found.runs_code:  # without code, `surely_keeps` spares the loads of the fields
-            return self.dump
-        rebuild = Rebuild(
-            validate=validate,
-            loads={field.name: part.load for field, part in self._visible if not part.transparent},
-            copies=dict.fromkeys(self._containers, _copied),
-            unchecked_defaults={field.name for field, _dump in self._optional},
-            note_changes=self._note_changes,
-            on_error=self._rebuild,
-            check_exit=found.check_exit,
-        )
-        return self._writer(general=self.dump, rebuild=rebuild)
+        return self._writer(general=self.dump, rebuild=self._rebuild)
 
     def dump(self, value: object) -> dict[str, Any]:
         """Return the wire value of an object."""
@@ -600,13 +628,13 @@ class ObjectValidator:
                     done[name] = more[name]
         if self._enums and (members := [name for name in self._enums if self._is_member(getattr(value, name))]):
             done[MEMBERS] = members
-        rebuilt = self._rebuild(done) if self._rebuilds and not found.surely_keeps(value) else None
+        rebuilt = self._read_back(value, done) if self._rebuilds else None
         if self._hidden and (self._form.complete or rebuilt is not None):
             self._dump_hidden(value, done, rebuilt)
         # An object of a subclass would be loaded as one of this class. It may be stored only if the two are equal.
         if not is_exact and self._form.stored and differs(self.load(done), value):
             raise subclass_error(found, value)
-        if self._lost is not None:
+        if self._lost is not None and (rebuilt is not None or not self._rebuilds):
             self._lost.check(value, done, rebuilt)
         return done
 
@@ -614,19 +642,58 @@ class ObjectValidator:
         """Return whether ``item`` needs the note `MEMBERS`. People read results, so they have none for a StrEnum."""
         return isinstance(item, Enum) and (self._form.stored or item != item.value)
 
-    def _rebuild(self, done: dict[str, Any]) -> object | None:
-        """Return the object that a reader makes of ``done``, and note in ``done`` the fields that it has to set back.
-
-        Raises:
-            Violation: the constructor refuses the values, and that is not tolerated.
-        """
-        found = self._type
-        takes_note = not found.is_root and (self._form.complete or self._is_argument)
-        if takes_note and self._converted:
+    def _read_back(self, value: object, done: dict[str, Any]) -> object | None:
+        """Add the note `AS_IS` to ``done``, and return the rebuilt object if `dump` needs it."""
+        if self._takes_note and self._converted:
             done[AS_IS] = list(self._converted)
-        parts = self._read(done)
+        if self._form.complete:
+            rebuilt = current_checks.get().read_back((self._rebuild, value, done))
+        else:
+            rebuilt = self._rebuild(value, done)
+        if rebuilt is None:
+            return None
+        done.update(rebuilt.entries)
+        made: object = rebuilt.made
+        return made
+
+    @cached_property
+    def _rebuild(self) -> Check:
+        """Runs the constructor on the map of an object, as a reader would. Returns as `_finish_rebuild`."""
+        found = self._type
+        needs_map = found.takes_extra or bool(self._converted) or (found.parses and not self._form.trusted)
+        needs_object = self._lost or (self._hidden and not self._form.complete)
+        steps = Rebuild(
+            surely_keeps=None if found.runs_code else found.surely_keeps,
+            omissible=found.omissible if self._is_argument else (),
+            loaded={field.name for field, part in self._visible if not part.transparent},
+            unfit=self._leave_unparsed,
+            copies=dict.fromkeys(self._copied, _copied),
+            unchecked_defaults={field.name: dump for field, dump in self._optional if found.parses},
+            build=self._build_from_map if needs_map else self._constructor(_Parts({})),
+            needs_map=needs_map,
+            refuse=self._refuse_written,
+            finish=self._finish_rebuild,
+            always_finishes=bool(needs_object or found.takes_extra or found.crossed),
+            keep=self._keep_rebuilt if self._is_reloaded else None,
+        )
+        return rebuilder(found.kind, [(field, part.load) for field, part in self._visible], steps)
+
+    def _written_parts(self, values: dict[str, Any], done: dict[str, Any], unparsed: tuple[str, ...]) -> _Parts:
+        parts = _Parts({})
+        self._sort(done, parts)
+        parts.values.update(values)
+        parts.unparsed = unparsed
+        return parts
+
+    def _build_from_map(self, given: dict[str, Any], done: dict[str, Any], unparsed: tuple[str, ...]) -> object:
+        parts = self._written_parts(given, done, unparsed)
+        return self._constructor(parts)(parts.values, {} if self._is_whole(done) else parts.unknown)
+
+    def _refuse_written(self, raised: BaseException, done: object) -> None:
+        """Raise a `Violation` for an error of the constructor, unless it is tolerated."""
+        found = self._type
         try:
-            made = self._make(parts, done, trusted=False)
+            self._raise_refusal(raised, done)
         except Exception as error:  # noqa: BLE001 - whatever the constructor raises, a reader could not open the value
             violation = error if isinstance(error, Violation) else found.explain(error, done)
             # A validator that cannot read its own result does not stop the write of a trusted value, because its reader
@@ -638,26 +705,41 @@ class ObjectValidator:
                 if violation.path and violation.path[0] in found.converted_by_validators:
                     violation.allowed += "; if a validator has made this value, mark the field with swimring.Converted"
                 report(violation)
-            return None
-        if takes_note:
-            self._note_changes(done, made, parts.values)
-            return made
-        # Without a note, the reader sets back only what a second run changes again. Any other change would stay.
-        changed = self._changed(made, parts.values)
-        if lost := set(changed).difference(self._changed_again(made, parts, changed)):
-            raise Violation(f"a value that {found.name} changes when it is read", "one that it keeps", (min(lost),))
-        return made
 
-    def _note_changes(self, done: dict[str, Any], made: object, values: dict[str, Any]) -> None:
-        """Note in ``done`` those of ``values`` that the constructor of ``made`` has changed."""
+    def _finish_rebuild(
+        self, value: object, made: object, values: dict[str, Any], done: dict[str, Any], unparsed: tuple[str, ...]
+    ) -> _Rebuilt | None:
+        """Return what `dump` needs of the object ``made`` from the map ``done`` of ``value``; mostly nothing."""
+        parts = self._written_parts(values, done, unparsed)
+        if noted := self._names_to_note(made, parts):
+            return _Rebuilt(made, {AS_IS: noted})
+        if (self._hidden and not self._form.complete) or (self._lost and self._lost.find(value, made)):
+            return _Rebuilt(made, {})
+        if self._is_reloaded and rebuilt_objects.get() is not None:
+            self._keep_rebuilt(done, self._load_parts(parts, done, made))
+        return None
+
+    def _keep_rebuilt(self, done: dict[str, Any], made: object) -> None:
+        rebuilt = rebuilt_objects.get()
+        if rebuilt is not None and len(done) == len(self._names):  # a reader would add more than the fields
+            rebuilt[self, id(done)] = done, made  # the map stays alive, so that no other gets its id
+
+    def _names_to_note(self, made: object, parts: _Parts) -> list[str]:
+        """Return the note `AS_IS` if the constructor of ``made`` has changed a field; else no names."""
+        found = self._type
+        values = parts.values
         changed = self._changed(made, values)
+        if not self._takes_note:
+            # Without a note, the reader sets back only what a second run changes again. Any other change would stay.
+            if lost := set(changed).difference(self._changed_again(made, parts, changed)):
+                raise Violation(f"a value that {found.name} changes when it is read", "one that it keeps", (min(lost),))
+            return []
         if self._form.trusted:
             changed += self._rewritten(made, values, changed)
             # Release 0.6 also leaves out a field that merely equals its default, so its aliases find other values.
-            if self._type.crossed and self._equal_to_defaults(self._without_defaults(values)):
-                changed += self._type.crossed
-        if changed:
-            done[AS_IS] = list(dict.fromkeys([*changed, *self._converted]))
+            if found.crossed and self._equal_to_defaults(self._without_defaults(values)):
+                changed += found.crossed
+        return list(dict.fromkeys([*changed, *self._converted])) if changed else []
 
     def _dump_hidden(self, value: object, done: dict[str, Any], rebuilt: object | None) -> None:
         """Add the hidden fields of ``value`` to its map ``done``.

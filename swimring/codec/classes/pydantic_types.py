@@ -32,6 +32,7 @@ import pydantic
 from pydantic_core import ArgsKwargs, PydanticUndefined
 
 from swimring.codec.delegation.bounded_validation import BoundedValidation
+from swimring.codec.delegation.differences import read_back
 from swimring.codec.values.constraints import is_field_info
 from swimring.codec.values.hints import options_of, resolve_hints, split, unwrap
 from swimring.codec.values.validator import (
@@ -405,7 +406,9 @@ class ModelType(_PydanticType):
         try:
             if self.is_root:
                 return self.kind(*values.values())
-            return self._validate(self._input(values, unknown))
+            if unknown or self._is_aliased or self._by_name:
+                return self._validate(self._input(values, unknown))
+            return self.kind.__pydantic_validator__.validate_python(values.copy())
         except Exception:
             if (again := self._read_as_written(values, self._validate)) is not None:
                 return again
@@ -451,9 +454,9 @@ class ModelType(_PydanticType):
         """Return the fields that ``extra="allow"`` has let in."""
         return value.__pydantic_extra__ or {}
 
-    def direct_validation(self) -> Callable[[dict[str, Any]], object] | None:
-        """Return the function with which `build` begins, unless an alias needs more than another key."""
-        if self._by_name or self.crossed:
+    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return pydantic's validation, unless it runs code of the program, or an alias needs more than another key."""
+        if self.runs_code or self._by_name or self.crossed:
             return None
         validate: Callable[[object], object] = self.kind.__pydantic_validator__.validate_python
         return (lambda values: validate(self._input(values, {}))) if self._is_aliased else validate
@@ -532,9 +535,12 @@ def other_type(hint: Any, where: str, compile_part: Compile, *, trusted: bool) -
             wire = adapter.dump_python(value, mode="json", round_trip=True, warnings="error")
         except (ValueError, TypeError, AttributeError) as error:
             raise mismatch(value, name, get_origin(bare) or bare) from error
+        read_back(check, value, wire)
+        return wire
+
+    def check(value: object, wire: object) -> None:
         if differs(load(wire), value):
             raise mismatch(value, f"{name} that pydantic reads back as it writes it")
-        return wire
 
     kinds = _JSON_KINDS.get(str(schema.get("type")), ANYTHING)
     return Validator(allowed=name, load=load, dump=dump, kinds=kinds, weak_hash=True)

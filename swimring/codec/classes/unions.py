@@ -29,6 +29,7 @@ from itertools import combinations, repeat
 from typing import TYPE_CHECKING, Final, Literal, get_args, get_origin
 
 from swimring._internal.quoted_values import with_quote
+from swimring.codec.values.drafts import reading_back
 from swimring.codec.values.hints import unwrap
 from swimring.codec.values.shortcuts import NONE_STAYS, shortcuts_of, with_shortcuts
 from swimring.codec.values.unknown_fields import NOTES
@@ -248,8 +249,7 @@ def _read_back(dump: Convert, load: Convert, allowed: str, watched: str | None =
     If ``watched`` names the place of the union, it also warns of items in containers that change their class.
     """
 
-    def check(value: object) -> object:
-        wire = dump(value)
+    def check(value: object, wire: object) -> None:
         back = load(wire)
         if type(back) is not type(value) and differs(back, value):
             name, other = distinct_names(type(value), type(back))
@@ -258,9 +258,8 @@ def _read_back(dump: Convert, load: Convert, allowed: str, watched: str | None =
             raise with_quote(shown, name, Violation(f"{shown}, which would come back as {other}", advice))
         if watched is not None:
             _watch_items(value, back, watched)
-        return wire
 
-    return check
+    return reading_back(dump, check)
 
 
 def _watch_items(value: object, back: object, where: str) -> None:

@@ -36,7 +36,7 @@ from swimring.codec.values.unknown_fields import NOTES, PYDANTIC, SERIALIZED, at
 from swimring.codec.values.validator import ShapeError, UnknownName, Violation, check_exit, quoting
 from swimring.codec.values.work_bound import TooMuchWork, is_counting, spend
 
-from .differences import compare
+from .differences import compare, read_back
 from .layouts import SCALARS, layout_of
 from .wire_values import ALL_NOTES, Writer, without_notes
 
@@ -207,22 +207,22 @@ class Delegated:
             usual = Writer(self._form).write(value)  # first, since it refuses an iterator that pydantic would use up
             if self._form.is_web_answer:
                 return Writer(self._form).write(self._serialize(value, {"by_alias": False}))
-            wire = self._choose_form(value, usual)
+            (wire,) = read_back(self._choose_form, value, usual) or (usual,)
         except RecursionError:
             raise ShapeError(type(value).__name__, "a nesting that ends") from None
         if self._form.without_extra:
             self._drop_extra_fields(value, wire)
         return wire
 
-    def _choose_form(self, value: object, usual: object) -> object:
-        """Return ``usual`` if it comes back as ``value``, or else the first output of a serializer that does."""
+    def _choose_form(self, value: object, usual: object) -> tuple[object] | None:
+        """Return None if ``usual`` comes back as ``value``, or else the first output of a serializer that does."""
         try:
             back = self._read_back(value, usual)
         except ShapeError as error:
             errors = [error]
         else:
             # Equal values have to get equal hashes, so a hash takes what has come back: 0 may have become 0.0.
-            return Writer(self._form).write(back) if self._form.for_digest else usual
+            return (Writer(self._form).write(back),) if self._form.for_digest else None
         for options in _SERIALIZERS:
             try:
                 wire = self._write_serialized(value, options)
@@ -230,7 +230,7 @@ class Delegated:
             except ShapeError as error:
                 errors.append(error)
             else:
-                return wire
+                return (wire,)
         raise next((one for one in errors if isinstance(one, Violation)), errors[0])
 
     def _read_back(self, value: object, wire: object) -> object:

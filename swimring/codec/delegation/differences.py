@@ -14,14 +14,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection, Mapping
+from datetime import date, time, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import cached_property
+from pathlib import PurePath
 from typing import Any, Final
 
+import pydantic
+
+from swimring.codec.values.drafts import Check, Draft, current_checks
 from swimring.codec.values.unknown_fields import ExtendedDict
 from swimring.codec.values.validator import DECLARE_A_UNION, ShapeError, Violation, differs, distinct_names
 
-from .layouts import Layout, layout_of
+from .layouts import SCALARS, Layout, layout_of
 
 _MISSING: Final = object()
 _UNCHANGED: Final = "a value that pydantic reads back as it is"
@@ -29,6 +35,41 @@ _AS_PLAIN_DATA: Final = (
     "plain data, since the annotation does not choose this class. Convert it first, as with Anthropic's "
     "block.to_dict(), or pydantic-ai's ModelMessagesTypeAdapter.validate_json(result.new_messages_json())"
 )
+_WRITTEN_WHOLE: Final = (Enum, date, time, timedelta, PurePath, pydantic.AnyUrl, pydantic.SecretStr)
+
+
+def read_back(check: Check, value: object, wire: object) -> Any:
+    """Return the correction of a check that compares ``value`` with what pydantic reads from ``wire``.
+
+    A draft queues the check only if ``wire`` and the classes in ``value`` would show each change of it.
+    """
+    checks = current_checks.get()
+    if isinstance(checks, Draft):
+        parts = _written_parts(value)
+        if parts is None:
+            return check(value, wire)
+        checks.classes += map(type, parts)
+    return checks.read_back((check, value, wire))
+
+
+def _written_parts(value: object) -> list[object] | None:
+    """Return a value and all that it contains; None if it may hold more than is written, as a private attribute."""
+    parts: list[Any] = [value]
+    for part in parts:
+        if type(part) in SCALARS:
+            continue
+        if type(part) in (list, tuple, set, frozenset):
+            parts += part
+        elif type(part) is dict:
+            parts += [*part, *part.values()]
+        elif (layout := layout_of(type(part))) is not None:
+            contents = layout.contents(part)
+            if contents.keys() != layout.names and contents.keys() != layout.fields(part).keys():
+                return None
+            parts += contents.values()
+        elif not isinstance(part, _WRITTEN_WHOLE):
+            return None
+    return parts
 
 
 def compare(value: Any, back: Any, narrowed: Collection[type]) -> None:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, get_origin
 from uuid import UUID
 
 import pydantic
+from pydantic_core import PydanticUndefined
 
 from swimring.codec.values.hints import unwrap, without_arguments
 
@@ -38,7 +39,8 @@ class Layout:
         self.names: Final = frozenset(declared)
         self.uncompared: Final = frozenset(name for name, one in declared.items() if not getattr(one, "compare", True))
         """The fields with ``compare=False``. Where one was None, pydantic may fill it in when it reads the object."""
-        self.defaults: Final = {name: _default_of(one) for name, one in declared.items() if not _is_tag(one)}
+        defaults = {name: _default_of(one) for name, one in declared.items() if not _is_tag(one)}
+        self.defaults: Final = {name: one for name, one in defaults.items() if one is not PydanticUndefined}
         """The defaults, by which a writer leaves fields out. A ``Literal`` field stays: it may select the class."""
         self._has_slots: Final = any(vars(base).get("__slots__") for base in kind.__mro__)
 
@@ -46,8 +48,10 @@ class Layout:
         """Return a new map of the declared fields of an object, and of the extra ones of a model."""
         if not self.is_model:
             return {name: getattr(value, name, None) for name in self._order}
-        held = value.__dict__
-        return {name: held[name] for name in self._order if name in held} | (value.__pydantic_extra__ or {})
+        held: dict[str, Any] = value.__dict__
+        if tuple(held) != self._order:
+            held = {name: held[name] for name in self._order if name in held}
+        return held | (value.__pydantic_extra__ or {})
 
     def contents(self, value: Any) -> dict[str, Any]:
         """Return all that an object holds, also its private attributes. The caller must not change the map."""

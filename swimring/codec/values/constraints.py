@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 from swimring._internal.numpy_scalars import plain_number
 
 from .converted import is_mark
+from .drafts import current_checks
 from .hints import is_from
 from .validator import Form, ShapeError, Validator, Violation, check_exit, quoting, show
 
@@ -136,7 +137,7 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
     """Return ``plain`` with the checks of ``constraints``, in the directions in which ``form`` has checks."""
     allowed = f"{plain.allowed} {' and '.join(one.text for one in constraints)}"
 
-    def check(value: object) -> None:
+    def check(value: object, _wire: object = None) -> None:
         if value is None:
             return
         for one in constraints:
@@ -165,12 +166,19 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
         check(value)
         return wire
 
+    def dump_with_rule(value: object) -> object:
+        wire = plain.dump(value)
+        current_checks.get().test_rule((check, value, wire))
+        return wire
+
+    # To queue a mere bound would cost as much as to test it.
+    has_only_bounds = all(one.name in _BOUNDS for one in constraints)
+    write = dump_with_rule if form.stored and not has_only_bounds else dump
     # A `trusted` value is a stored one, or the result of a handler. Neither is checked when it is read, and a result is
     # not checked when it is written either.
     is_result = form.trusted and not form.stored
-    is_unchecked = is_result or form.for_comparison
     return replace(
-        plain, allowed=allowed, load=plain.load if form.trusted else load, dump=plain.dump if is_unchecked else dump
+        plain, allowed=allowed, load=plain.load if form.trusted else load, dump=plain.dump if is_result else write
     )
 
 
@@ -213,3 +221,9 @@ def report(violation: Violation) -> None:
     decide = _tolerate.get()
     if decide is None or not decide(violation.marks):
         raise violation
+
+
+def report_unvalidated() -> None:
+    """Show `tolerating` that a constructor has refused or changed a stored value. Only a ``dump`` finds the marks."""
+    if (decide := _tolerate.get()) is not None:
+        decide(frozenset())

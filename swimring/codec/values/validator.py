@@ -98,8 +98,8 @@ class Form:
     # The state of a key that is not durable may never be loaded again, so some obstacles to a load are only logged.
     may_stay_unread: bool = False
     """Whether it is a state in memory. One that a setter would change or refuse is logged, and written all the same."""
-    for_comparison: bool = False
-    """Whether `dump` runs no constraint or constructor, because its result only shows whether a value has changed."""
+    is_reloaded: bool = False
+    """Whether the value is a part of a stored object whose writer loads it again, to run the object's constructor."""
     trusted: bool = False
     """Whether `load` takes a value that breaks a constraint: one that was stored, or that a handler returned."""
     in_model: bool = False
@@ -202,6 +202,10 @@ class Validator:
     """Whether pydantic reads its values: see `delegation`."""
     has_checks: bool = False
     """Whether `dump` can raise a `Violation`. Only `compile_validator` sets it, for the whole annotation."""
+    has_delegated_parts: bool = False
+    """Whether pydantic reads a part of its values. It is set with `has_checks`."""
+    may_backtrack: bool = False
+    """Whether the work for one value has a bound: see `work_bound`. It is set with `has_checks`."""
     dumps_copy: bool = False
     """Whether the result of `dump` shares no mutable part with its argument. It is set with `has_checks`."""
 

@@ -90,8 +90,6 @@ class Activations:
         self.assignment_check = AssignmentCheck() if context.finds_mistakes else None
         self.reader_check: Final = ReaderCheck() if context.finds_mistakes else None
         self.abandoned: Final = AbandonedCalls(leases, context.nursery)
-        self.writing_handlers: Final[set[tuple[str, str]]] = set()
-        """The service and name of each plain handler whose last call has left a changed durable state."""
         self._backend_of = backend_of
         self._states = states
         self._warm_up = WarmUpHints(context)

@@ -63,8 +63,6 @@ T = TypeVar("T")
 
 MAX_CALLS: Final = 16_384
 """Calls of one key that wait or run; further ones are refused with `Overloaded`."""
-_MAX_WRITING_HANDLERS: Final = 1024
-"""A handler that matches any command has as many names as its callers choose."""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -260,7 +258,7 @@ class KeyCall(Generic[T]):
         if self.access == "turn" and activation.log.has_state:
             # A handler that has given its turn back would commit half of the change of another one.
             may_commit = self.table.turns.is_current(activation, turn) or not activation.owned.one_at_a_time
-            if may_commit and self._write_if_changed(activation.kept, has_raised=has_raised):
+            if may_commit and _write_if_changed(activation.kept, has_raised=has_raised):
                 await activation.kept.wait_committed()
         # The next call need not wait for the storage, and can share this call's statement.
         self.table.turns.end(activation, turn)
@@ -270,16 +268,11 @@ class KeyCall(Generic[T]):
         may_lag = not self.confirmed
         return activation.backend.confirm_answer(activation.lease, since=self._since, may_lag=may_lag, is_use=is_use)
 
-    def _write_if_changed(self, kept: KeptState, *, has_raised: bool) -> bool:
-        """Write the state that a plain handler has left, unless the last write has it. Return if any is pending."""
-        if has_raised:  # the handler has an error of its own to report, so a state that cannot be stored is only undone
-            return kept.log.confirm_state(kept.roll_back_if_invalid())
-        # A comparison spares a read the validators, but costs a write a second encoding.
-        handler = self.owned.service, self.name
-        writers = self.table.writing_handlers
-        state = kept.encode_for_write(kept.log.reminders, expects_change=handler in writers)  # an error fails the call
-        if state == kept.log.last:
-            writers.discard(handler)
-        elif len(writers) < _MAX_WRITING_HANDLERS:
-            writers.add(handler)
-        return kept.log.confirm_state(state)
+
+def _write_if_changed(kept: KeptState, *, has_raised: bool) -> bool:
+    """Write the state that a plain handler has left, unless the last write has it. Return whether any is pending."""
+    if has_raised:  # the handler has an error of its own to report, so a state that cannot be stored is only undone
+        state = kept.roll_back_if_invalid()
+    else:
+        state = kept.encode_for_write(kept.log.reminders)  # such a state fails the call
+    return kept.log.confirm_state(state)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, cast
 
 from swimring.errors import LocalProtocolError
-from swimring.ownership.isolation.encoding import Unreadable, decode_state
+from swimring.ownership.isolation.encoding import Unreadable, open_state
 from swimring.service import KeyState, Reply
 
 if TYPE_CHECKING:
@@ -47,11 +47,11 @@ class RowReserved(Exception):
 class _RowReader:
     """Implements ``own`` for a handler that runs without a lease: it gives out the state, and refuses all else."""
 
-    __slots__ = ("_before", "_has_asked_for_more", "_owned", "_sequence", "_state", "_unknown_fields")
+    __slots__ = ("_before", "_has_asked_for_more", "_owned", "_sequence", "_state", "_unknown_fields", "_valid")
 
     def __init__(self, owned: OwnedKeys[Any], copy: StateCopy) -> None:
         self._owned = owned
-        self._state, self._unknown_fields = decode_state(owned, copy.state)
+        self._state, self._unknown_fields, self._valid = open_state(owned, copy.state)
         self._before = self._encoded()
         self._sequence = copy.sequence
         self._has_asked_for_more = False
@@ -72,7 +72,7 @@ class _RowReader:
         if type(self._state) is Unreadable:
             return self._state.raw
         try:
-            return self._owned.form.fingerprint(self._state, self._unknown_fields)
+            return self._owned.form.check(self._state, self._unknown_fields, self._valid).raw
         except Exception:  # noqa: BLE001 - code of the application encodes the state; under a lease the call gets the error
             return None
 

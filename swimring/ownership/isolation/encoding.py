@@ -16,7 +16,7 @@ from swimring.state import MAX_STATE_BYTES
 
 if TYPE_CHECKING:
     from swimring.codec import UnknownFields
-    from swimring.service import OwnedKeys
+    from swimring.service import OwnedKeys, ValidState
 
 T = TypeVar("T")
 
@@ -37,6 +37,14 @@ def decode_state(owned: OwnedKeys[Any], raw: bytes) -> tuple[Any, UnknownFields]
         return owned.load(raw)
     except Exception as error:  # noqa: BLE001 - code of the application checks the state
         return Unreadable(raw=raw, reason=str(error)), ()
+
+
+def open_state(owned: OwnedKeys[Any], raw: bytes) -> tuple[Any, UnknownFields, ValidState | None]:
+    """As `decode_state`, but also return the state as this program encodes it, if its checks have needed that."""
+    if owned.form.has_checks:
+        with suppress(Exception):  # it cannot be read, or not be written again
+            return owned.form.open(raw)
+    return *decode_state(owned, raw), None
 
 
 def too_large(state_size: int, reminders_size: int) -> LocalProtocolError:

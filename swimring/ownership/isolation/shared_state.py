@@ -29,7 +29,7 @@ from swimring.codec import BrokenRules
 from swimring.errors import LocalProtocolError, NoSuchKey
 from swimring.state import MAX_STATE_BYTES, NO_STATE, size_of_reminders
 
-from .encoding import Unreadable, decode_state, too_large
+from .encoding import Unreadable, decode_state, open_state, too_large
 from .lifetime import Event, Lifetime, Phase
 from .stale_objects import AbortReason, StaleObject
 
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from swimring.codec import UnknownFields
     from swimring.errors import Overloaded
     from swimring.identity import Key
-    from swimring.service import OwnedKeys
+    from swimring.service import OwnedKeys, ValidState
     from swimring.state import Reminders
 
     from .dependencies import RecordEdits, Writes
@@ -79,8 +79,8 @@ class SharedState:
         """The object in ``own.state``, which may have changes that no write has; or `Unreadable`."""
         self._unknown_fields: UnknownFields = ()
         """Fields that a newer version of the program has stored. They are written back with the same state."""
-        self._valid: tuple[bytes, bytes] | None = None
-        """If the type has checks: the fingerprint and the bytes of the last state that has passed them."""
+        self._valid: ValidState | None = None
+        """If the type has checks: the last state that has passed them."""
         self.may_be_invalid = False
         """Makes the next call begin with `roll_back_if_invalid`, which clears it."""
 
@@ -111,11 +111,10 @@ class SharedState:
             raise LocalProtocolError(state.reason)
         return state
 
-    def encoded(self, *, expects_change: bool = False) -> bytes:
+    def encoded(self) -> bytes:
         """Return the object as bytes; raises `LocalProtocolError` if it does not fit its type.
 
-        A state that equals the last valid one is not validated again. With ``expects_change``, the validation comes
-        first, and only a state that fails it is compared.
+        A state that equals the last valid one is not validated again.
         """
         state = self.state_object
         if type(state) is Unreadable:
@@ -123,35 +122,21 @@ class SharedState:
         form = self.owned.form
         if not form.has_checks:
             return form.dump(state, self._unknown_fields)
-        if not expects_change and (raw := self._encoded_if_unchanged()):
-            return raw
         try:
-            raw = form.dump(state, self._unknown_fields)
+            self._valid = form.check(state, self._unknown_fields, self._valid)
         except LocalProtocolError:
-            if expects_change and (raw := self._encoded_if_unchanged()):
-                return raw
             if not self._tolerate_expired_values():
                 raise
-            raw = form.dump(state, self._unknown_fields)
-        self._note_valid(state, raw)
-        return raw
+            self._valid = form.check(state, self._unknown_fields)
+        return self._valid.raw
 
-    def _encoded_if_unchanged(self) -> bytes:
-        """Return the bytes of the last valid state if the object still equals it; else `NO_STATE`."""
-        if self._valid is not None:
-            fingerprint, raw = self._valid
-            with suppress(Exception):  # `dump` reports it
-                if self.owned.form.fingerprint(self.state_object, self._unknown_fields) == fingerprint:
-                    return raw
-        return NO_STATE
-
-    def _note_valid(self, state: Any, raw: bytes) -> None:
+    def _encode_new(self, state: Any) -> bytes:
+        """Return the bytes of a state that is to begin the key anew; raises as `encoded`."""
         form = self.owned.form
-        if form.has_checks:
-            try:
-                self._valid = form.fingerprint(state, self._unknown_fields, dumped=raw), raw
-            except Exception:  # noqa: BLE001 - a part is read back, and needs its note; so each encoding validates it
-                self._valid = NO_STATE, raw
+        if not form.has_checks:
+            return form.dump(state)
+        self._valid = form.check(state, ())
+        return self._valid.raw
 
     def _tolerate_expired_values(self) -> bool:
         """Tolerate the rules that the last valid state breaks by now, as when a key opens. Return whether it has any.
@@ -161,8 +146,7 @@ class SharedState:
         """
         if self._valid is None:
             return False
-        _, raw = self._valid
-        _, found = decode_state(self.owned, raw)
+        _, found = decode_state(self.owned, self._valid.raw)
         if not isinstance(found, BrokenRules):
             return False
         if isinstance(self._unknown_fields, BrokenRules):
@@ -212,13 +196,8 @@ class SharedState:
 
         Return it as this program encodes it, if its checks have needed that; else `NO_STATE`.
         """
-        if self.owned.form.has_checks:
-            self._valid = None
-            with suppress(Exception):  # nearly every state breaks no rule, and one encoding shows that
-                self.state_object, self._unknown_fields = self.owned.form.restore(raw, checks=False)
-                return self.encoded()
-        self.state_object, self._unknown_fields = decode_state(self.owned, raw)
-        return NO_STATE
+        self.state_object, self._unknown_fields, self._valid = open_state(self.owned, raw)
+        return NO_STATE if self._valid is None else self._valid.raw
 
     # ---------------------------------------------------------------------------------------------------------- readers
 
@@ -293,7 +272,7 @@ class SharedState:
         Raises:
             LocalProtocolError: the state does not fit its type.
         """
-        raw = self.owned.dump(state)
+        raw = self._encode_new(state)
         deleted = self.deleted
         if deleted is not None:
             if state is not None and state is deleted.state:  # ``initial`` returns the same object each time
@@ -303,7 +282,6 @@ class SharedState:
         self.log.begin_with(raw)
         self.state_object = state
         self._unknown_fields = ()
-        self._note_valid(state, raw)
         self.lease.undo_record_edits()  # the deleter may have made some after its deletion; they are not of this state
 
     def assign_in_deleted_key(self, state: Any, deleted: StaleObject, call: RunningCall | None) -> None:
@@ -319,12 +297,11 @@ class SharedState:
         if call is None or (is_deleter and self.is_auto_created):
             self._swap_deleted_object(state, deleted)
             return
-        raw = self.encode_for_write(self.log.reminders, self.owned.dump(state))
+        raw = self.encode_for_write(self.log.reminders, self._encode_new(state))
         if not is_deleter:  # what the deleter has edited since its deletion belongs only to a state of its own
             self.lease.undo_record_edits()
         self.log.write(raw)  # without a write, the next call would find no state, and begin with the initial one
         self._unknown_fields = ()
-        self._note_valid(state, raw)
         if is_deleter and state is deleted.state:
             self.undelete()
         else:
@@ -422,7 +399,7 @@ class SharedState:
             self.may_be_invalid = True
             return NO_STATE
 
-    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE, *, expects_change: bool = True) -> bytes:
+    def encode_for_write(self, reminders: Reminders, raw: bytes = NO_STATE) -> bytes:
         """As `encode_or_reject`, but also reject a state that no write can store with ``reminders``.
 
         If ``raw`` is given, these bytes are checked and returned in place of the object's.
@@ -432,7 +409,7 @@ class SharedState:
             NoSuchKey: the key `is_missing`, but has new reminders or records.
         """
         try:
-            raw = raw or self.encoded(expects_change=expects_change)
+            raw = raw or self.encoded()
         except Exception:  # `encode_or_reject`, without the cost of a call in each write
             self.may_be_invalid = True
             raise
@@ -462,7 +439,7 @@ class SharedState:
     def roll_back_if_invalid(self) -> bytes:
         """If the state is invalid, drop all changes since the last write. Return the state as bytes."""
         try:
-            raw = self.encode_for_write(self.log.reminders, expects_change=False)
+            raw = self.encode_for_write(self.log.reminders)
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application
             raw = self._roll_back_to_last_write(error)
         self.may_be_invalid = False

@@ -15,18 +15,18 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, replace
 from functools import cached_property, partial
-from typing import Any, Final, Generic, TypeVar, get_origin
+from typing import Any, Final, Generic, NamedTuple, TypeVar, get_origin
 
 from swimring.codec import (
     AS_IS,
     RESULT,
     STORED,
     BrokenRules,
+    Draft,
     ShapeError,
     UnknownFields,
     Validator,
     broken_rules,
-    collecting_warnings,
     compile_validator,
     field_names,
     like_default,
@@ -40,6 +40,15 @@ from swimring.mux import decode, encode
 S = TypeVar("S")
 
 _NOTE_OF_CHECKS: Final = encode(AS_IS)
+
+
+class ValidState(NamedTuple):
+    """The bytes of a state that has passed its checks, and what shows whether an object still equals it."""
+
+    raw: bytes
+    drafted: bytes = b""
+    """The bytes of its `Draft`. They lack the notes that the checks add."""
+    classes: tuple[type, ...] = ()
 
 
 class StateForm(Generic[S]):
@@ -67,10 +76,9 @@ class StateForm(Generic[S]):
         Raises:
             ConfigError: a part of it is not supported.
         """
-        self._form: Final = replace(STORED, may_stay_unread=in_memory)
-        validator = compile_validator(kind, setting=setting, form=self._form)
-        self.has_checks: Final = validator.has_checks
-        """Whether the type has constraints or validators, so that a `fingerprint` costs less than a `dump`."""
+        validator = compile_validator(kind, setting=setting, form=replace(STORED, may_stay_unread=in_memory))
+        self.has_checks: Final = validator.has_checks or validator.has_delegated_parts
+        """Whether the type may have constraints or validators, which `check` spares an unchanged state."""
         origin = get_origin(kind) or kind
         if initial is not None and isinstance(origin, type) and issubclass(origin, Mapping):
             validator = like_default(validator, kind, partial(_make_sample, initial))
@@ -99,25 +107,55 @@ class StateForm(Generic[S]):
             raise LocalProtocolError(f"{self._setting}: {error}") from error
         return encode(self._fields.add_unknown(value, unknown) if unknown and value is not None else value)
 
-    def fingerprint(self, state: S, unknown: UnknownFields, *, dumped: bytes = b"") -> bytes:
-        """Return the bytes of `dump` without its checks, and so without the note that they may add.
-
-        Unlike `snapshot`, it raises `ShapeError` for a change that no bytes show, such as an object of a subclass.
-        ``dumped`` is the result of `dump` for the same state, which usually spares the work.
-        """
-        if dumped and _NOTE_OF_CHECKS not in dumped:
-            return dumped
-        if state is None and self.missing:
-            return self.missing
+    def check(self, state: S, unknown: UnknownFields, last: ValidState | None = None) -> ValidState:
+        """Encode ``state`` as `dump` does, but run no validator if it still equals ``last``."""
         if isinstance(unknown, BrokenRules):
-            unknown = unknown.fields
-        with collecting_warnings():  # some unions read their value back, and would warn of the missing note
-            value = self._dump_for_comparison(state)
-        return encode(self._fields.add_unknown(value, unknown) if unknown and value is not None else value)
+            with tolerating(unknown.marks.issuperset):
+                return self.check(state, unknown.fields, last)
+        try:
+            draft = Draft(self._validator, state)
+            drafted = self._encode(draft.wire, unknown)
+        except Exception:  # noqa: BLE001 - `dump` reports it, unless it came from a missing note
+            draft = None
+            drafted = b""
+        if draft is None:  # outside of the handler, or the caller would get the error twice
+            return ValidState(self.dump(state, unknown))
+        if last is not None and last.drafted == drafted and last.classes == tuple(draft.classes):
+            return last
+        return self._finish(draft, drafted, unknown)
 
-    @cached_property
-    def _dump_for_comparison(self) -> Callable[[S], object]:
-        return compile_validator(self._kind, setting=self._setting, form=replace(self._form, for_comparison=True)).dump
+    def _finish(self, draft: Draft, drafted: bytes, unknown: UnknownFields) -> ValidState:
+        try:
+            may_differ = draft.finish()
+        except ShapeError as error:
+            raise LocalProtocolError(f"{self._setting}: {error}") from error
+        raw = self._encode(draft.wire, unknown) if may_differ else drafted
+        return ValidState(raw, raw if raw == drafted else drafted, tuple(draft.classes))  # one copy in memory
+
+    def _encode(self, wire: object, unknown: Any) -> bytes:
+        return encode(self._fields.add_unknown(wire, unknown) if unknown and wire is not None else wire)
+
+    def open(self, raw: bytes) -> tuple[S, UnknownFields, ValidState]:
+        """Return the results of `restore` and of `check`, but validate the state only once. Raises as both do."""
+        broken: list[frozenset[object]] = []
+
+        def note(marks: frozenset[object]) -> bool:
+            broken.append(marks)
+            return True
+
+        with tolerating(note):
+            state, stored = self._read(raw)
+            unknown = () if stored is None else self._fields.find_unknown(stored)
+            draft = Draft(self._validator, state)
+            drafted = self._encode(draft.wire, unknown)
+            if not broken and _without_notes(raw) == _without_notes(drafted):
+                draft.drop_read_backs()
+                valid = self._finish(draft, drafted, unknown)._replace(raw=drafted if raw == drafted else raw)
+            else:  # another class has stored it, or it breaks a rule
+                valid = self._finish(draft, drafted, unknown)
+        if marks := frozenset().union(*broken):
+            return state, BrokenRules(marks, unknown), valid
+        return state, unknown, valid
 
     def snapshot(self, state: S) -> bytes:
         """Return bytes that show a change of ``state``. As for a result, no constraint runs. Raises `ShapeError`."""
@@ -127,17 +165,17 @@ class StateForm(Generic[S]):
     def _dump_unchecked(self) -> Callable[[S], object]:
         return compile_validator(self._kind, setting=self._setting, form=RESULT).dump
 
-    def restore(self, raw: bytes, *, checks: bool = True) -> tuple[S, UnknownFields]:
+    def restore(self, raw: bytes) -> tuple[S, UnknownFields]:
         """Return the state that `dump` encoded, and the fields that its type does not have.
 
-        A state opens even if it breaks constraints of its type. With ``checks``, the second result has those too.
+        A state opens even if it breaks constraints of its type. The second result has those, too, for `dump`.
 
         Raises:
             LocalProtocolError: the bytes do not fit the type. An incompatible version of the program wrote them.
         """
         state, value = self._read(raw)
         unknown = () if value is None else self._fields.find_unknown(value)
-        marks = broken_rules(self._validator, state) if checks and self.has_checks else None
+        marks = broken_rules(self._validator, state) if self._validator.has_checks else None
         if marks:
             return state, BrokenRules(marks, unknown)
         return state, unknown
@@ -158,6 +196,19 @@ class StateForm(Generic[S]):
             return self._validator.load(value), value
         except (ShapeError, RemoteProtocolError) as error:
             raise LocalProtocolError(f"{self._setting}: the stored state does not fit: {error}") from error
+
+
+def _without_notes(raw: bytes) -> bytes:
+    if _NOTE_OF_CHECKS not in raw:
+        return raw
+    parts: list[Any] = [decode(raw)]
+    for part in parts:
+        if type(part) is dict:
+            part.pop(AS_IS, None)
+            parts += part.values()
+        elif type(part) is list:
+            parts += part
+    return encode(parts[0])
 
 
 def _or_missing(plain: Validator, setting: str) -> Validator:

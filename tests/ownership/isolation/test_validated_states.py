@@ -6,10 +6,11 @@ from typing import Annotated, NewType
 
 import pytest
 import trio
-from pydantic import AfterValidator, BaseModel, BeforeValidator, Field, JsonValue, create_model, model_validator
+from pydantic import AfterValidator, AnyUrl, BaseModel, BeforeValidator, Field, JsonValue, create_model, model_validator
 from typing_extensions import TypeAliasType
 
 from swimring import HandlerFailed, Reminder, Request, Service, codec
+from swimring.service import StateForm
 
 NotNegative = Annotated[int, Field(ge=0)]
 HIDDEN_BOUNDS = [TypeAliasType("Cents", NotNegative), NewType("Cents", NotNegative)]
@@ -131,12 +132,13 @@ async def test_a_write_runs_a_validator_once_and_a_read_not_at_all(cluster, make
     program = await Program(make_class(Annotated[str, AfterValidator(count)], "")).start(cluster)
     for kind in KINDS:
         await program.set("value", kind, kind)
-        assert await program.get("value", "idempotent") == await program.get("value", "plain") == kind
+        assert await program.call(kind, lambda own: own.state.value) == kind  # the handler that has just written
+        assert [await program.get("value", reader) for reader in KINDS] == [kind] * 3
     assert [runs[kind] for kind in KINDS] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("kind", ["plain", "idempotent"])
-async def test_a_handler_that_keeps_writing_encodes_its_state_once_in_a_call(cluster, kind):
+async def test_a_handler_that_writes_encodes_its_state_once_in_a_call(cluster, kind):
     class Part: ...
 
     @dataclass
@@ -147,24 +149,121 @@ async def test_a_handler_that_keeps_writing_encodes_its_state_once_in_a_call(clu
     encoded = []
     codec.register(Part, dump=lambda part: encoded.append(part) or 0, load=lambda _wire: Part())
     program = await Program(State).start(cluster)
-    await program.set("part", Part(), kind)
+    await program.set("part", Part())
     encoded.clear()
     await program.set("visits", 1, kind)
     assert len(encoded) == 1
 
 
-async def test_a_key_that_opens_checks_its_state_once(cluster):
-    def note(value):
-        runs.append(value)
-        return value
+def counting(hint, runs, convert=lambda value: value):
+    """Return ``hint`` with a validator that appends each of its values to ``runs``."""
+    return Annotated[hint, AfterValidator(lambda value: runs.append(value) or convert(value))]
 
+
+@pytest.mark.parametrize("make_class", [model, plain_class])
+@pytest.mark.parametrize("convert", [str, str.upper], ids=["checking", "converting"])
+async def test_a_key_that_opens_checks_its_state_once(cluster, make_class, convert):
     runs = []
-    program = await Program(plain_class(Annotated[int, AfterValidator(note)], 0), idle=1).start(cluster)
-    await program.set("value", 7)
+    program = await Program(make_class(counting(str, runs, convert), ""), idle=1).start(cluster)
+    await program.set("value", "a")
     runs.clear()
     await trio.sleep(5)
-    assert await program.get("value") == 7
-    assert runs == [7]
+    assert await program.get("value") == "a"
+    assert runs == ["a"]
+
+
+def test_a_value_that_broke_a_rule_when_its_key_opened_can_be_put_back_after_a_repair():
+    form = StateForm(model(Annotated[int, Field(multiple_of=2)], 0), setting="a state")
+    state, tolerated, opened = form.open(codec.encode({"value": 1, "visits": 0}))
+    state.value = 2
+    repaired = form.check(state, tolerated, opened)
+    state.value = 1
+    assert form.check(state, tolerated, repaired).raw == opened.raw
+
+
+def test_a_value_that_an_earlier_class_has_stored_gets_its_note_without_a_change():
+    form = StateForm(model(Annotated[str, AfterValidator("#{}".format)], ""), setting="a state")
+    _, _, opened = form.open(codec.encode({"value": "#a", "visits": 0}))
+    assert codec.decode(opened.raw) == {"value": "#a", "visits": 0, "$as_is": ["value"]}
+
+
+@pytest.mark.parametrize("place", ["union", "delegated", "url"])
+async def test_a_part_that_is_read_back_runs_no_validator_in_a_read(cluster, place):
+    runs = []
+    cat = create_model("Cat", age=(counting(int, runs), ...))
+    hint, value = {
+        "union": (cat | create_model("Dog", name=(str, ...)), cat(age=1)),
+        "delegated": (dict[float, cat], {0.5: cat(age=1)}),
+        "url": (counting(AnyUrl, runs), AnyUrl("a://b")),
+    }[place]
+    program = await Program(model(hint, value)).start(cluster)
+    await program.set("visits", 1)
+    runs.clear()
+    assert [await program.get("visits", kind) for kind in KINDS] == [1, 1, 1]
+    assert runs == []
+
+
+class Cat(BaseModel):
+    age: NotNegative = 1
+
+
+class Kitten(Cat): ...
+
+
+class Dog(BaseModel):
+    _walks: int = 0
+
+
+@pytest.mark.parametrize(
+    ("hint", "first", "change"),
+    [
+        pytest.param(Cat | Kitten, Cat(), lambda own: setattr(own.state, "value", Kitten()), id="member"),
+        pytest.param(dict[float, Cat], {0.5: Cat()}, lambda own: own.state.value.update({0.5: Kitten()}), id="class"),
+        pytest.param(
+            dict[float, Dog], {0.5: Dog()}, lambda own: setattr(own.state.value[0.5], "_walks", 1), id="_name"
+        ),
+    ],
+)
+async def test_a_change_that_only_reading_back_shows_is_refused(cluster, hint, first, change):
+    program = await Program(model(hint, first)).start(cluster)
+    await program.set("visits", 1)
+    with pytest.raises(HandlerFailed, match="would come back"):
+        await program.call("idempotent", change)
+    await program.set("visits", 2)
+
+
+async def test_a_write_validates_an_item_once_inside_classes_with_validators(cluster):
+    runs = []
+    line = create_model("Line", cents=(counting(int, runs), ...))
+    order = create_model("Order", lines=(counting(list[line], []), ...))
+    program = await Program(model(counting(order, []), order(lines=[]))).start(cluster)
+    await program.set("value", order(lines=[line(cents=5)]))
+    runs.clear()
+    await program.set("visits", 2)
+    assert runs == [5]
+
+
+async def test_a_validator_that_changes_its_items_gets_copies_of_them(cluster):
+    def add_tax(lines):
+        for one in lines:
+            one.cents += 1
+        return lines
+
+    line = create_model("Line", cents=(counting(int, []), ...))
+    program = await Program(model(Annotated[list[line], AfterValidator(add_tax)], [])).start(cluster)
+    await program.set("value", [line(cents=5)])
+    await program.set("visits", 1)
+    assert await program.call("idempotent", lambda own: own.state.value[0].cents) == 5
+
+
+async def test_a_failed_transaction_keeps_what_a_task_has_changed_since_the_last_call(cluster):
+    held = []
+    program = await Program(model(NotNegative, 0)).start(cluster)
+    await program.call("once", lambda own: held.append(own.state))
+    held[0].visits = 1  # only the encoding before the transaction finds this
+    with pytest.raises(HandlerFailed):
+        await program.set("value", -1)
+    assert await program.get("visits") == 1
 
 
 @pytest.mark.parametrize("kind", KINDS)
