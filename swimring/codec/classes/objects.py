@@ -731,7 +731,8 @@ class ObjectValidator:
         changed = self._changed(made, values)
         if not self._takes_note:
             # Without a note, the reader sets back only what a second run changes again. Any other change would stay.
-            if lost := set(changed).difference(self._changed_again(made, parts, changed)):
+            lost = set(changed).difference(self._changed_again(made, parts, changed))
+            if lost and not found.has_checks_in_aliases:  # programs rely on storing what an alias only normalises
                 raise Violation(f"a value that {found.name} changes when it is read", "one that it keeps", (min(lost),))
             return []
         if self._form.trusted:

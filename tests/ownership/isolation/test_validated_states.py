@@ -6,7 +6,17 @@ from typing import Annotated, NewType
 
 import pytest
 import trio
-from pydantic import AfterValidator, AnyUrl, BaseModel, BeforeValidator, Field, JsonValue, create_model, model_validator
+from pydantic import (
+    AfterValidator,
+    AnyUrl,
+    BaseModel,
+    BeforeValidator,
+    Field,
+    JsonValue,
+    RootModel,
+    create_model,
+    model_validator,
+)
 from typing_extensions import TypeAliasType
 
 from swimring import HandlerFailed, Reminder, Request, Service, codec
@@ -317,6 +327,20 @@ async def test_the_result_of_a_parser_behind_an_alias_is_stored(cluster, parse):
     await program.call("once", lambda own: setattr(own, "state", timer(value="5m")))
     await trio.sleep(5)
     assert await program.get("value") == 300
+
+
+async def test_a_root_model_takes_what_an_alias_would_normalise_but_not_what_breaks_its_bound(cluster):
+    email = TypeAliasType("Email", Annotated[str, Field(min_length=3), AfterValidator(str.lower)])
+
+    class Recipients(RootModel[list[email]]):
+        root: list[email] = Field(default_factory=list)
+
+    program = await Program(Recipients, idle=1).start(cluster)
+    await program.set("root", ["Ada@example.org"])
+    with pytest.raises(HandlerFailed, match="at least 3"):
+        await program.set("root", ["A"])
+    await trio.sleep(5)
+    assert await program.get("root") == ["ada@example.org"]
 
 
 async def test_a_bound_is_checked_beside_such_a_parser(cluster):
