@@ -8,6 +8,8 @@ The nodes are processes of ``swimring run``. Without replicas, n1 begins alone; 
 A *step* is a round of the event loop, without the collections in it. A sample of the keys is checked at the end.
 
 Each node has a ``state_memory`` of 512 MiB, twice the default, since a million keys count as 430 MiB.
+
+The bytes for a key are the growth of resident memory. If Redis is installed, it gets the same counters afterwards.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -15,15 +17,19 @@ import argparse
 import json
 import os
 import random
+import re
+import shutil
 import subprocess
 import sys
 import tempfile
 from collections import Counter
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import trio
 
 from benchmarks.chaos.fleet import ROOT, Broken, free_addresses
+from benchmarks.key_value import redis_server
 from swimring.client import connect
 from swimring.node import NodeProcess
 
@@ -191,6 +197,26 @@ async def measure(keys, options, source):
             raise Broken("a key has a wrong state")
 
 
+def resident_bytes(process):
+    pages = int(Path(f"/proc/{process}/statm").read_text().split()[1])
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
+def measure_redis(keys):
+    if shutil.which("redis-server") is None:
+        print("without Redis: apt install redis-server")
+        return
+    increments = "".join(f"INCR {service.key_of(number)}\r\n" for number in range(keys))
+    with redis_server() as port:
+        client = ["redis-cli", "-p", port]
+        description = subprocess.check_output([*client, "info", "server"], text=True)
+        server = dict(re.findall(r"(\w+):(\S+)", description))
+        empty = resident_bytes(server["process_id"])
+        subprocess.check_output([*client, "--pipe"], input=increments, text=True)
+        full = resident_bytes(server["process_id"])
+    print(f"{(full - empty) / keys:10.0f} bytes for a key in Redis {server['redis_version']}")
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("keys", type=int, nargs="*", default=[10_000, 100_000, 1_000_000])
@@ -206,6 +232,7 @@ def main():
         for keys in options.keys:
             print(f"{keys:,} keys")
             trio.run(measure, keys, options, folder if options.commit else str(ROOT))
+            measure_redis(keys)
 
 
 if __name__ == "__main__":
