@@ -128,7 +128,7 @@ def main() -> None:
     parser.add_argument("--beside-release", action="store_true", help="only release 0.9, without the peers")
     parser.add_argument("--folder", type=Path, default=default_folder(), help="for packages of npm (%(default)s)")
     asked = parser.parse_args()
-    peers = ["swimring, within", RELEASED] if asked.beside_release else list(TITLES)
+    peers = ["swimring, within", RELEASED] if asked.beside_release else [one for one in TITLES if one != RELEASED]
     short = measurements(0.2, bulk=16 * MIB)
     rounds, plan = (1, short) if asked.quick else (asked.rounds, measurements(1.0, bulk=512 * MIB))
     with ExitStack() as stack:
