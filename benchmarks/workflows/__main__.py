@@ -26,20 +26,34 @@ from tests.support.databases.postgres_server import run_postgres
 DBOS = "dbos==3.9.0"
 CASES = (("3", 1), ("3", 32), ("13", 1), ("50 parallel", 1))
 """The steps of a run, and the runs at a time. Only swimring is measured with parallel steps."""
+OWN, ENDED_CHILDREN = slice(11, 13), slice(13, 15)
+"""The fields of `status_of` that hold ticks of processor time."""
 
 
 def processor_time_of(server):
     """Return the seconds that the server and its children have computed, also those that have ended."""
     main = (server.folder / "data/postmaster.pid").read_text().split()[0]
+    while True:
+        ended = status_of(main)[ENDED_CHILDREN]
+        ticks = ticks_of_family(main)
+        if status_of(main)[ENDED_CHILDREN] == ended:  # a child that ends during the count would be missing from it
+            return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def ticks_of_family(main):
     ticks = 0
-    for file in Path("/proc").glob("[0-9]*/stat"):  # not every kernel lists the children of a process
+    for folder in Path("/proc").glob("[0-9]*"):  # not every kernel lists the children of a process
         try:
-            fields = file.read_text().rpartition(")")[2].split()
+            fields = status_of(folder.name)
         except OSError:
             continue
-        if main in (file.parent.name, fields[1]):
-            ticks += sum(map(int, fields[11:15]))
-    return ticks / os.sysconf("SC_CLK_TCK")
+        if main in (folder.name, fields[1]):
+            ticks += sum(map(int, fields[OWN] + fields[ENDED_CHILDREN]))
+    return ticks
+
+
+def status_of(process):
+    return Path(f"/proc/{process}/stat").read_text().rpartition(")")[2].split()
 
 
 def measure(server, system, source, *, steps, callers, seconds):
@@ -55,10 +69,10 @@ def measure(server, system, source, *, steps, callers, seconds):
     return found["runs"] / found["seconds"], 1000 * found["computed"] / found["runs"], 1000 * in_server / found["runs"]
 
 
-def compare(server, systems, *, rounds, seconds):
+def compare(server, systems, cases, *, rounds, seconds):
     found = defaultdict(list)
     for _ in range(rounds):
-        for steps, callers in CASES:
+        for steps, callers in cases:
             for name, (system, source) in systems.items():
                 if system == "dbos" and "parallel" in steps:
                     continue
@@ -76,6 +90,7 @@ def main():
     parser = argparse.ArgumentParser(prog="nox -s bench -- workflows", description=__doc__)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.5, help="of each measurement")
+    parser.add_argument("--steps", choices=dict(CASES), help="only the workflow with these steps")
     parser.add_argument("--quick", action="store_true", help="one short round")
     parser.add_argument("--beside-release", nargs="?", const=LAST_RELEASE, help="release 0.9 too, or this commit")
     parser.add_argument("--children", action="store_true", help="a parent with 100 children and with 1,000, on SQLite")
@@ -88,11 +103,12 @@ def main():
     if (reason := pip_install(dbos=DBOS)) is not None:
         sys.exit(f"DBOS cannot be installed: {reason}")
     rounds, seconds = (1, 0.5) if given.quick else (given.rounds, given.seconds)
+    cases = [(steps, callers) for steps, callers in CASES if given.steps in (None, steps)]
     with run_postgres() as server, tempfile.TemporaryDirectory() as folder:
         systems = {"swimring": ("swimring", ROOT), "DBOS": ("dbos", ROOT)}
         if given.beside_release:
             systems[f"swimring {given.beside_release}"] = "swimring", last_release_in(folder, given.beside_release)
-        compare(server, systems, rounds=rounds, seconds=seconds)
+        compare(server, systems, cases, rounds=rounds, seconds=seconds)
 
 
 if __name__ == "__main__":
