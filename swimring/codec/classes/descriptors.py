@@ -23,6 +23,7 @@ from swimring.codec.values.drafts import reading_back
 from swimring.codec.values.validator import Drift, differs
 
 from .field_warnings import log_unstable
+from .upgrades import without_version
 
 if TYPE_CHECKING:
     from swimring.codec.values.validator import Form, Validator, Violation
@@ -58,7 +59,7 @@ def refusing_drift(plain: Validator, found: ClassType, fields: list[tuple[Field,
         return None
 
     def check(_value: object, wire: object) -> None:
-        if (violation := try_out(wire)) is not None:
+        if (violation := try_out(without_version(wire))) is not None:
             if not form.may_stay_unread:
                 report(violation)  # it tolerates a value that is stored already, whose key has to open
             log_unstable(found.kind, violation.path)

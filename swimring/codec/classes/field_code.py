@@ -168,6 +168,7 @@ def writer(
     omissible: Collection[str] = (),
     bounds: Mapping[str, Shortcut] | None = None,
     rebuild: Check | None = None,
+    is_drafted: bool = False,
 ) -> Convert:
     """Return the function from an object to the map of its fields.
 
@@ -177,7 +178,8 @@ def writer(
         general: gets the values of other classes, and the objects that were read with unknown fields.
         omissible: the fields of a model that are left out if they were not given and have their default.
         bounds: tests of fields. ``general`` gets an object that fails one.
-        rebuild: the read-back of the map. Its correction has further ``entries``.
+        rebuild: the read-back of the map. Its correction is a `Rebuilt`.
+        is_drafted: whether a draft may queue ``rebuild``.
     """
 
     def write(source: _Source) -> None:
@@ -212,9 +214,10 @@ def writer(
                 source.convert(slot)
         source.collect(optional=omissible)
         if rebuild is not None:
-            checks = f"{source.name(current_checks.get)}()"
-            source.add(f"rebuilt = {checks}.read_back(({source.name(rebuild)}, value, done))")
-            source.add("if rebuilt is not None: done.update(rebuilt.entries)")
+            check = source.name(rebuild)
+            queued = f"{source.name(current_checks.get)}().read_back(({check}, value, done))"
+            source.add(f"rebuilt = {queued}" if is_drafted else f"rebuilt = {check}(value, done)")
+            source.add("if rebuilt is not None: rebuilt.add_note(done)")
         source.add("return done")
 
     return _generated(kind, fields, write)
@@ -238,6 +241,8 @@ class Rebuild(NamedTuple):
     """The fields that the constructor could change in place, each with the function that copies it."""
     unchecked_defaults: Mapping[str, Convert]
     """The fields that pydantic does not get if they have their default, each with its ``dump``."""
+    validate: Convert | None
+    """The first step of ``build``, which is called only if this one refuses the fields."""
     build: Callable[..., object]
     """As `ClassType.build`. If it ``needs_map``, it gets the fields, the map, and the names that did not fit."""
     needs_map: bool
@@ -266,15 +271,14 @@ def rebuilder(kind: type, fields: _Fields, steps: Rebuild) -> Check:
                 if slot.field.name in steps.loaded:
                     unfit = f"{source.name(steps.unfit)}({slot.quoted}, {slot.variable}, error)"
                     source.convert(slot, on_error=f"unparsed += {unfit}")
-        source.collect(optional=steps.omissible)
         with source.block("try:"):
-            for slot in source.slots:
-                if copy := steps.copies.get(slot.field.name):
-                    source.add(f"if {slot.quoted} in done: done[{slot.quoted}] = {source.name(copy)}({slot.variable})")
-                if dump := steps.unchecked_defaults.get(slot.field.name):
-                    source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
-            further = "wire, unparsed" if steps.needs_map else source.name({})
-            source.add(f"made = {source.name(steps.build)}(done, {further})")
+            if steps.validate:
+                _collect_inputs(source, steps)
+                source.add(f"try: made = {source.name(steps.validate)}(done)", "except Exception: made = None")
+            with source.block("if made is None:") if steps.validate else nullcontext():
+                _collect_inputs(source, steps)
+                further = "wire, unparsed" if steps.needs_map else source.name({})
+                source.add(f"made = {source.name(steps.build)}(done, {further})")
         source.add(f"except BaseException as error: return {source.name(steps.refuse)}(error, wire)")
         if not steps.always_finishes:
             _return_if_identical(source, kind, f"{source.name(steps.keep)}(wire, made)" if steps.keep else "None")
@@ -282,6 +286,15 @@ def rebuilder(kind: type, fields: _Fields, steps: Rebuild) -> Check:
         source.add(f"return {source.name(steps.finish)}(value, made, done, wire, unparsed)")
 
     return _generated(kind, fields, write)
+
+
+def _collect_inputs(source: _Source, steps: Rebuild) -> None:
+    source.collect(optional=steps.omissible)
+    for slot in source.slots:
+        if copy := steps.copies.get(slot.field.name):
+            source.add(f"if {slot.quoted} in done: done[{slot.quoted}] = {source.name(copy)}({slot.variable})")
+        if dump := steps.unchecked_defaults.get(slot.field.name):
+            source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
 
 
 def _return_if_identical(source: _Source, kind: type, result: str) -> None:

@@ -16,6 +16,7 @@ from swimring.codec.values.drafts import reading_back
 from swimring.codec.values.validator import Violation, differs
 
 from .field_warnings import log_unbuildable, warn_of_skipped
+from .upgrades import without_version
 
 if TYPE_CHECKING:
     from swimring.codec.values.validator import Convert, Form, Validator
@@ -31,7 +32,7 @@ def refusing_dropped(made: Validator, found: ClassType, form: Form) -> Validator
 
     def comes_back(value: object, wire: object) -> bool:
         try:
-            back = made.load(wire)
+            back = made.load(without_version(wire))
             # A field that was not set raises, or shows the default of its class.
             unset = [name for name in names if getattr(back, name) is getattr(found.kind, name, _MISSING)]
         except Exception:  # noqa: BLE001 - whatever the class raises, a reader could not use the value

@@ -44,13 +44,13 @@ from dataclasses import replace
 from enum import Enum
 from functools import cached_property, partial
 from types import UnionType
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn, TypeAlias, Union, get_args, get_origin
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeAlias, Union, get_args, get_origin
 
 from swimring.codec.native_choice import encode
 from swimring.codec.values.constraints import report, report_unvalidated
 from swimring.codec.values.containers import is_small
 from swimring.codec.values.converted import built_fields, has_mark
-from swimring.codec.values.drafts import current_checks, rebuilt_objects
+from swimring.codec.values.drafts import Rebuilt, current_checks, rebuilt_objects
 from swimring.codec.values.hints import unwrap, without_arguments
 from swimring.codec.values.unknown_fields import (
     AS_IS,
@@ -58,6 +58,7 @@ from swimring.codec.values.unknown_fields import (
     NOTES,
     PYDANTIC,
     VERSION,
+    ZONES,
     attach_unknown,
     attached_unknown,
     is_serialized,
@@ -84,7 +85,7 @@ from swimring.errors import LocalProtocolError
 from .field_code import PlainModel, Rebuild, object_reader, rebuilder, writer
 from .field_warnings import log_unstable, warn_of_preserved, warn_of_renamed, warn_of_skipped, warn_of_unvalidated
 from .lost_attributes import LostAttributes, may_compare_attributes
-from .upgrades import UpgradedMap, newer_version, version_of
+from .upgrades import UpgradedMap, newer_version, version_of, without_version
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
@@ -153,13 +154,6 @@ class _Parts:
         """`values` for the first run. An int in a float field stays an int, as the validators first saw it."""
 
 
-class _Rebuilt(NamedTuple):
-    """The object that a reader makes of a written map, and the entries that the map still needs."""
-
-    made: object
-    entries: Mapping[str, object]
-
-
 class ObjectValidator:
     """Loads and dumps the objects of one class, for one use such as arguments, results or stored states."""
 
@@ -225,6 +219,8 @@ class ObjectValidator:
         self._rebuilds = has_rules and (form.stored or (self._is_argument and not found.is_dataclass))
         """Whether `dump` runs the constructor on what it has written, as rule 2 says."""
         self._takes_note = not found.is_root and (form.complete or self._is_argument)
+        self._after_note = {VERSION, ZONES, *(field.name for field, _part in self._hidden)}
+        self._is_drafted = form.is_drafted and form.complete
         self._is_reloaded = form.is_reloaded and found.runs_code and not self._hidden
         self._copied = self._containers if found.has_checks else []
         self._lost = LostAttributes(found, self.load) if form.stored and may_compare_attributes(found) else None
@@ -251,7 +247,7 @@ class ObjectValidator:
         """Return `load`, generated for the maps that have nothing but fields."""
         found = self._type
         model = None
-        if (validate := found.plain_validation()) is not None:
+        if not found.runs_code and (validate := found.direct_validation()) is not None:
             is_bounded = found.checks_items and not self._form.trusted
             model = PlainModel(
                 validate=partial(found.build_bounded, unknown={}) if is_bounded else validate,
@@ -605,7 +601,7 @@ class ObjectValidator:
         is_state = self._form.trusted and self._form.complete
         if (is_state or not found.runs_code) and (bounds := found.tests_of_bounds()) is not None:
             return self._writer(general=self.dump, bounds=bounds)
-        return self._writer(general=self.dump, rebuild=self._rebuild)
+        return self._writer(general=self.dump, rebuild=self._rebuild, is_drafted=self._is_drafted)
 
     def dump(self, value: object) -> dict[str, Any]:
         """Return the wire value of an object."""
@@ -646,13 +642,13 @@ class ObjectValidator:
         """Add the note `AS_IS` to ``done``, and return the rebuilt object if `dump` needs it."""
         if self._takes_note and self._converted:
             done[AS_IS] = list(self._converted)
-        if self._form.complete:
+        if self._is_drafted:
             rebuilt = current_checks.get().read_back((self._rebuild, value, done))
         else:
             rebuilt = self._rebuild(value, done)
         if rebuilt is None:
             return None
-        done.update(rebuilt.entries)
+        rebuilt.add_note(done)
         made: object = rebuilt.made
         return made
 
@@ -669,6 +665,7 @@ class ObjectValidator:
             unfit=self._leave_unparsed,
             copies=dict.fromkeys(self._copied, _copied),
             unchecked_defaults={field.name: dump for field, dump in self._optional if found.parses},
+            validate=None if needs_map else found.direct_validation(),
             build=self._build_from_map if needs_map else self._constructor(_Parts({})),
             needs_map=needs_map,
             refuse=self._refuse_written,
@@ -680,7 +677,7 @@ class ObjectValidator:
 
     def _written_parts(self, values: dict[str, Any], done: dict[str, Any], unparsed: tuple[str, ...]) -> _Parts:
         parts = _Parts({})
-        self._sort(done, parts)
+        self._sort(without_version(done) if VERSION in done else done, parts)
         parts.values.update(values)
         parts.unparsed = unparsed
         return parts
@@ -708,13 +705,13 @@ class ObjectValidator:
 
     def _finish_rebuild(
         self, value: object, made: object, values: dict[str, Any], done: dict[str, Any], unparsed: tuple[str, ...]
-    ) -> _Rebuilt | None:
+    ) -> Rebuilt | None:
         """Return what `dump` needs of the object ``made`` from the map ``done`` of ``value``; mostly nothing."""
         parts = self._written_parts(values, done, unparsed)
-        if noted := self._names_to_note(made, parts):
-            return _Rebuilt(made, {AS_IS: noted})
-        if (self._hidden and not self._form.complete) or (self._lost and self._lost.find(value, made)):
-            return _Rebuilt(made, {})
+        noted = self._names_to_note(made, parts)
+        is_needed = (self._hidden and not self._form.complete) or (self._lost and self._lost.find(value, made))
+        if noted or is_needed:
+            return Rebuilt(made if is_needed else None, noted, self._after_note)
         if self._is_reloaded and rebuilt_objects.get() is not None:
             self._keep_rebuilt(done, self._load_parts(parts, done, made))
         return None

@@ -454,9 +454,9 @@ class ModelType(_PydanticType):
         """Return the fields that ``extra="allow"`` has let in."""
         return value.__pydantic_extra__ or {}
 
-    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
-        """Return pydantic's validation, unless it runs code of the program, or an alias needs more than another key."""
-        if self.runs_code or self._by_name or self.crossed:
+    def direct_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the function with which `build` begins, unless an alias needs more than another key."""
+        if self.is_root or self._by_name or self.crossed:
             return None
         validate: Callable[[object], object] = self.kind.__pydantic_validator__.validate_python
         return (lambda values: validate(self._input(values, {}))) if self._is_aliased else validate

@@ -204,7 +204,7 @@ class ClassType(StructType):
         names = set(self.omissible).difference(self.given(value))
         return [one.name for one in self.fields if one.name in names and one.is_default(getattr(value, one.name))]
 
-    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+    def direct_validation(self) -> Callable[[dict[str, Any]], object] | None:
         """Return the function from its fields to a model, for generated code; None if only `build` can make one."""
         return None
 

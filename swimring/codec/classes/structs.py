@@ -24,10 +24,10 @@ from functools import cache, lru_cache, partial
 from itertools import filterfalse
 from typing import Any, Final, TypeAlias, get_args, get_origin
 
-from swimring.codec.values.constraints import constraints_in
+from swimring.codec.values.constraints import constraints_in, has_rule
 from swimring.codec.values.containers import LISTS, MAPS, SETS, like_default, positions
 from swimring.codec.values.hints import Seen, class_hints, is_from, split, unwrap
-from swimring.codec.values.shortcuts import shortcuts_of, with_shortcuts
+from swimring.codec.values.shortcuts import Shortcut, shortcuts_of, with_shortcuts
 from swimring.codec.values.times import with_zones
 from swimring.codec.values.unknown_fields import (
     NOTES,
@@ -298,7 +298,12 @@ def _with_default(part: Validator, field: Field, found: StructType) -> Validator
 
     # Generated code tests the common cases of a conversion in line. Those of `part` hold for the wrappers, too.
     with_shortcuts(load, *shortcuts_of(part.load))
-    with_shortcuts(dump, *shortcuts_of(part.dump))
+    shortcuts = shortcuts_of(part.dump)
+    hint, metadata = split(field.hint)
+    if not shortcuts and part.transparent and type(field.default) is hint and has_rule(constraints_in(metadata)):
+        # The default is written whatever the rule says, and a refusal would make a draft write the whole state again.
+        shortcuts = (Shortcut("{item} is {0}", "{item}", (field.default,)),)
+    with_shortcuts(dump, *shortcuts)
     return dataclasses.replace(part, load=load, dump=dump)
 
 

@@ -22,6 +22,7 @@ from dataclasses import replace
 from enum import Enum
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 
+from swimring.codec.values.drafts import depend_on_notes
 from swimring.codec.values.unknown_fields import AS_IS, MEMBERS, NOTES, VERSION
 from swimring.codec.values.validator import ShapeError, UnknownName, Validator, differs, quoting, show
 from swimring.errors import ConfigError, is_exit
@@ -186,12 +187,19 @@ def upgraded(kind: type, wire: Any) -> Any:
     version = wire.get(VERSION, 1)
     if type(version) is not int or not 1 <= version <= version_of(kind):
         raise newer_version(kind, version)
-    before = {name: item for name, item in wire.items() if name != VERSION}
+    before = without_version(wire)
     if version == version_of(kind):
         return before
     after = UpgradedMap(_apply(kind, before, [(step, step.up) for step in upgrades_of(kind)[version - 1 :]]))
     after.declared = [name for name, item in after.items() if not _is_same(item, before.get(name, _MISSING))]
     return after
+
+
+def without_version(wire: Any) -> dict[str, Any]:
+    """Return a copy of a map as the reader of its class gets it. A draft's map has `VERSION` before it is checked."""
+    fields = {**wire}
+    fields.pop(VERSION, None)
+    return fields
 
 
 def newer_version(kind: type, version: object) -> UnknownName:
@@ -283,7 +291,9 @@ def with_upgrades(present: Validator, kind: type, *, names: Collection[str], tak
     def dump(value: object) -> object:
         wire = present.dump(value)
         if not downs:
-            return wire | note
+            wire |= note  # in place, since a draft may still add to this map
+            return wire
+        depend_on_notes()
         older = _apply(kind, wire, downs) | note
         check_restored(wire, upgraded(kind, older))
         return older

@@ -124,13 +124,20 @@ def _by_pydantic(part: object) -> Callable[[Any], object]:
             return TypeAdapter(annotation, config={"regex_engine": "python-re"})
 
     def holds(value: Any) -> bool:
-        value = plain_number(value)
-        # A float may be given as an int, and a str as an object of a class that pydantic does not know.
-        kind = float if isinstance(value, int) else str if isinstance(value, str) else value.__class__
+        kind = type(value)
+        if kind is not str:
+            value = plain_number(value)
+            # A float may be given as an int, and a str as an object of a class that pydantic does not know.
+            kind = float if isinstance(value, int) else str if isinstance(value, str) else value.__class__
         adapter(kind).validate_python(value)
         return True
 
     return holds
+
+
+def has_rule(constraints: list[Constraint]) -> bool:
+    """Return whether a draft queues these constraints. To queue a mere bound would cost as much as to test it."""
+    return any(one.name not in _BOUNDS for one in constraints)
 
 
 def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> Validator:
@@ -171,9 +178,7 @@ def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> 
         current_checks.get().test_rule((check, value, wire))
         return wire
 
-    # To queue a mere bound would cost as much as to test it.
-    has_only_bounds = all(one.name in _BOUNDS for one in constraints)
-    write = dump_with_rule if form.stored and not has_only_bounds else dump
+    write = dump_with_rule if form.is_drafted and has_rule(constraints) else dump
     # A `trusted` value is a stored one, or the result of a handler. Neither is checked when it is read, and a result is
     # not checked when it is written either.
     is_result = form.trusted and not form.stored

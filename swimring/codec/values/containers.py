@@ -24,6 +24,7 @@ from swimring.codec.cbor import MAX_DECIMAL_DIGITS
 from swimring.codec.native_choice import encode
 from swimring.errors import ConfigError
 
+from .drafts import depend_on_notes
 from .hints import unwrap
 from .scalars import UNCHANGED_BY, as_is
 from .shortcuts import Shortcut, with_shortcuts
@@ -218,6 +219,7 @@ def _set(build: type[set[Any] | frozenset[Any]], item: Validator) -> Validator:
     order = (
         None if len(item.kinds) == 1 and item.kinds <= _ORDERED else encode
     )  # sorting by value takes a tenth of the time
+    may_hold_maps = bool(item.kinds & (ARRAY | MAP))
 
     def load(value: object) -> object:
         if not isinstance(value, (list, tuple, set, frozenset)):
@@ -236,7 +238,11 @@ def _set(build: type[set[Any] | frozenset[Any]], item: Validator) -> Validator:
         if most is not None and len(value) > most:
             raise mismatch(value, f"{allowed} with at most {most} members")
         done = _convert_items(value, item.dump)
-        return sorted(done, key=order) if build is frozenset else done
+        if build is not frozenset:
+            return done
+        if may_hold_maps:
+            depend_on_notes()
+        return sorted(done, key=order)
 
     return Validator(allowed=allowed, load=load, dump=dump, kinds=ARRAY | {set, frozenset})
 

@@ -7,16 +7,19 @@ A check gets a value and its wire value. It raises, or returns None if the wire 
 for its ``dump``, such as the note of a field that a constructor would change. A *rule* tests the value. A *read-back*
 loads the wire value as a reader would.
 
-Invariant: a draft becomes the result only if each check returns None. Otherwise the value is written again with its
-checks in place, since an error or a correction matters to the parts around it: a union may try its next member.
+Invariant: a finished draft equals the value that ``dump`` writes with its checks in place. A note is added to its map.
+After an error or any other correction, the value is written again, since that matters to the parts around it: a union
+may try its next member. The refusal by a rule is kept for that, since the rule may have changed the value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
+from .unknown_fields import AS_IS
+from .validator import ShapeError
 from .work_bound import bounded
 
 if TYPE_CHECKING:
@@ -25,19 +28,42 @@ if TYPE_CHECKING:
 Check: TypeAlias = Callable[[Any, Any], Any]
 _Job: TypeAlias = tuple[Check, Any, Any]
 """A check and its two arguments. As one tuple, they are queued without a call of Python code."""
+_Results: TypeAlias = dict[tuple[Check, int], object]
+"""The result of each check or the error of a rule, by the `id` of its value."""
+
+
+class Rebuilt(NamedTuple):
+    """The correction from running a constructor on a written map."""
+
+    made: object
+    """The new object, if ``dump`` needs it; else None."""
+    noted: list[str]
+    after_note: Collection[str]
+    """The entries that ``dump`` writes after the note `AS_IS`. A draft has them already."""
+
+    def add_note(self, wire: dict[str, Any]) -> None:
+        """Put the note, if there is one, into its place in the map."""
+        if self.noted:
+            wire[AS_IS] = self.noted
+            for name in [*filter(self.after_note.__contains__, wire)]:
+                wire[name] = wire.pop(name)
 
 
 class _AtOnce:
     """Runs each check in its place, unless its result for that object is known."""
 
-    def __init__(self, known: dict[tuple[Check, int], object]) -> None:
+    def __init__(self, known: _Results) -> None:
         self._known = known
 
     def read_back(self, job: _Job) -> Any:
         check, value, wire = job
-        if self._known and (check, id(value)) in self._known:
-            return self._known[check, id(value)]
-        return check(value, wire)
+        if not self._known or (check, id(value)) not in self._known:
+            return check(value, wire)
+        result = self._known[check, id(value)]
+        if isinstance(result, ShapeError):
+            del self._known[check, id(value)]  # it is about to get the path of this place
+            raise result
+        return result
 
     test_rule = read_back
 
@@ -55,6 +81,7 @@ class Draft:
         self.read_back: Callable[[_Job], Any] = self._read_backs.append
         self.classes: list[type] = []
         """The classes on which a read-back depends, and which `wire` does not show."""
+        self.takes_notes = True
         self.wire = _with(current_checks, self, validator.dump, value)
 
     def drop_read_backs(self) -> None:
@@ -65,32 +92,57 @@ class Draft:
         """Run the checks, and make `wire` the result of ``dump``, or raise as that. Return if it may have changed."""
         if not (self._rules or self._read_backs):
             return False
+        results: _Results = {}
         try:
             if self._validator.may_backtrack:  # the bound has to see all the work of a reader
-                known = bounded(self._run_checks)(self._value)
+                stands = bounded(lambda _value: self._run_checks(results))(self._value)
             else:
-                known = _with(rebuilt_objects, {}, self._run_checks, self._value)
+                stands = _with(rebuilt_objects, {}, self._run_checks, results)
         except Exception:  # noqa: BLE001 - `dump` raises it again, with its path
-            known = {}
-        if known is None:
-            return not self._validator.dumps_copy  # a validator can change an untyped part in place
-        self.wire = _with(current_checks, _AtOnce(known), self._validator.dump, self._value)
+            stands = False
+            results.clear()
+        if stands:
+            return bool(results) or not self._validator.dumps_copy  # a validator can change an untyped part in place
+        self.wire = _with(current_checks, _AtOnce(results), self._validator.dump, self._value)
         return True
 
-    def _run_checks(self, _whole: object) -> dict[tuple[Check, int], object] | None:
-        """Return the results up to the first correction, which later read-backs have to see; None without one."""
-        jobs = self._rules + self._read_backs
-        for number, (check, value, wire) in enumerate(jobs):
-            if (correction := check(value, wire)) is not None:
-                passed = {(earlier, id(part)): None for earlier, part, _ in jobs[:number]}
-                return {**passed, (check, id(value)): correction}
-        return None
+    def _run_checks(self, results: _Results) -> bool:
+        """Add the notes, and return whether `wire` stands. If so, ``results`` gets only the corrections."""
+        for number, (check, value, wire) in enumerate(self._rules):
+            try:
+                check(value, wire)
+            except ShapeError as error:
+                results.update(_passed(self._rules[:number]))
+                results[check, id(value)] = error
+                return False
+        waiting = iter(self._read_backs)
+        for check, value, wire in waiting:
+            if (correction := check(value, wire)) is None:
+                continue
+            results[check, id(value)] = correction
+            is_mere_note = type(correction) is Rebuilt and correction.made is None
+            if not (is_mere_note and self.takes_notes):
+                number = len(self._read_backs) - len([*waiting])
+                results.update(_passed(self._rules + self._read_backs[:number]) | results)
+                return False
+            correction.add_note(wire)
+        return True
+
+
+def _passed(jobs: list[_Job]) -> _Results:
+    return {(check, id(value)): None for check, value, _wire in jobs}
 
 
 _USUAL: Final = _AtOnce({})
 current_checks: Final[ContextVar[_AtOnce | Draft]] = ContextVar("current_checks", default=_USUAL)
 rebuilt_objects: Final[ContextVar[dict[object, Any] | None]] = ContextVar("rebuilt_objects", default=None)
 """While a draft is checked: the objects that read-backs have made, for the read-backs of the objects around them."""
+
+
+def depend_on_notes() -> None:
+    """Declare that the running ``dump`` copies or sorts written maps, so that a draft cannot add notes afterwards."""
+    if isinstance(checks := current_checks.get(), Draft):
+        checks.takes_notes = False
 
 
 def reading_back(dump: Convert, check: Callable[[Any, Any], None]) -> Convert:

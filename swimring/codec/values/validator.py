@@ -98,6 +98,8 @@ class Form:
     # The state of a key that is not durable may never be loaded again, so some obstacles to a load are only logged.
     may_stay_unread: bool = False
     """Whether it is a state in memory. One that a setter would change or refuse is logged, and written all the same."""
+    is_drafted: bool = False
+    """Whether a `Draft` may queue its validators. A value that user code encodes during a draft is checked at once."""
     is_reloaded: bool = False
     """Whether the value is a part of a stored object whose writer loads it again, to run the object's constructor."""
     trusted: bool = False

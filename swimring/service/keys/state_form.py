@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, replace
 from functools import cached_property, partial
+from itertools import chain
 from typing import Any, Final, Generic, NamedTuple, TypeVar, get_origin
 
 from swimring.codec import (
@@ -76,7 +77,8 @@ class StateForm(Generic[S]):
         Raises:
             ConfigError: a part of it is not supported.
         """
-        validator = compile_validator(kind, setting=setting, form=replace(STORED, may_stay_unread=in_memory))
+        form = replace(STORED, may_stay_unread=in_memory, is_drafted=True)
+        validator = compile_validator(kind, setting=setting, form=form)
         self.has_checks: Final = validator.has_checks or validator.has_delegated_parts
         """Whether the type may have constraints or validators, which `check` spares an unchanged state."""
         origin = get_origin(kind) or kind
@@ -201,14 +203,15 @@ class StateForm(Generic[S]):
 def _without_notes(raw: bytes) -> bytes:
     if _NOTE_OF_CHECKS not in raw:
         return raw
-    parts: list[Any] = [decode(raw)]
-    for part in parts:
-        if type(part) is dict:
-            part.pop(AS_IS, None)
-            parts += part.values()
-        elif type(part) is list:
-            parts += part
-    return encode(parts[0])
+    whole = decode(raw)
+    level: list[Any] = [whole]
+    while level:  # a step of Python for each scalar would cost more than the validation that this spares
+        maps = [*filter(dict.__instancecheck__, level)]
+        lists = [*filter(list.__instancecheck__, level)]
+        for one in maps:
+            one.pop(AS_IS, None)
+        level = [*chain(*lists, *map(dict.values, maps))]
+    return encode(whole)
 
 
 def _or_missing(plain: Validator, setting: str) -> Validator:

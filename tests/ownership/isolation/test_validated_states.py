@@ -1,8 +1,11 @@
 """States with constraints and validators: each change is checked, and an unchanged state is not checked again."""
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import cache
 from typing import Annotated, NewType
+from zoneinfo import ZoneInfo
 
 import pytest
 import trio
@@ -19,7 +22,7 @@ from pydantic import (
 )
 from typing_extensions import TypeAliasType
 
-from swimring import HandlerFailed, Reminder, Request, Service, codec
+from swimring import HandlerFailed, LocalProtocolError, Reminder, Request, Service, codec, upgrade
 from swimring.service import StateForm
 
 NotNegative = Annotated[int, Field(ge=0)]
@@ -163,6 +166,98 @@ async def test_a_handler_that_writes_encodes_its_state_once_in_a_call(cluster, k
     encoded.clear()
     await program.set("visits", 1, kind)
     assert len(encoded) == 1
+
+
+@dataclass
+class Topic:
+    text: str
+
+    def __post_init__(self):
+        self.text = f"#{self.text}"
+
+
+@dataclass
+class Post(Topic):
+    at: datetime = datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Paris"))
+    views: int = field(init=False, default=0)
+
+
+@upgrade(2, dict)
+class UpgradedPost(Post): ...
+
+
+@upgrade(2, dict, down=dict)
+class RolledPost(Post): ...
+
+
+@dataclass(unsafe_hash=True)
+class Rank:
+    place: int
+
+    def __post_init__(self):
+        self.place = self.place * 2 if self.place < 9 else self.place
+
+
+@upgrade(2, dict)
+@dataclass
+class WithSetter:
+    text: str
+
+    @property
+    def text(self):
+        return self._text
+
+    @text.setter
+    def text(self, text):
+        self._text = text
+
+
+@pytest.mark.parametrize(
+    ("kind", "state"),
+    [
+        *((one, one("a")) for one in (Post, UpgradedPost, RolledPost, WithSetter)),
+        (frozenset[Rank], frozenset({Rank(1), Rank(9)})),
+    ],
+)
+def test_checks_after_the_encoding_give_the_same_bytes_and_no_warning(kind, state, caplog):
+    form = StateForm(kind, setting="a state", in_memory=True)
+    assert form.check(state, ()).raw == codec.Serializer(kind).dump(state)
+    assert not caplog.records
+
+
+@dataclass
+class Contact:
+    email: Annotated[str, Field(pattern="@")] = ""
+
+
+@pytest.mark.parametrize("value", [Topic("a"), Post("a"), UpgradedPost("a"), Contact()])
+def test_a_state_with_a_note_or_with_a_default_that_breaks_a_rule_is_converted_once(value):
+    class Part: ...
+
+    encoded = []
+    codec.register(Part, dump=lambda part: encoded.append(part) or 0, load=lambda _wire: Part())
+    StateForm(tuple[Part, type(value)], setting="a state").check((Part(), value), ())
+    assert len(encoded) == 1
+
+
+def test_a_value_that_a_registered_type_encodes_and_keeps_has_its_note():
+    class Sealed: ...
+
+    topics = codec.Serializer(Topic)
+    codec.register(Sealed, dump=cache(lambda _sealed: topics.dump(Topic("a"))), load=lambda _wire: Sealed())
+    valid = StateForm(tuple[Sealed, NotNegative], setting="a state").check((Sealed(), 0), ())
+    assert codec.decode(valid.raw) == [topics.dump(Topic("a")), 0]
+
+
+def test_a_validator_that_removes_what_it_refuses_still_refuses_the_state():
+    def refuse_admin(roles):
+        if roles.pop("admin", False):
+            raise ValueError("no admin")
+        return roles
+
+    kind = plain_class(Annotated[dict[str, bool], AfterValidator(refuse_admin)], None)
+    with pytest.raises(LocalProtocolError, match=r"a state: value: .* no admin"):
+        StateForm(kind, setting="a state").check(kind({"admin": True}), ())
 
 
 def counting(hint, runs, convert=lambda value: value):
