@@ -124,7 +124,7 @@ def _by_pydantic(part: object) -> Callable[[Any], object]:
             return TypeAdapter(annotation, config={"regex_engine": "python-re"})
 
     def holds(value: Any) -> bool:
-        kind = type(value)
+        kind: type = type(value)
         if kind is not str:
             value = plain_number(value)
             # A float may be given as an int, and a str as an object of a class that pydantic does not know.
