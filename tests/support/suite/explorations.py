@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 
+from swimring._internal.nested_errors import leaves_of
 from swimring.testing import run_simulation
 from swimring.testing.exploration.explored_test import ExploredTest, run_trial
 from swimring.testing.exploration.search.faults import PointFault
@@ -12,7 +13,6 @@ from swimring.testing.exploration.search.judge import Judge
 from swimring.testing.exploration.search.runs import Trial
 from swimring.testing.exploration.search.script import Script
 from swimring.testing.exploration.trials import TrialRun
-from swimring.testing.plugin import _leaves
 
 
 def errors_of(test, run):
@@ -25,7 +25,7 @@ def errors_of(test, run):
         try:
             run_simulation(main, seed=0)
         except Exception as error:  # noqa: BLE001 - the search judges it
-            return [*_leaves(error)]
+            return leaves_of(error)
     return []
 
 
