@@ -247,7 +247,7 @@ class ObjectValidator:
         """Return `load`, generated for the maps that have nothing but fields."""
         found = self._type
         model = None
-        if not found.runs_code and (validate := found.direct_validation()) is not None:
+        if (validate := found.plain_validation()) is not None:
             is_bounded = found.checks_items and not self._form.trusted
             model = PlainModel(
                 validate=partial(found.build_bounded, unknown={}) if is_bounded else validate,

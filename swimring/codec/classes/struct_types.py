@@ -208,6 +208,10 @@ class ClassType(StructType):
         """Return the function from its fields to a model, for generated code; None if only `build` can make one."""
         return None
 
+    def plain_validation(self) -> Callable[[dict[str, Any]], object] | None:
+        """Return the `direct_validation`, if that runs no code of the program."""
+        return None if self.runs_code else self.direct_validation()
+
     def check_exit(self, error: BaseException, wire: object) -> None:
         """Raise a `ShapeError` if the constructor has tried to end the process with ``error``."""
         check_exit(error, wire, f"what {self.name} accepts: it raised {type(error).__name__}")
