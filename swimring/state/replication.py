@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
 CLOSE: Final = 0
 """The fence number of a claim that only asks for closing, without a promise."""
+_SMALL_ANSWERS: Final = 4096
+"""Bytes of saved answers with which a full node still stores a tombstone. Larger ones would use up its reserve."""
 
 
 class OfferReply(enum.IntEnum):
@@ -97,4 +99,5 @@ def put_copy(store: ReplicaStore, copy: StateCopy, *, is_owner: Callable[[StateK
     if is_called:
         return store.put(copy, share=math.inf)
     # A deletion frees its memory only after all keepers have had the tombstone, also one that was too full for the key.
-    return store.put(copy, share=RESCUE_SHARE if copy.is_deleted else 1.0)
+    is_small_tombstone = copy.is_deleted and len(copy.answers) <= _SMALL_ANSWERS
+    return store.put(copy, share=RESCUE_SHARE if is_small_tombstone else 1.0)
