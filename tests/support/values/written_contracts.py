@@ -43,7 +43,7 @@ _NUMBERS = itertools.count()
 def imported(source):
     name = f"from_text_{next(_NUMBERS)}"
     module = sys.modules[name] = types.ModuleType(name)
-    exec(compile(source, name, "exec"), vars(module))
+    exec(compile(source, f"<{name}>", "exec"), vars(module))
     return module
 
 
