@@ -46,9 +46,9 @@ async def silent(request: Request, word: str) -> AsyncIterator[str]:
 
 
 async def main(name, seed):
-    if hasattr(calls, "idle_connections"):
-        calls.idle_connections.MIN_OPEN = 0
-        calls.idle_connections.IDLE_FOR = 0.02
+    if hasattr(calls, "IdleConnections"):  # an exported name, which stays when its module moves
+        calls.connections.idle_connections.MIN_OPEN = 0
+        calls.connections.idle_connections.IDLE_FOR = 0.02
     async with open_node(app, name=name, join=[seed], **SETTINGS):
         print("serves", flush=True)  # noqa: T201 - the test waits for it
         await trio.sleep_forever()
