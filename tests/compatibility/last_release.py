@@ -34,16 +34,18 @@ def check_out(folder):
     git("clone", "--quiet", "--shared", "--no-checkout", ".", folder)
     git("checkout", "--quiet", RELEASE, cwd=folder)
     reasons = tomllib.loads(REASONS.read_text())
-    follow_moves(folder, Moves(Package(folder), Package(ROOT), reasons["renamed"]))
+    follow_moves(folder, Moves(Package(folder), Package(ROOT), reasons["renamed"]), reasons["attributes"])
     shutil.rmtree(folder / "swimring")
     shutil.copytree(ROOT / "swimring", folder / "swimring")
     for file in reasons["replaced"]:
         shutil.copy(ROOT / file, folder / file)
 
 
-def follow_moves(folder, moves):
+def follow_moves(folder, moves, attributes):
     for file in [*folder.glob("tests/**/*.py"), *folder.glob("benchmarks/**/*.py")]:
         source = file.read_text()
+        for released, today in attributes.items():
+            source = source.replace(released, today)
         with suppress(SyntaxError):  # a program for a later Python
             file.write_text(moves.rewrite(source))
 
