@@ -287,7 +287,7 @@ def test_a_value_that_broke_a_rule_when_its_key_opened_can_be_put_back_after_a_r
 
 
 def test_a_value_that_an_earlier_class_has_stored_gets_its_note_without_a_change():
-    form = StateForm(model(Annotated[str, AfterValidator("#{}".format)], ""), setting="a state")
+    form = StateForm(model(Annotated[str, AfterValidator(lambda text: f"#{text}")], ""), setting="a state")
     _, _, opened = form.open(codec.encode({"value": "#a", "visits": 0}))
     assert codec.decode(opened.raw) == {"value": "#a", "visits": 0, "$as_is": ["value"]}
 
