@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from swimring._internal.nested_errors import leaves_of
 from swimring.errors import CallError
 
 from .clusters.skips import is_our_skip
@@ -92,6 +91,8 @@ class HiddenErrors:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
         """Watch the log while the test runs, and keep the first error of each class and kind of line."""
+        from swimring._internal.nested_errors import leaves_of  # noqa: PLC0415 - imported when a test needs it
+
         lines = item.stash.setdefault(_LINES, {})
 
         def note(record: logging.LogRecord) -> bool:
