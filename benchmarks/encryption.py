@@ -1,8 +1,6 @@
 """Processor time of a call, in caller and node together, with and without the TLS that is derived from the secret.
 
 Rounds alternate between two nodes in processes of their own. The ratio is the median over the pairs of rounds.
-
-The manual gives the median of seven rounds.
 """
 
 # ruff: noqa: T201 - a program prints

@@ -5,7 +5,7 @@ replica. The run fails if a call fails, a key is wrong, or a running node is dec
 node, and the ports of the loopback from ``--port`` on.
 
 The first keys connect most pairs of nodes, so they pay for thousands of TLS handshakes. The system's configuration of
-OpenSSL chooses the key exchange. For the manual's figures that is P-384, at about 12 ms of processor time a handshake.
+OpenSSL chooses the key exchange. With P-384, a handshake takes about 12 ms of processor time.
 """
 
 # ruff: noqa: T201 - a program that prints
