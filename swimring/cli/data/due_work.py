@@ -123,7 +123,7 @@ class DueSurvey:
 def print_survey(survey: DueSurvey, *, now: float, as_json: bool) -> int:
     """Print the answers, and return the exit status. ``now`` is in seconds since 1970."""
     rows = [_to_row(service, group, now=now) for (service, _, _), group in sorted(survey.groups.items())]
-    # Scripts wait until nothing is due, and work that keeps failing would keep them waiting for ever.
+    # Retries have their own list, so that a script which waits for an empty list of due work can end.
     due_rows = [row for row in rows if row["kind"] != "retry"]
     retries = [row for row in rows if row["kind"] == "retry"]
     paused = sorted(node for node, is_paused in survey.is_paused.items() if is_paused)

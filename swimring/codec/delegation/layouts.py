@@ -39,8 +39,8 @@ class Layout:
         self.names: Final = frozenset(declared)
         self.uncompared: Final = frozenset(name for name, one in declared.items() if not getattr(one, "compare", True))
         """The fields with ``compare=False``. Where one was None, pydantic may fill it in when it reads the object."""
-        defaults = {name: _default_of(one) for name, one in declared.items() if not _is_tag(one)}
-        self.defaults: Final = {name: one for name, one in defaults.items() if one is not PydanticUndefined}
+        defaults = {name: _default_of(field) for name, field in declared.items() if not _is_tag(field)}
+        self.defaults: Final = {name: value for name, value in defaults.items() if value is not PydanticUndefined}
         """The defaults, by which a writer leaves fields out. A ``Literal`` field stays: it may select the class."""
         self._has_slots: Final = any(vars(base).get("__slots__") for base in kind.__mro__)
 

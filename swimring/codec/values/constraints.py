@@ -137,7 +137,7 @@ def _by_pydantic(part: object) -> Callable[[Any], object]:
 
 def has_rule(constraints: list[Constraint]) -> bool:
     """Return whether a draft queues these constraints. To queue a mere bound would cost as much as to test it."""
-    return any(one.name not in _BOUNDS for one in constraints)
+    return any(constraint.name not in _BOUNDS for constraint in constraints)
 
 
 def constrained(plain: Validator, constraints: list[Constraint], form: Form) -> Validator:

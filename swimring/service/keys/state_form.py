@@ -208,8 +208,8 @@ def _without_notes(raw: bytes) -> bytes:
     while level:  # a step of Python for each scalar would cost more than the validation that this spares
         maps = [*filter(dict.__instancecheck__, level)]
         lists = [*filter(list.__instancecheck__, level)]
-        for one in maps:
-            one.pop(AS_IS, None)
+        for mapping in maps:
+            mapping.pop(AS_IS, None)
         level = [*chain(*lists, *map(dict.values, maps))]
     return encode(whole)
 
