@@ -12,6 +12,7 @@ native = pytest.importorskip("swimring.codec._native", reason="there was no comp
 from swimring import mux  # noqa: E402
 from swimring.codec import Serializer, cbor  # noqa: E402
 from swimring.errors import LocalProtocolError, RemoteProtocolError  # noqa: E402
+from tests.support.suite.tiers import all_but_first  # noqa: E402
 from tests.support.wire.both_codecs import compare_codecs, outcome  # noqa: E402
 
 NOW = datetime(2026, 5, 4, 3, 2, 1, 123456, UTC)
@@ -28,7 +29,7 @@ def in_python(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 3000, 500))
+@pytest.mark.parametrize("first", all_but_first(pytest.mark.release, range(0, 3000, 500)))
 def test_both_codecs_agree_on_values_and_on_damaged_bytes(first):
     for seed in range(first, first + 500):
         compare_codecs(seed)

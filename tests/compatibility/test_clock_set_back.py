@@ -16,7 +16,7 @@ from tests.compatibility.test_rolling_upgrade import start
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 HOUR_MS = 3_600_000
 PATIENT = "--profile", "wan"

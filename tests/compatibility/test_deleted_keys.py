@@ -15,7 +15,7 @@ from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["90218719"], indirect=True)]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("each_release", ["90218719"], indirect=True)]
 
 PROGRAM = """
 import trio

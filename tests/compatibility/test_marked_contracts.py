@@ -11,7 +11,7 @@ from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["8dc49e9e"], indirect=True)]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("each_release", ["8dc49e9e"], indirect=True)]
 
 PROGRAM = """
 from dataclasses import dataclass

@@ -23,7 +23,7 @@ from tests.support.releases import small_files
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started, swimring
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 FILES = Path(small_files.__file__)
 DURABLE_COUNTER = COUNTER.read_text().replace("replicas=2", "durable=True")

@@ -18,7 +18,7 @@ from tests.compatibility.test_rolling_upgrade import ROOT, start
 from tests.support.releases import late_orders
 from tests.support.suite.hanging import HANGS
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["9f41d487"], indirect=True)]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("each_release", ["9f41d487"], indirect=True)]
 
 PROGRAM = """
 from swimring import Request, Service

@@ -13,7 +13,7 @@ from tests.compatibility.conftest import ROOT, extract
 from tests.support.access.access_teams import ACCESS, SECRET, teams  # noqa: F401 - a fixture
 from tests.support.system.processes import Running, environment, started
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 APP = """
 from swimring import Request, Service

@@ -13,6 +13,8 @@ from tests.support.databases.fail_over import open_nodes
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
+pytestmark = pytest.mark.release
+
 PROGRAM = """
 from dataclasses import dataclass
 from swimring import Request, Service
@@ -31,7 +33,6 @@ async def put(request: Request, price: float) -> None:
 """
 
 
-@pytest.mark.slow
 async def test_a_roll_from_0_4_counts_all_the_time_and_mends_the_indexes(tmp_path):
     release, where = extract("90218719", tmp_path / "release", "swimring"), str(tmp_path / "offers.sqlite")
     (release / "offers.py").write_text(PROGRAM)

@@ -13,7 +13,7 @@ from tests.compatibility.conftest import ROOT, extract
 from tests.compatibility.test_rolling_upgrade import start
 from tests.support.suite.hanging import HANGS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 PROGRAM = """
 from swimring import Request

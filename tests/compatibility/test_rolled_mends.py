@@ -24,7 +24,7 @@ from tests.support.releases import mended_shop as program
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.release
 
 STAGES = ("old",), ("old", "new"), ("new",), ("new", "back"), ("back",)
 

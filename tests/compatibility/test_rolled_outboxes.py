@@ -16,7 +16,7 @@ from tests.support.releases import waiting_keys
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", [RELEASES[7]], indirect=True)]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("each_release", [RELEASES[7]], indirect=True)]
 
 REWRITE_NOTES = """
 import sys

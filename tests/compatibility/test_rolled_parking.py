@@ -17,7 +17,7 @@ from tests.support.state import stuck_shop
 from tests.support.suite.hanging import HANGS
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("each_release", ["8dc49e9e"], indirect=True)]
+pytestmark = [pytest.mark.release, pytest.mark.parametrize("each_release", ["8dc49e9e"], indirect=True)]
 
 
 async def test_each_parked_reminder_stays_stored_and_runs_after_the_roll(each_release, postgres, run, tmp_path):  # noqa: F811

@@ -16,11 +16,12 @@ from tests.support.databases.fail_over import open_nodes, refusal_of
 from tests.support.releases import notebooks
 from tests.support.system.processes import environment, started, swimring
 
+pytestmark = pytest.mark.release
+
 PROGRAM = Path(notebooks.__file__).read_text()
 KEYS = [f"k{number:02}" for number in range(20)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 async def test_records_stay_or_end_with_their_keys_and_no_search_or_export_lacks_any(
     kind, request, tmp_path, monkeypatch

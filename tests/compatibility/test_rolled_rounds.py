@@ -13,10 +13,11 @@ from tests.compatibility.conftest import ROOT
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
+pytestmark = pytest.mark.release
+
 PROGRAM = ROOT / "tests/support/releases/several_counters.py"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("each_release", ["51d47908"], indirect=True)
 async def test_no_write_is_lost_and_rounds_begin_when_the_release_has_left(each_release):
     processes = {}

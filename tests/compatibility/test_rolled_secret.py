@@ -7,12 +7,15 @@ import subprocess
 import sys
 from functools import partial
 
+import pytest
 import trio
 
 from swimring import open_node
 from swimring.client import connect
 from tests.compatibility.conftest import RELEASES, ROOT, extract
 from tests.support.system.processes import Running, environment
+
+pytestmark = pytest.mark.release
 
 KEY = "07" * 32
 NODE = """

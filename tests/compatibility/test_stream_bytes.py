@@ -10,6 +10,8 @@ from tests.support.calls import checked_streams
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment
 
+pytestmark = pytest.mark.release
+
 
 @pytest.mark.parametrize("variant", ["narrow+tls", "tiny"])
 @pytest.mark.parametrize("old", ["server", "callers"])

@@ -40,7 +40,12 @@ class Listing:
 
 raise SystemExit(pytest.main(["--collect-only", "-qqq", "-p", "no:cacheprovider"], [Listing()]))
 """
-MAY_WAIT_FOR_A_RELEASE = ("tests/libraries/",)
+WITH_OLDER_RELEASES = (
+    "beside_0_9", "clock_set_back", "deleted_keys", "marked_contracts", "mends_with_settings", "repeated_calls",
+    "rolled_access", "rolled_indexes", "rolled_leases", "rolled_mends", "rolled_outboxes", "rolled_parking",
+    "rolled_records", "rolled_rounds", "rolled_secret", "stream_bytes",
+)  # fmt: skip
+MAY_WAIT_FOR_A_RELEASE = ("tests/libraries/", *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES))
 QUICK = {"ring plain", "ring quick", "simulation quick"}
 SLOW = {"ring slow", "simulation plain", "simulation slow"}
 

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_last
 from tests.support.system.processes import environment
 
 ROOT = Path(__file__).parents[2]
@@ -29,7 +30,7 @@ async def run(name: str, *options: str) -> tuple[int, dict[str, Any]]:
     return done.returncode, json.loads(done.stdout)
 
 
-@pytest.mark.parametrize("name", ["rolling", "kill"])
+@pytest.mark.parametrize("name", all_but_last(pytest.mark.release, ["rolling", "kill"]))
 async def test_no_acknowledged_call_is_lost_and_no_idempotent_call_fails(name: str) -> None:
     status, found = await run(name)
     assert found["broken"] == []

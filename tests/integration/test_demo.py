@@ -15,6 +15,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.processes import started, swimring_json
 
 ROOT = Path(__file__).parents[2]
@@ -95,7 +96,7 @@ async def test_the_suggested_commands_work_on_the_ring_of_the_demo() -> None:
 
 
 @needs_proc
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", all_but_first(pytest.mark.release, [signal.SIGINT, signal.SIGTERM]))
 async def test_a_signal_ends_the_demo_and_its_nodes(number: signal.Signals) -> None:
     """The demo runs in a terminal, because the progress bar shows when it is in flight."""
     master, slave = os.openpty()

@@ -12,6 +12,7 @@ import trio
 from tests.compatibility.conftest import ROOT, extract
 from tests.support.access.access_teams import SECRET, teams  # noqa: F401 - a fixture
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.firewalls import open_machines, why_no_firewalls
 from tests.support.system.processes import environment, started
 
@@ -55,7 +56,8 @@ async def keep_calling(node):
 
 
 @pytest.mark.parametrize(
-    ("verdict", "credentials", "release"), [("drop", "secret", None), ("reject", "certificates", RELEASE_0_9)]
+    ("verdict", "credentials", "release"),
+    all_but_first(pytest.mark.release, [("drop", "secret", None), ("reject", "certificates", RELEASE_0_9)]),
 )
 async def test_all_keys_answer_the_doctor_names_the_link_and_a_drain_takes_its_usual_time(
     verdict, credentials, release, teams, tmp_path

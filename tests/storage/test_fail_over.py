@@ -17,6 +17,7 @@ from tests.support.databases import tallies
 from tests.support.databases.fail_over import WAYS, open_nodes, replicated, switch_over_under_load  # noqa: F401 - a fixture
 from tests.support.databases.postgres_server import PASSWORD, find_pooler
 from tests.support.state.durable_counters import DurableCounters
+from tests.support.suite.tiers import all_but_first
 
 # ruff: noqa: F811 - the fixture
 pytestmark = pytest.mark.slow
@@ -49,7 +50,7 @@ async def test_calls_go_on_and_are_linearizable_through_a_switch_over(replicated
     assert all(call.ended < float("inf") for call in history), "each call is repeated until it has its answer"
 
 
-@pytest.mark.parametrize("is_pooled", [False, True], ids=["direct", "pooled"])
+@pytest.mark.parametrize("is_pooled", all_but_first(pytest.mark.release, [False, True]), ids=["direct", "pooled"])
 @pytest.mark.parametrize("way", ["crash", "read-only"])
 async def test_records_and_searches_in_pipelines_are_linearizable_through_a_switch_over(
     replicated, monkeypatch, way, is_pooled

@@ -27,6 +27,7 @@ from tests.support.databases.mongo_servers import (
 )
 from tests.support.state.durable_chats import Chats
 from tests.support.suite.hanging import HANGS
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.command_runner import run
 
 __all__ = ["run"]
@@ -283,7 +284,7 @@ async def test_no_call_fails_while_the_other_shard_is_stopped_for_20_seconds(ser
             await node.call(chats.say, key, "hello")
 
 
-@pytest.mark.parametrize("fault", ["paused", "killed"])
+@pytest.mark.parametrize("fault", all_but_first(pytest.mark.release, ["paused", "killed"]))
 async def test_a_scan_for_due_rows_goes_on_without_a_shard_and_names_it(servers, url, caplog, fault):
     async def due_keys():
         return {row.key for row in (await storage.scan("chats", Due(within=0, in_any_order=True))).rows}

@@ -23,6 +23,7 @@ from tests.support.databases.fail_over import WAYS, open_nodes, replicated, swit
 from tests.support.databases.postgres_server import PASSWORD
 from tests.support.state.audited_records import AuditedRecords
 from tests.support.state.durable_chats import Chats
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.slow
 
@@ -190,7 +191,7 @@ async def test_records_and_searches_work_behind_a_pooler(postgres, database):
     assert audited.findings == []
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", all_but_first(pytest.mark.release, WAYS))
 async def test_no_record_is_lost_and_no_search_is_stale_through_a_switch_over(replicated, way):  # noqa: F811
     audited = AuditedRecords()
 

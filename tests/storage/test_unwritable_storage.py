@@ -11,6 +11,7 @@ from swimring import Request, Service
 from swimring.admin.inspection.state_records import ExportedKey
 from swimring.storage.sqlite.storage import SqliteStorage
 from tests.support.databases.fail_over import open_nodes, refusal_of, replicated  # noqa: F401 - a fixture
+from tests.support.suite.tiers import all_but_first
 from tests.support.system.command_runner import run  # noqa: F401 - a fixture
 
 # ruff: noqa: F811 - the fixtures
@@ -69,7 +70,10 @@ async def check_commands(run, node, cause):
 
 
 @pytest.mark.parametrize(
-    ("way", "isolation"), [("read-only", "read committed"), ("crash", "read committed"), ("crash", "serializable")]
+    ("way", "isolation"),
+    all_but_first(
+        pytest.mark.release, [("read-only", "read committed"), ("crash", "read committed"), ("crash", "serializable")]
+    ),
 )
 async def test_postgresql_without_a_server_that_can_be_written(replicated, run, way, isolation):
     replicated.primary.execute("CREATE ROLE ada SUPERUSER LOGIN PASSWORD 'secret'")

@@ -20,6 +20,7 @@ from swimring.testing.exploration.search.judge import Judge
 from swimring.testing.exploration.search.verdicts import Judgement, Verdict
 from swimring.testing.exploration.trials import TrialRun
 from tests.support.suite.explorations import explore, start, summary_of
+from tests.support.suite.tiers import all_but_first
 
 pytestmark = pytest.mark.slow
 
@@ -151,7 +152,7 @@ TRIALS_OF_0_7 = {
 }
 
 
-@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.parametrize("name", all_but_first(pytest.mark.release, PROGRAMS))
 def test_ordinary_trials_are_those_of_release_0_7_and_come_first(trials, name):
     search = explore(PROGRAMS[name], 6)
     assert [text for text, _ in trials[:6]] == TRIALS_OF_0_7[name]

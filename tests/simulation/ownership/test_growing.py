@@ -13,6 +13,7 @@ from swimring.ownership.rebalancing import state_transfer
 from swimring.placement import ring_history
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.state.counter_cluster import Counters, grown
+from tests.support.suite.tiers import all_but_first
 
 if TYPE_CHECKING:
     from swimring.testing import SimCluster
@@ -31,7 +32,7 @@ async def begin(cluster: SimCluster, counters: Counters) -> None:
     await trio.sleep(3)
 
 
-@pytest.mark.parametrize("replicas", [0, 1])
+@pytest.mark.parametrize("replicas", all_but_first(pytest.mark.release, [0, 1]))
 def test_five_nodes_that_join_three_at_once_over_a_bad_network_lose_no_count(seed: int, replicas: int) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=replicas, idle=1.0)

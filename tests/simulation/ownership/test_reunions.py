@@ -91,7 +91,7 @@ def test_what_an_owner_acknowledges_after_a_partition_is_not_lost(seed: int, cou
     assert run_simulation(find_lost, count, seed=seed) == []
 
 
-@pytest.mark.parametrize(("count", "first"), [(4, 0), (5, 1)])
+@pytest.mark.parametrize(("count", "first"), all_but_first(pytest.mark.release, [(4, 0), (5, 1)]))
 def test_an_owner_that_asks_no_member_is_found(count: int, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     def begin(recovery: PartitionRecovery, *_: object) -> None:
         recovery.last_reunion = datetime(2026, 1, 1, tzinfo=UTC)

@@ -13,6 +13,7 @@ from swimring import Request, Service
 from swimring.ownership.activation.open_memory import OPEN_KEY_BYTES
 from swimring.service import builtin_api
 from tests.support.state.between_keys import logged, start
+from tests.support.suite.tiers import all_but_first
 
 MEMORY = 140_000
 """Enough for 45 open keys. Seven eighths of it hold 350 first states."""
@@ -89,7 +90,7 @@ async def test_look_ups_drop_only_the_oldest_of_the_largest_service_and_refuse_n
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_durable", [False, True])
+@pytest.mark.parametrize("is_durable", all_but_first(pytest.mark.release, [False, True]))
 async def test_the_real_bytes_of_the_states_of_unknown_keys_stay_within_state_memory(cluster, is_durable):
     @dataclass
     class LargeSession(Session):  # its size tells its memory from the simulation's own records of the calls
