@@ -125,7 +125,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="nox -s bench -- rpc", description=__doc__)
     parser.add_argument("--quick", action="store_true", help="one short round: whether it works, not how fast it is")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--beside-release", action="store_true", help="only release 0.9, without the peers")
+    parser.add_argument("--beside-release", action="store_true", help="only release 0.10, without the peers")
     parser.add_argument("--folder", type=Path, default=default_folder(), help="for packages of npm (%(default)s)")
     asked = parser.parse_args()
     peers = ["swimring, within", RELEASED] if asked.beside_release else [one for one in TITLES if one != RELEASED]

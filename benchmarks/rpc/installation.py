@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "0297ecff"
-"""The commit of release 0.9."""
+LAST_RELEASE = "41cf08f3"
+"""The commit of release 0.10."""
 
 
 def default_folder() -> Path:

@@ -23,7 +23,7 @@ TITLES = {
     "swimring": "swimring, with `trio.fail_after`",
     "swimring, within, Python": "swimring, codec in Python",
     CLIENT: "swimring, client on asyncio",
-    RELEASED: "swimring 0.9",
+    RELEASED: "swimring 0.10",
     "tentacoli": "tentacoli",
     "casty": "casty",
     "rpyc": "rpyc",

@@ -1,4 +1,4 @@
-"""The cost of streams and large messages beside raw Trio and release 0.9: `nox -s bench -- streams`.
+"""The cost of streams and large messages beside raw Trio and release 0.10: `nox -s bench -- streams`.
 
 Each system is a caller, a server and a relay, as processes on loopback. A figure is the processor time of all three
 for one piece, as a ratio to raw Trio: the median of the ratios of the rounds, in which the systems take turns. For
@@ -70,7 +70,7 @@ def main() -> None:
     parser.add_argument("--caller", choices=["node", "asyncio", "trio"], default="node", help="a node, or a client")
     parser.add_argument("--tls", action="store_true", help="swimring with a secret, beside trio.SSLStream")
     parser.add_argument("--rounds", type=int, default=7)
-    parser.add_argument("--beside", type=Path, help="a checkout to use in the place of 0.9, with these benchmarks")
+    parser.add_argument("--beside", type=Path, help="a checkout to use in the place of 0.10, with these benchmarks")
     asked = parser.parse_args()
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         settings = {"caller": asked.caller, "tls": asked.tls and write_certificates(folder)}
@@ -80,7 +80,7 @@ def main() -> None:
             System("with_swimring", ROOT, settings, stack),
         ]
         print(f"medians of {asked.rounds} rounds; {versions()}\n")
-        print("| | raw Trio, µs a piece | 0.9 | **swimring** |\n|---|---:|---:|---:|")
+        print("| | raw Trio, µs a piece | 0.10 | **swimring** |\n|---|---:|---:|---:|")
         for name in [name for name in CASES if name in asked.cases]:
             _warm_up, *rounds = [[system.measure(name) for system in systems] for _ in range(1 + asked.rounds)]
             baseline = median(raw for raw, _, _ in rounds)
