@@ -12,6 +12,7 @@ A state is an int, or a cart of 1 kB or 30 kB: `data` has dataclasses, `model` p
 each line, and `valid` a validator in each line.
 
 A figure is the processor time of the caller, the nodes and the database server together, as the median of the rounds.
+A virtual machine can run at half its speed for a whole row. With --passes the rows take turns, and the least counts.
 swimring has TLS and metrics, and each call a time limit. The peers have only the time limit, and a write that they
 repeat counts twice. The rate at the end is by the wall clock. casty needs Python 3.12.
 """
@@ -22,6 +23,7 @@ import gc
 import json
 import logging
 import shutil
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -73,14 +75,18 @@ def measure_release(release):
         return json.loads(result.read_text())
 
 
-def print_table(rows, plan, postgres, released):
-    """Print each row when it is measured, and return the figures of all."""
+def print_table(rows, plan, postgres, released, passes):
+    """Print each row when its last pass is measured, and return the figures of all."""
     is_time = plan.meter is processor_time
     unit = f"{'ms' if is_time else 'bytecodes'} with {' / '.join(map(str, plan.at_once))} at once"
     print(f"| {unit} | {' | '.join(plan.states)} |\n|---|{'---:|' * len(plan.states)}")
+    found = {row: [] for row in rows}
+    for row in rows * (passes - 1):
+        found[row].append(measure(row, plan, postgres))
     figures = {}
     for row in rows:
-        figures[str(row)] = costs = measure(row, plan, postgres)
+        found[row].append(measure(row, plan, postgres))
+        figures[str(row)] = costs = [min(cell) for cell in zip(*found[row], strict=True)]
         texts = [f"{cost * 1000:.{1 if cost >= 0.001 else 2}f}" if is_time else f"{cost:,.0f}" for cost in costs]
         for index, before in enumerate(released.get(str(row), ())):
             texts[index] += f" ({costs[index] / before:.3f})"
@@ -92,8 +98,11 @@ def print_table(rows, plan, postgres, released):
 
 
 def print_rates(postgres):
-    plan = Plan(states=["valid1k"], at_once=[64], meter=wall_time, rounds=3, calls=1920)
-    ours, theirs = (1 / measure(Row(system, "write"), plan, postgres)[0] for system in ("durable", "psycopg"))
+    plan = Plan(states=["valid1k"], at_once=[64], meter=wall_time, rounds=1, calls=1920)
+    seconds = {"durable": [], "psycopg": []}
+    for system in [*seconds] * 3:
+        seconds[system] += measure(Row(system, "write"), plan, postgres)
+    ours, theirs = (1 / statistics.median(each) for each in seconds.values())
     print(f"\ndurable writes of valid1k a second, 64 at once: swimring {ours:,.0f}, psycopg {theirs:,.0f}")
 
 
@@ -108,6 +117,7 @@ def main():
     parser.add_argument("--at-once", nargs="+", type=int, default=[1, 64])
     parser.add_argument("--meter", choices=METERS, default="time")
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--passes", type=int, default=1, help="how often the whole table is measured")
     parser.add_argument("--calls", type=int, default=16, help="of one round; each task makes at least one")
     parser.add_argument("--beside", metavar="COMMIT", help="add the ratios to this commit, or to another checkout")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the figures there")
@@ -129,7 +139,7 @@ def main():
     print(versions("pydantic", "psycopg", "redis", "casty"), end="\n\n")
     with run_postgres() as postgres:
         postgres.configure("autovacuum", "off")  # it would add the work for one row to another
-        figures = print_table(rows, plan, postgres, released)
+        figures = print_table(rows, plan, postgres, released, given.passes)
         if given.rows is None:
             print_rates(postgres)
     if given.json:
