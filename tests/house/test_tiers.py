@@ -45,7 +45,11 @@ WITH_OLDER_RELEASES = (
     "rolled_access", "rolled_indexes", "rolled_leases", "rolled_mends", "rolled_outboxes", "rolled_parking",
     "rolled_records", "rolled_rounds", "rolled_secret", "stream_bytes",
 )  # fmt: skip
-MAY_WAIT_FOR_A_RELEASE = ("tests/libraries/", *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES))
+MAY_WAIT_FOR_A_RELEASE = (
+    "tests/libraries/",
+    "tests/storage/test_mongodb_histories.py",  # its elections
+    *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES),
+)
 QUICK = {"ring plain", "ring quick", "simulation quick"}
 SLOW = {"ring slow", "simulation plain", "simulation slow"}
 

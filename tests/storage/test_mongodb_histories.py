@@ -80,6 +80,7 @@ class Faults:
 
 
 @pytest.mark.costly
+@pytest.mark.release
 async def test_histories_are_linearizable_under_each_fault(servers, seed):
     rng = random.Random(seed)
     answered = Counter()
@@ -126,6 +127,7 @@ def one_shard(request):
         yield started
 
 
+@pytest.mark.release
 async def test_repairs_of_torn_records_are_linearizable_through_a_fail_over(one_shard):
     rng = random.Random(0)
     keys = KEYS[:4]
