@@ -79,10 +79,7 @@ async def test_each_operation_costs_what_it_returns_just_above_one_window(databa
     print(costs)  # noqa: T201 - pytest shows it after a failure
     for name, (with_sql, on_shards, for_each_result) in MOST.items():
         assert costs[name].round_trips <= (on_shards if isinstance(database, Shards) else with_sql), name
-        most_examined = for_each_result * costs[name].results
-        if name == "purge" and isinstance(database, Postgres):
-            most_examined += WINDOW  # the planner reads so small a table whole for each DELETE
-        assert (costs[name].examined or 0) <= most_examined, name
+        assert (costs[name].examined or 0) <= for_each_result * costs[name].results, name
 
 
 async def test_long_commands_show_their_progress_in_a_terminal(url, state, tmp_path, monkeypatch):
