@@ -140,8 +140,9 @@ _STAGE: Final = f"""WITH claimed AS (UPDATE swimring_records SET ends = now() + 
     put AS ({_PUT_RECORDS.format(f"{_EDITS}, claimed")})
     SELECT * FROM claimed"""
 # A purge deletes the rows of keys that have ended. `_PURGE_LIVES` also deletes their entries, and writes their heads.
+# The subqueries hide the size of the batch. Given that, the planner reads a table of 15,000 rows whole for each batch.
 _PURGED: Final = f"""doomed AS MATERIALIZED (
-        SELECT s.* FROM unnest(:services::text[], :keys::bytea[]) AS b (service, key), LATERAL (
+        SELECT s.* FROM unnest((SELECT :services::text[]), (SELECT :keys::bytea[])) AS b (service, key), LATERAL (
             SELECT cluster, service, key FROM swimring_states s WHERE {_ITS_ROW} AND {{condition}}
             FOR UPDATE SKIP LOCKED) s),
     purged AS ({_delete("swimring_states", "doomed", "key")} RETURNING t.service, t.key)"""
