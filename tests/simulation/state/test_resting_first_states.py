@@ -4,6 +4,7 @@ import gc
 import tracemalloc
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
+from weakref import WeakKeyDictionary
 
 import pydantic
 import pytest
@@ -12,6 +13,7 @@ import trio
 from swimring import Request, Service
 from swimring.ownership.activation.open_memory import OPEN_KEY_BYTES
 from swimring.service import builtin_api
+from swimring.testing.runtime import call_sites
 from tests.support.state.between_keys import logged, start
 from tests.support.suite.tiers import all_but_first
 
@@ -91,7 +93,10 @@ async def test_look_ups_drop_only_the_oldest_of_the_largest_service_and_refuse_n
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_durable", all_but_first(pytest.mark.release, [False, True]))
-async def test_the_real_bytes_of_the_states_of_unknown_keys_stay_within_state_memory(cluster, is_durable):
+async def test_the_real_bytes_of_the_states_of_unknown_keys_stay_within_state_memory(cluster, is_durable, monkeypatch):
+    # The simulation's table of tasks also has those of earlier tests. A resize would make it count as three states.
+    monkeypatch.setattr(call_sites, "_started_by", WeakKeyDictionary())
+
     @dataclass
     class LargeSession(Session):  # its size tells its memory from the simulation's own records of the calls
         salt: bytes = field(default_factory=lambda: uuid4().bytes * 3_000)
