@@ -108,3 +108,32 @@ async def test_the_script_of_the_manual_refuses_a_table_that_is_published(postgr
     with pytest.raises(psycopg.errors.RaiseException, match="swimring_states is in a publication"):
         partition(postgres, database)
     assert ("swimring_states",) in postgres.execute("SELECT tablename FROM pg_publication_tables", database=database)
+
+
+@pytest.mark.parametrize("batch", [1, 200])
+@pytest.mark.parametrize("statistics", ["current", "stale"])
+@pytest.mark.parametrize("has_partitions", [False, True])
+async def test_a_purge_reads_only_the_rows_of_its_batch(postgres, has_partitions, statistics, batch):
+    database = partitioned_database(postgres) if has_partitions else postgres.new_database()
+    rows = """INSERT INTO swimring_states
+            SELECT 'c', 's', int4send(n), 1, 'n1', 1, false, now(), NULL, '' FROM generate_series(0, 15000) n;
+        INSERT INTO swimring_entries SELECT 'c', 's', int4send(n), '', 1, now(), '' FROM generate_series(0, 15000) n;"""
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        await storage.prepare_records()
+        postgres.execute(rows, database=database)
+        if statistics == "stale":
+            postgres.execute("DELETE FROM swimring_states; DELETE FROM swimring_entries", database=database)
+        postgres.execute("ANALYZE swimring_states, swimring_entries", database=database)
+        if statistics == "stale":
+            postgres.execute(rows, database=database)
+    before = all_rows_read(postgres, database)
+    async with open_storage(postgres.url(database), cluster="c") as storage:
+        lives = {("s", number.to_bytes(4)): b"" for number in range(batch)}
+        assert await storage.purge_lives(lives, Ended(deleted_for=0)) == batch
+    assert batch <= all_rows_read(postgres, database) - before <= 20 + 5 * batch
+
+
+def all_rows_read(postgres, database):
+    postgres.wait_until("SELECT count(*) = 0 FROM pg_stat_activity WHERE datname = %s", [database])
+    counts = "SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0)) FROM pg_stat_user_tables"
+    return postgres.execute(counts, database=database)[0][0]

@@ -79,14 +79,24 @@ _STANDING: Final = """SELECT quote_ident(current_user), count(to_regclass(name))
 def _delete(table: str, doomed: str, columns: str) -> str:
     """Return the DELETE for the rows that ``doomed`` lists by their primary key.
 
-    Their physical address, the ctid, would not do: it repeats in each partition of a table. The cluster and the service
-    come from that list, too. Given as constants, a planner without statistics would take them for rare, and read all
-    rows of the service.
+    The cluster and the service come from that list, too. Given as constants, a planner without statistics would take
+    them for rare, and read all rows of the service.
     """
     names = ("cluster", "service", *columns.split())
     ours = ", ".join(f"t.{name}" for name in names)
     theirs = ", ".join(f"d.{name}" for name in names)
     return f"DELETE FROM {table} t USING {doomed} d WHERE ({ours}) = ({theirs})"
+
+
+def _delete_by_address(table: str, doomed: str, columns: str) -> str:
+    """Return the DELETE for the rows that ``doomed`` lists by their ``address``, the ctid, and their primary key.
+
+    For a join, the planner may read the whole table. The key is needed because an address repeats in each partition.
+    A row that another statement has changed meanwhile has a new address, and stays.
+    """
+    names = ", ".join(("cluster", "service", *columns.split()))
+    return f"""DELETE FROM {table} WHERE ctid = ANY (ARRAY (SELECT address FROM {doomed}))
+        AND (({names}) IN (SELECT {names} FROM {doomed})) IS TRUE"""
 
 
 # In the statements below, `b` is the batch, which arrives as one array for each column, and `s` is the row of a key.
@@ -140,17 +150,17 @@ _STAGE: Final = f"""WITH claimed AS (UPDATE swimring_records SET ends = now() + 
     put AS ({_PUT_RECORDS.format(f"{_EDITS}, claimed")})
     SELECT * FROM claimed"""
 # A purge deletes the rows of keys that have ended. `_PURGE_LIVES` also deletes their entries, and writes their heads.
-# The subqueries hide the size of the batch. Given that, the planner reads a table of 15,000 rows whole for each batch.
 _PURGED: Final = f"""doomed AS MATERIALIZED (
-        SELECT s.* FROM unnest((SELECT :services::text[]), (SELECT :keys::bytea[])) AS b (service, key), LATERAL (
-            SELECT cluster, service, key FROM swimring_states s WHERE {_ITS_ROW} AND {{condition}}
+        SELECT s.* FROM unnest(:services::text[], :keys::bytea[]) AS b (service, key), LATERAL (
+            SELECT ctid AS address, cluster, service, key FROM swimring_states s WHERE {_ITS_ROW} AND {{condition}}
             FOR UPDATE SKIP LOCKED) s),
-    purged AS ({_delete("swimring_states", "doomed", "key")} RETURNING t.service, t.key)"""
+    purged AS ({_delete_by_address("swimring_states", "doomed", "key")} RETURNING service, key)"""
 PURGE: Final = f"WITH {_PURGED} SELECT true FROM purged"
 _PURGE_LIVES: Final = f"""WITH {_PURGED},
-    entries AS MATERIALIZED (SELECT s.* FROM purged b,
-        LATERAL (SELECT cluster, service, key, name FROM swimring_entries s WHERE {_ITS_ROW} FOR UPDATE SKIP LOCKED) s),
-    unindexed AS ({_delete("swimring_entries", "entries", "key name")}),
+    entries AS MATERIALIZED (SELECT s.* FROM purged b, LATERAL (
+        SELECT ctid AS address, cluster, service, key, name FROM swimring_entries s WHERE {_ITS_ROW}
+        FOR UPDATE SKIP LOCKED) s),
+    unindexed AS ({_delete_by_address("swimring_entries", "entries", "key name")}),
     queued AS ({_PUT_RECORDS.format(f"{_EDITS} JOIN purged USING (service, key)")})
     SELECT true FROM purged"""
 # The sweep deletes a page of the records behind ended heads. It also deletes other ended records, and each head that
