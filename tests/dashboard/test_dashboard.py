@@ -190,6 +190,7 @@ async def test_the_page_shows_a_lost_connection(tmp_path: Path) -> None:
         cluster.nodes["node-a"].signal(signal.SIGTERM)
         await browser.until("return document.getElementById('link').dataset.state === 'lost'")
         assert await cluster.nodes["node-a"].wait_ended() == 0
+        await browser.go("about:blank")  # the page would go on reconnecting, and each attempt is a complaint
         complaints = await browser.complaints()
         assert all("/api/events" in each for each in complaints)
 
