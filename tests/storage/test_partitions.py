@@ -120,6 +120,7 @@ async def test_a_purge_reads_only_the_rows_of_its_batch(postgres, has_partitions
         INSERT INTO swimring_entries SELECT 'c', 's', int4send(n), '', 1, now(), '' FROM generate_series(0, 15000) n;"""
     async with open_storage(postgres.url(database), cluster="c") as storage:
         await storage.prepare_records()
+        turn_off_autovacuum(postgres, database)  # it would change the statistics at a random moment
         postgres.execute(rows, database=database)
         if statistics == "stale":
             postgres.execute("DELETE FROM swimring_states; DELETE FROM swimring_entries", database=database)
@@ -131,6 +132,14 @@ async def test_a_purge_reads_only_the_rows_of_its_batch(postgres, has_partitions
         lives = {("s", number.to_bytes(4)): b"" for number in range(batch)}
         assert await storage.purge_lives(lives, Ended(deleted_for=0)) == batch
     assert batch <= all_rows_read(postgres, database) - before <= 20 + 5 * batch
+
+
+def turn_off_autovacuum(postgres, database):
+    tables = "SELECT relname FROM pg_class WHERE relkind = 'r' AND relnamespace = 'public'::regnamespace"
+    names = [name for (name,) in postgres.execute(tables, database=database)]
+    assert names
+    for name in names:
+        postgres.execute(f"ALTER TABLE {name} SET (autovacuum_enabled = off)", database=database)
 
 
 def all_rows_read(postgres, database):
