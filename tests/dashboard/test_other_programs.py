@@ -59,7 +59,7 @@ async def test_the_files_and_commands_of_the_guide_work(tmp_path):
         async with serving_workers(*shlex.split(start)[1:], cwd=tmp_path), open_browser() as browser:
             for command, shown in steps:
                 status, output = await shell(command, tmp_path)
-                assert status == (28 if " -m 5 " in command else 0), (command, output)  # 28: the time of curl is over
+                assert status == (28 if " -m 1 " in command else 0), (command, output)  # 28: the time of curl is over
                 assert set(shown.splitlines()) <= set(re.split(r"\n| *% Total", output)), (command, output)
             await browser.go(home)
             await browser.until("return price.textContent === '8'")
