@@ -47,7 +47,8 @@ WITH_OLDER_RELEASES = (
 )  # fmt: skip
 MAY_WAIT_FOR_A_RELEASE = (
     "tests/libraries/",
-    "tests/storage/test_mongodb_histories.py",  # its elections
+    "tests/storage/test_mongodb_histories.py::test_histories_are_linearizable",  # these two wait for elections
+    "tests/storage/test_mongodb_histories.py::test_repairs_of_torn_records",
     *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES),
 )
 QUICK = {"ring plain", "ring quick", "simulation quick"}

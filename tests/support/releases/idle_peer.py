@@ -46,7 +46,7 @@ async def silent(request: Request, word: str) -> AsyncIterator[str]:
 
 
 async def main(name, seed):
-    if hasattr(calls, "IdleConnections"):  # an exported name, which stays when its module moves
+    if hasattr(calls, "IdleConnections"):  # only 0.6, which lacks it, and today's code run this
         calls.connections.idle_connections.MIN_OPEN = 0
         calls.connections.idle_connections.IDLE_FOR = 0.02
     async with open_node(app, name=name, join=[seed], **SETTINGS):
