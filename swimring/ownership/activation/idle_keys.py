@@ -118,6 +118,15 @@ class IdleKeys:
         for orders in (self._idle, self._protected, self._spared):
             orders[activation.owned].pop(activation, None)
 
+    def _take_first(self, order: _Order) -> Activation | None:
+        """Take the first key out of ``order``. Return None if a pause has left that key unconfirmed, or closed it."""
+        activation = _first(order)
+        self._leases.pauses.notice()  # after a pause it closes the moving keys, which leave their orders
+        if activation not in order or activation.lease.state is State.UNCONFIRMED:
+            return None
+        del order[activation]
+        return activation
+
     def _stays_open(self, activation: Activation) -> bool:
         """Return whether an idle key has a parked reminder, or a due one that would lose its place in the queue."""
         # A reminder that a cancelled write has left pending is in no queue. Only the closing of its key stores it.
@@ -147,11 +156,12 @@ class IdleKeys:
                 await self._leases.wait_all_confirmed()
             if not order or _close_time(order) > trio.current_time():
                 return
-            activation, _ = order.popitem(last=False)
+            activation = self._take_first(order)
+            if activation is None:
+                return  # `run` comes back to this order
             if self._stays_open(activation):
                 self._enter(activation, self._spared[activation.owned])
                 continue
-            self._leases.pauses.notice()
             if activation.lease.state is not State.OPEN or activation.has_calls:
                 continue
             if activation.runs_resources:
@@ -207,11 +217,9 @@ class IdleKeys:
     def _free(self, wanted: int) -> None:
         """Close keys until about ``wanted`` bytes are free."""
         while wanted > 0 and (order := self._next_order()) is not None:
-            activation = _first(order)
-            self._leases.pauses.notice()
-            if activation.lease.state is State.UNCONFIRMED:
-                return  # the process has just paused, and the key keeps its place
-            del order[activation]
+            activation = self._take_first(order)
+            if activation is None:
+                return
             size = self.memory.size
             if activation.lease.state is State.OPEN and not activation.has_calls:
                 self._close_early(activation, was_spared=order is self._spared[activation.owned])
