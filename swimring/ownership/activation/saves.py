@@ -124,6 +124,7 @@ async def save_without_turn(key: LeasedKey, call: IncomingCall | None, *, has_ra
         _write_at_end(key, has_raised=has_raised)
     elif not _write_if_valid(key.kept):
         await _write_after_repair(key, watch, _patience_of(call), has_raised=has_raised)
+    # Even a call that has changed no byte waits. It may have set a flag that the pending write of another call has too.
     if key.log.is_pending and key.lease.state in FENCED:
         key.note_use()
         try:

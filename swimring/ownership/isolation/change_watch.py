@@ -15,7 +15,8 @@ them apart, the key is encoded before and after some steps that run during the t
 If the last write had all of the key before such a step, the other handler is amid no change. The step's change is then
 written at once, and its answer need not wait.
 
-A change is not noticed in any other step, in a child task, or while the state is invalid.
+A change is not noticed in any other step, in a child task, or while the state is invalid. Nor is one that repeats an
+unsaved change of the other handler.
 """
 
 from __future__ import annotations
