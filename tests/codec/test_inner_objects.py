@@ -1,6 +1,6 @@
 """A constructor that converts inner objects in place gets a warning. Other constructors get none, and work as ever."""
 
-from dataclasses import dataclass, make_dataclass
+from dataclasses import dataclass, field, make_dataclass
 from itertools import count
 from typing import Annotated, Any
 
@@ -161,6 +161,39 @@ def test_a_constructor_that_converts_and_fills_in_ids_skips_none_and_is_found_at
     load = compile_validator(dataclass_with(prepare, list[dict[str, int]])).load
     load({"lines": load({"lines": [{"cents": 5}]}).lines})
     assert (next(ids), [record.event for record in caplog.records]) == (2, ["field.reconverted"])
+
+
+@pytest.mark.parametrize("source", ["__post_init__", "factory", "hidden field", "inner factory"])
+def test_an_argument_that_normalises_its_lines_skips_no_ids(source, caplog):
+    draw = count(1).__next__
+
+    @dataclass
+    class Item:
+        code: str
+        id: int = field(default_factory=draw if source == "inner factory" else int)
+
+    @dataclass
+    class Invoice:
+        items: list[Item]
+        id: int = field(
+            init=source != "hidden field", default_factory=draw if source in {"factory", "hidden field"} else int
+        )
+
+        def __post_init__(self):
+            self.id = self.id or self.items[0].id or draw()
+            for item in self.items:
+                item.code = item.code.upper()
+
+    load = compile_validator(Invoice).load
+    assert [load({"items": [{"code": "tea"}]}).id for _ in range(3)] == [1, 2, 3]
+    assert not caplog.records
+
+
+@pytest.mark.parametrize("form", [RESULT, STORED])
+def test_a_class_with_a_hidden_field_is_found_as_a_result_or_a_state(form, caplog):
+    fields = [("lines", list[Line]), ("total", int, field(init=False, default=0))]
+    through(make_dataclass("Order", fields, namespace={"__post_init__": tax_in_place})([Line(1000)]), form)
+    assert [record.event for record in caplog.records] == ["field.reconverted"]
 
 
 def test_a_conversion_of_a_long_list_is_found(caplog):

@@ -299,7 +299,7 @@ def rebuilder(kind: type, fields: _Fields, steps: Rebuild) -> Check:
                 source.add(f"made = {source.name(steps.build)}(done, {further})")
         source.add(f"except BaseException as error: return {source.name(steps.refuse)}(error, wire)")
         if steps.watch:
-            source.add(f"if is_watched: {source.name(steps.watch.check)}(snapshots, wire)")
+            source.add(f"if is_watched: {source.name(steps.watch.check)}(snapshots, made, wire)")
         if not steps.always_finishes:
             _return_if_identical(source, kind, steps)
         source.collect(optional=steps.omissible)

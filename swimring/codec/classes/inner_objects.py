@@ -7,8 +7,11 @@
 A reader can set back only a field that holds another value than it was given. Copying all inner objects for each run
 would nearly double its cost. So a few runs are watched instead: the first ones in which a field has contents, and then
 a sample. If one changes an inner object, a trial shows whether a second run changes it again. Renumbering the lines
-of an order passes that trial. A run that fills in blank fields gets no trial: it may draw their ids from a
-counter, which would skip some. The next load of that value finds them filled, and can have the trial.
+of an order passes that trial.
+
+A constructor may draw missing ids from a counter, and a trial must not use up any. So the trial begins with the fields
+of the finished object, which has its ids. A run that fills in blank fields of inner objects gets no trial. The next
+load of that value finds them filled, and can have the trial.
 
 Invariant: watching changes no value and no bytes. The trial loads objects of its own.
 """
@@ -95,14 +98,15 @@ class InnerWatch:
         self,
         kind: type,
         nested: Mapping[str, Iterable[StructType]],
-        prepare_trial: Callable[[Any], tuple[Mapping[str, object], Callable[[], object]]],
+        prepare_trial: Callable[[Any, Any], tuple[Mapping[str, object], Callable[[], object]]],
     ) -> None:
         """Begin with the first runs.
 
         Args:
             kind: the class.
             nested: its fields that may have mutable objects inside, each with the classes of those.
-            prepare_trial: loads the fields of a map anew. It returns them, and a function that runs the constructor.
+            prepare_trial: gets an object and the map that it was made of. It returns copies of the object's fields,
+                and a function that runs the constructor on them.
         """
         self._kind = kind
         self._prepare_trial = prepare_trial
@@ -127,16 +131,17 @@ class InnerWatch:
             return {}
         return {name: Snapshot(values.get(name), self._fields) for name in self.schedules}
 
-    def check(self, snapshots: Mapping[str, Snapshot], wire: object) -> None:
-        """Warn if the constructor has changed objects from the map ``wire``, and would change them again."""
+    def check(self, snapshots: Mapping[str, Snapshot], made: object, wire: object) -> None:
+        """Warn if the constructor of ``made`` has changed objects from ``wire``, and would change them again."""
         if changed := _outdated(snapshots):
             # In a context of its own, the trial spends no steps of the running load, and reports nothing to it.
-            warn_of_reconverted(self._kind, Context().run(self._changed_again, changed, wire))
+            repeated = Context().run(self._changed_again, changed, made, wire)
+            warn_of_reconverted(self._kind, repeated)
 
-    def _changed_again(self, names: Collection[str], wire: object) -> list[str]:
+    def _changed_again(self, names: Collection[str], made: object, wire: object) -> list[str]:
         _in_trial.set(True)
         with collecting_warnings(), suppress(Exception):  # a constructor may take each object only once
-            values, construct = self._prepare_trial(wire)
+            values, construct = self._prepare_trial(made, wire)
             construct()
             snapshots = {name: Snapshot(values[name], self._fields) for name in names}
             construct()

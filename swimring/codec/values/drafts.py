@@ -68,6 +68,13 @@ class _AtOnce:
     test_rule = read_back
 
 
+class _WithoutReadBacks(_AtOnce):
+    """Lets each wire value stand."""
+
+    def read_back(self, job: _Job) -> None:
+        pass
+
+
 class Draft:
     """The wire value of one value, with the checks that it has yet to pass."""
 
@@ -157,6 +164,11 @@ def reading_back(dump: Convert, check: Callable[[Any, Any], None]) -> Convert:
         return wire
 
     return dump_and_check
+
+
+def without_read_backs(dump: Convert, value: object) -> Any:
+    """Return a wire value that no reader has tried. It must not be sent or stored."""
+    return _with(current_checks, _WithoutReadBacks({}), dump, value)
 
 
 def _with(variable: ContextVar[Any], setting: object, convert: Convert, value: object) -> Any:

@@ -72,7 +72,7 @@ class TrialEncoding:
         if decoded_size(state) > _LARGEST:
             return 0
         try:
-            size = len(activation.owned.form.snapshot(state))
+            size = activation.owned.form.trial_size(state)
         except RuntimeError:  # a thread of the program is changing a container
             return 0
         except Exception as error:  # noqa: BLE001 - types that were registered are encoded by code of the application

@@ -13,6 +13,7 @@ import builtins
 import inspect
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import MISSING, replace
 from functools import cached_property, partial
 from itertools import chain
@@ -32,10 +33,12 @@ from swimring.codec import (
     compile_validator,
     field_names,
     like_default,
+    runs_program_code,
     struct_type,
     tolerating,
     unwrap,
 )
+from swimring.codec.values.drafts import without_read_backs
 from swimring.errors import ConfigError, LocalProtocolError, RemoteProtocolError
 from swimring.mux import decode, encode
 
@@ -163,6 +166,21 @@ class StateForm(Generic[S]):
     def snapshot(self, state: S) -> bytes:
         """Return bytes that show a change of ``state``. As for a result, no constraint runs. Raises `ShapeError`."""
         return encode(None if state is None else self._dump_unchecked(state))
+
+    def trial_size(self, state: S) -> int:
+        """Estimate the bytes of ``state``, or raise as `snapshot`.
+
+        `snapshot` reads some parts back, and their constructors may draw ids from a counter. So if the type has code of
+        the program, its parts are read back only to confirm an error.
+        """
+        if self._runs_program_code:
+            with suppress(ShapeError, LocalProtocolError):
+                return len(encode(without_read_backs(self._dump_unchecked, state)))
+        return len(self.snapshot(state))
+
+    @cached_property
+    def _runs_program_code(self) -> bool:
+        return runs_program_code(self._kind)
 
     @cached_property
     def _dump_unchecked(self) -> Callable[[S], object]:

@@ -1,13 +1,17 @@
 """A state in memory that cannot be stored gets a warning while its key still has it."""
 
+import itertools
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 import trio
+from pydantic import BaseModel, PrivateAttr
 
 from swimring import Request, Service
+from swimring.codec import ShapeError
+from swimring.service.keys.state_form import StateForm
 from swimring.testing import open_sim_cluster, run_simulation
 
 constructed = []
@@ -107,3 +111,36 @@ def test_the_key_that_was_called_last_does_not_wait_for_the_other_open_ones(capl
             assert len(warnings_in(caplog)) == 1
 
     run_simulation(scenario, seed=1)
+
+
+async def test_the_trial_of_a_union_or_of_a_part_that_pydantic_reads_draws_no_ids(cluster):
+    class Ticket(BaseModel):
+        name: str
+        _id: int = PrivateAttr(default_factory=itertools.count(1).__next__)
+
+    class Note(BaseModel):
+        name: str
+        text: str = ""
+
+    class Hall(BaseModel):
+        by_price: dict[float, Ticket] = {}
+        last: Ticket | Note | None = None
+
+    app = Service("halls")
+    halls = app.own_keys(Hall)
+
+    @app.on("sell")
+    async def sell(request: Request) -> int:
+        hall = halls.of(request).state
+        hall.last = hall.by_price[9.5] = Ticket(name="stalls")
+        return hall.last._id
+
+    [member] = await cluster.start(1, app)
+    assert await member.node.call(sell, "opera") == 1
+    await trio.sleep(12)
+    assert await member.node.call(sell, "opera") == 2
+
+
+def test_the_trial_reads_a_type_without_code_back():
+    with pytest.raises(ShapeError):
+        StateForm(dict[tuple[int, int], int], setting="boards").trial_size({(1, 2): "many"})
