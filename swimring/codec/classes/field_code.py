@@ -317,9 +317,11 @@ def _collect_inputs(source: _Source, steps: Rebuild) -> None:
             source.add(f"if {source.is_default(slot, dump)}: del done[{slot.quoted}]")
 
 
-def is_same_list(one: object, other: object) -> bool:
+def is_same_list(held: object, given: object) -> bool:
     """Return whether two values are lists of the very same items, as a list and its copy are."""
-    return type(one) is list and type(other) is list and len(one) == len(other) and all(map(is_, one, other))
+    if type(held) is not list or type(given) is not list:
+        return False
+    return len(held) == len(given) and all(map(is_, held, given))
 
 
 def _return_if_identical(source: _Source, kind: type, steps: Rebuild) -> None:

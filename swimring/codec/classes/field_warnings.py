@@ -81,7 +81,7 @@ def has_warned_of_reconverted(kind: type) -> bool:
 
 
 def warn_of_unset(kind: type, name: str) -> None:
-    """Warn, once for a model, that its reader cannot tell that a field was set."""
+    """Warn that the field ``name`` was set to its default, and will be read as unset. Each model is logged once."""
     if (kind, "", "field.unset") not in _logged:
         _logged.add((kind, "", "field.unset"))
         text = (

@@ -61,7 +61,8 @@ class Snapshot:
             if has_contents and id(part) not in self._contents:
                 contents = self._read(part)
                 self._contents[id(part)] = part, contents
-                parts += contents[:: len(contents) // _MOST_ITEMS + 1]
+                stride = len(contents) // _MOST_ITEMS + 1
+                parts += contents[::stride]
 
     def _read(self, part: Any) -> list[object]:
         if type(part) in self._fields:
@@ -70,7 +71,10 @@ class Snapshot:
 
     def changes(self) -> set[_Change]:
         """Return the kinds of change that the parts have had by now."""
-        return {change for part, contents in self._contents.values() for change in self._changes_of(part, contents)}
+        changes: set[_Change] = set()
+        for part, contents in self._contents.values():
+            changes.update(self._changes_of(part, contents))
+        return changes
 
     def _changes_of(self, part: object, before: list[object]) -> list[_Change]:
         now = self._read(part)
@@ -82,7 +86,8 @@ class Snapshot:
         if isinstance(part, dict):
             size = len(before) // 2
             items = dict(zip(before[:size], before[size:], strict=True))
-            return [_change_from(items.get(key)) for key in {*items, *part} if differs(items.get(key), part.get(key))]
+            changed_keys = [key for key in {*items, *part} if differs(items.get(key), part.get(key))]
+            return [_change_from(items.get(key)) for key in changed_keys]
         return ["overwritten"]
 
 
@@ -111,7 +116,7 @@ class InnerWatch:
         self._kind = kind
         self._prepare_trial = prepare_trial
         self._fields = {
-            found.kind: [one for one in found.fields if not (one.hidden or one.name in found.descriptors)]
+            found.kind: [field for field in found.fields if not (field.hidden or field.name in found.descriptors)]
             for found in chain(*nested.values())
             if isinstance(found, ClassType)
         }

@@ -27,7 +27,7 @@ def may_be_patch(found: ClassType) -> bool:
 def warning_of_unset(plain: Validator, found: ClassType, fields: list[tuple[Field, Validator]]) -> Validator:
     """Return the validator of a model, whose writer warns once of a field that was set to its default."""
     dump_fields = plain.dump
-    default_of = {one.name: one.factory() if one.factory in (list, dict, set) else one.default for one, _ in fields}.get
+    defaults = {field.name: _plain_default(field) for field, _part in fields}
     has_warned = False
 
     def look_closely(value: object) -> None:
@@ -44,10 +44,18 @@ def warning_of_unset(plain: Validator, found: ClassType, fields: list[tuple[Fiel
             return wire
         given = value.__pydantic_fields_set__
         try:
-            if any(map(eq, map(value.__dict__.get, given), map(default_of, given))):
+            given_values = map(value.__dict__.get, given)
+            if any(map(eq, given_values, map(defaults.get, given))):
                 look_closely(value)
         except Exception:  # noqa: BLE001 - an array of numpy or an ``__eq__`` of the program may refuse the comparison
             look_closely(value)
         return wire
 
     return replace(plain, dump=dump)
+
+
+def _plain_default(field: Field) -> object:
+    """Return the default of a field, without calling a factory of the program."""
+    if field.factory in (list, dict, set):
+        return field.factory()
+    return field.default

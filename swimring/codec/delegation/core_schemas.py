@@ -40,15 +40,14 @@ def parts_of(schema: Any, *, through_unions: bool = True) -> Iterator[dict[str, 
 def altered_copy(part: Any, alter: Callable[[dict[str, Any], dict[str, Any]], dict[str, Any]]) -> Any:
     """Return a copy of a schema. ``alter`` gets each part and its copy, and returns what takes their place."""
     if type(part) in (list, tuple):
-        return type(part)(altered_copy(entry, alter) for entry in part)
+        return type(part)(altered_copy(item, alter) for item in part)
     if type(part) is not dict:
         return part
     if not _is_schema(part):
         return {name: altered_copy(entry, alter) for name, entry in part.items()}
     remaining = {name: entry for name, entry in part.items() if name not in {"ref", "serialization"}}
-    copied = alter(
-        part, {name: entry if name in NO_SCHEMAS else altered_copy(entry, alter) for name, entry in remaining.items()}
-    )
+    inner = {name: entry if name in NO_SCHEMAS else altered_copy(entry, alter) for name, entry in remaining.items()}
+    copied = alter(part, inner)
     return copied | {"ref": part["ref"]} if "ref" in part else copied
 
 

@@ -39,8 +39,9 @@ class HashedParts:
             return True
         for part in reversed(large):  # the inner ones first, since reading a member builds the frozensets in it
             kind = Table.DICT if isinstance(part, dict) else Table.SET
-            if any(collide(read([*part]), table) for table, read in self._readers if table is kind):
-                return True
+            for table, read in self._readers:
+                if table is kind and collide(read([*part]), table):
+                    return True
         return False
 
     @cached_property

@@ -41,7 +41,9 @@ def reading_json_keys(schema: Any) -> Any:
     chosen = {*map(id, _maps_with_json_keys(schema))}
 
     def alter(original: dict[str, Any], part: dict[str, Any]) -> dict[str, Any]:
-        return part | {"keys_schema": _or_json(part["keys_schema"])} if id(original) in chosen else part
+        if id(original) not in chosen:
+            return part
+        return part | {"keys_schema": _or_json(part["keys_schema"])}
 
     return altered_copy(schema, alter) if chosen else None
 
@@ -62,9 +64,11 @@ def serialize_keys_as_text(schema: Any, as_text: Callable[[object], object]) -> 
 def _maps_with_json_keys(schema: Any) -> list[dict[str, Any]]:
     references = by_reference(schema)
     found = [part for part in parts_of(schema) if _has_keys_without_text(part, references)]
+    if not found:
+        return []
     ambiguous = set[int]()
-    for union in parts_of(schema) if found else ():
-        maps = [one for one in _choices(union, references) if one["type"] in {*MAPS, "any"}]
+    for union in parts_of(schema):
+        maps = [choice for choice in _choices(union, references) if choice["type"] in {*MAPS, "any"}]
         if len(maps) > 1:
             ambiguous.update(map(id, maps))
     return [part for part in found if id(part) not in ambiguous]
@@ -76,8 +80,11 @@ def _or_json(key: Any) -> Any:
 
 
 def _has_keys_without_text(part: dict[str, Any], references: dict[str, Any]) -> bool:
-    choices = _choices(part["keys_schema"], references) if "keys_schema" in part else []
-    return any(one["type"] in _WITHOUT_TEXT for one in choices) and not any(map(is_parser, choices))
+    if "keys_schema" not in part:
+        return False
+    choices = _choices(part["keys_schema"], references)
+    lacks_text = any(choice["type"] in _WITHOUT_TEXT for choice in choices)
+    return lacks_text and not any(map(is_parser, choices))
 
 
 def _choices(schema: dict[str, Any], references: dict[str, Any]) -> list[dict[str, Any]]:
@@ -90,7 +97,8 @@ def _choices(schema: dict[str, Any], references: dict[str, Any]) -> list[dict[st
                 inner = [references[part["schema_ref"]]]
             case "nullable" | "function-after":
                 inner = [part["schema"]]
-            case "union":
-                inner = [one[0] if isinstance(one, tuple) else one for one in part["choices"]]  # without their labels
-        found += [one for one in inner if id(one) not in map(id, found)]
+            case "union":  # a choice may be a pair of a schema and its label
+                inner = [choice[0] if isinstance(choice, tuple) else choice for choice in part["choices"]]
+        seen = set(map(id, found))
+        found += [choice for choice in inner if id(choice) not in seen]
     return found

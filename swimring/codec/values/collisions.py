@@ -48,7 +48,8 @@ class Table(Enum):
         size = 2**15
         yield size
         while self.capacity(size) <= members:
-            size *= 4 if self is Table.SET and self.capacity(size) <= _QUADRUPLES_UP_TO else 2
+            is_small_set = self is Table.SET and self.capacity(size) <= _QUADRUPLES_UP_TO
+            size *= 4 if is_small_set else 2
             yield size
 
     def capacity(self, size: int) -> int:

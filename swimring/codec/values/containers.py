@@ -259,7 +259,8 @@ def _set(build: type[set[Any] | frozenset[Any]], item: Validator, form: Form) ->
 
 
 def _sorted_as_written(members: Iterable[object], wires: list[Any], order: Convert | None) -> list[object]:
-    pairs = zip(map(order, wires) if order else wires, members, strict=True)
+    ranks = map(order, wires) if order else wires
+    pairs = zip(ranks, members, strict=True)
     return [member for _rank, member in sorted(pairs, key=itemgetter(0))]
 
 

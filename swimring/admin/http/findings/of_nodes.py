@@ -84,7 +84,11 @@ def _of_doctor(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _has_crashed(member: Member) -> bool:
-    """A dead member stays in the list for a day. An operator who has evicted it needs no reminder."""
+    """Return whether a member is dead, and no operator has evicted it.
+
+    An eviction sets `LAST_INCARNATION`. It ends the finding, which would otherwise last for the day that a dead member
+    stays in the list.
+    """
     return member.status is Status.DEAD and member.incarnation < LAST_INCARNATION
 
 
