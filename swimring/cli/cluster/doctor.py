@@ -135,7 +135,7 @@ async def _check_address(address: Address, *, text: str) -> list[Finding]:
                 do="check the spelling, the search domain and the server in /etc/resolv.conf, or join by address",
             )
         ]  # fmt: skip
-    addresses = sorted({str(entry[4][0]) for entry in resolved})
+    addresses = sorted({str(address_info[4][0]) for address_info in resolved})
     resolved_finding = Finding(check="dns", subject=address.host, verdict=GOOD, found=", ".join(addresses))
     return [resolved_finding, await _check_port(address)]
 

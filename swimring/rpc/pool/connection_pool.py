@@ -560,8 +560,8 @@ class Pool:
         # that machine lost, these calls would wait until the next keep-alive ping.
         generation = connection.peer.generation
         for one in self.connections:
-            is_earlier_life = one.peer is not None and one.peer.name == name and one.peer.generation < generation
-            if one.superseded and is_earlier_life:
+            is_earlier_generation = one.peer is not None and one.peer.name == name and one.peer.generation < generation
+            if one.superseded and is_earlier_generation:
                 one.close(f"a later life of {name} has connected")
 
     async def _refuse_stream(self, stream: trio.abc.Stream) -> None:

@@ -58,7 +58,7 @@ _LEAST_STEP: Final = 0.000_05
 """The least seconds that a handler is assumed to take. It bounds how many workers are woken for one time slice."""
 _RECENT: Final = 0.1
 """The weight of the last call in the means of recent ones."""
-SLICE: Final = 0.005
+TIME_SLICE: Final = 0.005
 """Seconds that handlers take in one iteration of the event loop before no further one begins."""
 BACKLOG: Final = 0.02
 """Seconds that the oldest call has waited when calls move to the admission queue."""
@@ -113,7 +113,7 @@ class Workers:
         self._share_waiting = 0.0  # the share of recent handlers that have waited, from 0 to 1
         self._step_time = 0.0  # seconds that recent handlers have taken after a wait
         self._now = trio.lowlevel.current_clock().current_time
-        self._slice = 0
+        self._time_slice = 0
         self._left = 0.0  # seconds that are left of the current time slice
         self._resumed = 0.0  # seconds that handlers have taken in `_resume` since the slice began
         self.slices = Slices()
@@ -141,7 +141,7 @@ class Workers:
         if not attending or (
             attending + 0.5 < self._share_waiting * len(self._queue)
             # Handlers that begin together go on together. If they compute then, the node reads nothing meanwhile.
-            and (attending + 1) * max(self._step_time, _LEAST_STEP) < SLICE
+            and (attending + 1) * max(self._step_time, _LEAST_STEP) < TIME_SLICE
         ):
             self._call_worker()
 
@@ -151,7 +151,7 @@ class Workers:
 
         Otherwise a thousand clients with one call each would all bypass the queue, its time slices and its refusals.
         """
-        return self.spent_alone > SLICE or self._backlog.size > 0 or bool(self._queue)
+        return self.spent_alone > TIME_SLICE or self._backlog.size > 0 or bool(self._queue)
 
     def begin(self, job: Job, scope: trio.CancelScope) -> StartedCoroutine | None:
         """Run ``job`` in the current task, which ``scope`` surrounds, until it waits.
@@ -196,10 +196,10 @@ class Workers:
         while self._idle:
             worker, _ = self._idle.popitem()
             if worker.waiter is not None:  # else the deadline of its last job has just woken it
-                worker.called_in = self._slice
+                worker.called_in = self._time_slice
                 TRIO.wake(worker)
                 return
-        self._start_supervisor(self._supervise, _Worker(self._slice))
+        self._start_supervisor(self._supervise, _Worker(self._time_slice))
 
     def _start_supervisor(self, supervise: Callable[[Any], Awaitable[None]], subject: Job | _Worker) -> None:
         self._context.run(lambda: self._nursery.start_soon(supervise, subject, name="swimring supervisor"))
@@ -266,7 +266,7 @@ class Workers:
                 worker.job = rest = None  # an idle worker must not keep the call
             elif (self._queue or self._backlog.size) and (self._left > 0 or self._attending == 1):
                 # Calls are left. After a slice that is used up, only the last worker stays, to begin the next slice.
-                worker.called_in = self._slice
+                worker.called_in = self._time_slice
                 await trio.lowlevel.cancel_shielded_checkpoint()
             else:
                 self._attending = self._attending - 1
@@ -283,8 +283,8 @@ class Workers:
         now = clock()
         # Only the first worker of an iteration finds the slice that it was woken in. If each began a new slice, a burst
         # with 100 workers would block the event loop for 100 slices. The first one always begins at least one call.
-        if is_first := worker.called_in == self._slice:
-            self._begin_slice(now)
+        if is_first := worker.called_in == self._time_slice:
+            self._begin_time_slice(now)
         elif self._left <= 0:
             return None
         ends = now + self._left
@@ -317,10 +317,10 @@ class Workers:
             self._share_waiting = self._share_waiting * (1 - _RECENT) ** begun + (0.0 if rest is None else _RECENT)
         return rest
 
-    def _begin_slice(self, now: float) -> None:
+    def _begin_time_slice(self, now: float) -> None:
         """Begin the slice of this loop iteration. If calls have waited too long, move them to the backlog."""
-        self._slice += 1
-        self._left = SLICE - self._resumed  # handlers that compute after a wait have used a part of it
+        self._time_slice += 1
+        self._left = TIME_SLICE - self._resumed  # handlers that compute after a wait have used a part of it
         self._resumed = self.spent_alone = 0.0
         queue = self._queue
         if queue and now - queue[0].arrived > BACKLOG:
