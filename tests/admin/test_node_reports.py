@@ -4,6 +4,7 @@ import logging
 
 import pytest
 
+from swimring import Request, Service
 from swimring.admin.inspection.node_reports import HandlerRow, Report, read_report
 from tests.support.monitoring.admin_ports import start_ports
 from tests.support.monitoring.marked_shop import orders, put, shop
@@ -22,3 +23,20 @@ async def test_no_part_of_a_report_of_this_release_is_left_out(cluster, caplog):
     await port.node.call(put, "k", "tea")
     await port.findings()
     assert [record for record in caplog.records if record.name == "swimring.http"] == []
+
+
+async def test_a_float_as_the_bound_of_memory_does_not_hide_the_storage(cluster):
+    cache = Service("cache")
+    cache.own_keys(int, memory=50e6)
+    accounts = Service("accounts")
+    accounts.own_keys(int, durable=True)
+
+    @cache.on("count", once=True)
+    async def count(request: Request) -> None:
+        request.own.state += 1
+
+    [member] = await cluster.start(1, cache, accounts)
+    await member.node.call(count, "key")
+    ownership = read_report(member.node.report(["ownership"], {})).ownership
+    assert ownership.storage is not None
+    assert 50e6 in [use.bound for use in ownership.memory]

@@ -220,7 +220,8 @@ class Memory:
     name: str
     size: int
     evictable: int = 0
-    bound: int | None = None
+    bound: float | None = None
+    """``own_keys`` also takes a float, as in ``memory=50e6``."""
 
     @property
     def share(self) -> float:
