@@ -162,6 +162,6 @@ def _write(folder: Path, template: str, values: dict[str, str]) -> list[str]:
 def _templates(template: str) -> Iterator[tuple[str, str]]:
     """Yield name and text of the files that all projects have, and of those of `template`."""
     for folder in ("shared", template):
-        for template in (files("swimring.cli") / "templates" / folder).iterdir():
-            if template.name.endswith(".in"):
-                yield template.name.removesuffix(".in"), template.read_text(encoding="utf-8")
+        for file in (files("swimring.cli") / "templates" / folder).iterdir():
+            if file.name.endswith(".in"):
+                yield file.name.removesuffix(".in"), file.read_text(encoding="utf-8")
