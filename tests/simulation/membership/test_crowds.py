@@ -1,4 +1,4 @@
-"""Crowds of members in virtual time: a bad day of a hundred, ten under any faults, and what Lifeguard is worth."""
+"""Crowds of members in virtual time: a bad day of many, ten under any faults, and what Lifeguard is worth."""
 
 from __future__ import annotations
 
@@ -27,10 +27,15 @@ if TYPE_CHECKING:
     from contextlib import AbstractContextManager
 
 LAN = Profile.lan()
+PRINT_DIGEST = """
+from swimring.testing import run_simulation
+from tests.support.membership.bad_day import SHORT, bad_day
+print("digest", run_simulation(lambda: bad_day(12, hours=SHORT), seed=3).digest)
+"""
 
 
-def test_a_hundred_members_agree_again_after_a_bad_day() -> None:
-    account = run_simulation(functools.partial(bad_day, 100, hours=SHORT), seed=1)
+def test_a_crowd_agrees_again_after_a_bad_day(in_a_sweep: bool) -> None:
+    account = run_simulation(functools.partial(bad_day, 100 if in_a_sweep else 34, hours=SHORT), seed=1)
     assert account.joined_after < 3
     assert account.deaths_known_after < SHORT.split - SHORT.deaths
     assert account.healed_after < SHORT.end - SHORT.healed
@@ -39,7 +44,7 @@ def test_a_hundred_members_agree_again_after_a_bad_day() -> None:
 def test_the_same_seed_is_the_same_day_whatever_the_hashes_of_texts() -> None:
     said = [
         subprocess.run(
-            [sys.executable, "-m", "benchmarks.bad_day", "--nodes", "12", "--seed", "3"],
+            [sys.executable, "-c", PRINT_DIGEST],
             env={**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)},
             capture_output=True,
             check=True,
@@ -161,9 +166,9 @@ async def test_random_faults_break_no_rule_of_the_membership(seed: int) -> None:
 
 @pytest.mark.costly
 @simulated
-async def test_halves_that_were_apart_for_a_minute_agree_within_45_seconds(seed: int) -> None:
+async def test_halves_that_were_apart_for_a_minute_agree_within_45_seconds(seed: int, in_a_sweep: bool) -> None:
     async with open_crowd() as crowd:
-        await crowd.gather(16, within=1)
+        await crowd.gather(16 if in_a_sweep else 8, within=1)
         await crowd.agree()
         hosts = [person.host for person in crowd.present]
         with crowd.network.partition(hosts[::2], hosts[1::2]):
@@ -176,10 +181,11 @@ async def test_halves_that_were_apart_for_a_minute_agree_within_45_seconds(seed:
 
 def test_blocked_members_get_others_declared_dead_only_without_lifeguard(in_a_sweep: bool) -> None:
     """With 5 % loss, one member after the other neither sends nor receives for 5 to 15 s."""
-    without = random_pauses(16, kind="blocked", lifeguard=False, bursts=4, seed=0)
+    members = 16 if in_a_sweep else 10
+    without = random_pauses(members, kind="blocked", lifeguard=False, bursts=4, seed=0)
     assert without.everywhere > 0
     for seed in range(4 if in_a_sweep else 1):
-        with_it = random_pauses(16, kind="blocked", lifeguard=True, bursts=4, seed=seed)
+        with_it = random_pauses(members, kind="blocked", lifeguard=True, bursts=4, seed=seed)
         assert (seed, with_it.everywhere) == (seed, 0)
         assert with_it.agreed_after <= 60
 
@@ -240,17 +246,20 @@ def test_stopped_members_get_no_other_declared_dead(seed: int) -> None:
 
 @pytest.mark.costly
 def test_slow_members_get_others_declared_dead_only_without_lifeguard() -> None:
-    """The sums of three runs: in about every second one without Lifeguard, the healthy declare no death."""
-    seeds = range(6, 9)
-    without = [false_positives(10, 3, lifeguard=False, seconds=50, seed=run) for run in seeds]
-    with_it = [false_positives(10, 3, lifeguard=True, seconds=50, seed=run) for run in seeds]
+    """In about every second run without Lifeguard the healthy declare no death, so the runs go on until they do."""
+    without, with_it = [], []
+    for seed in range(2, 12):
+        without.append(false_positives(10, 4, lifeguard=False, seconds=35, seed=seed))
+        with_it.append(false_positives(10, 4, lifeguard=True, seconds=35, seed=seed))
+        if without[-1].at_the_well:
+            break
     assert sum(run.at_the_well for run in without) > 0
     assert sum(run.everywhere for run in with_it) * 10 < sum(run.everywhere for run in without)
 
 
 @pytest.mark.costly
-def test_slow_members_get_no_other_declared_dead_by_the_healthy(seed: int) -> None:
-    assert false_positives(10, 3, lifeguard=True, seconds=80, seed=seed).at_the_well == 0
+def test_slow_members_get_no_other_declared_dead_by_the_healthy(seed: int, in_a_sweep: bool) -> None:
+    assert false_positives(10, 3, lifeguard=True, seconds=80 if in_a_sweep else 50, seed=seed).at_the_well == 0
 
 
 def test_the_load_of_a_quiet_member_does_not_grow_with_the_cluster() -> None:
