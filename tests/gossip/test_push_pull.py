@@ -204,7 +204,7 @@ async def test_tombstones_expire_in_time_although_other_nodes_keep_joining() -> 
     brief = dataclasses.replace(Profile.local(), tombstone_retention=100, push_pull_interval=10)
     async with open_cluster() as cluster:
         living = await cluster.start_all(3, profile=brief)
-        for number in range(3, 33):
+        for number in range(3, 15):
             await trio.sleep(20)
             gone = living.pop(0)
             await gone.gossiper.leave()

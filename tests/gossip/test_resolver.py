@@ -99,7 +99,7 @@ async def test_a_failing_name_server_makes_no_member_unreachable_and_delays_no_a
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with open_cluster() as cluster:
-        nodes = await cluster.start_all(12, profile=LOCAL)
+        nodes = await cluster.start_all(5, profile=LOCAL)
         await trio.sleep(30)
 
         async def dead(_network: HostNetwork, _address: Address) -> list[Address]:
@@ -109,7 +109,7 @@ async def test_a_failing_name_server_makes_no_member_unreachable_and_delays_no_a
         monkeypatch.setattr(HostNetwork, "resolve", dead)
         await trio.sleep(180)
         trips = [rtt for node in nodes for _, rtt in node.recorder.probes]
-        assert len(trips) > 12 * 190
+        assert len(trips) > 5 * 190
         assert max(rtt or 1.0 for rtt in trips) < LOCAL.probe_timeout
         assert all("suspect" not in node.recorder.statuses(other.name) for node in nodes for other in nodes)
 

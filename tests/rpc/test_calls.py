@@ -332,7 +332,7 @@ async def test_a_cancelled_call_does_not_wait_for_a_suspect(clock: MockClock) ->
 
 
 @pytest.mark.slow
-async def test_ten_thousand_cancelled_calls_leave_no_task_and_no_stream(clock: MockClock) -> None:
+async def test_thousands_of_cancelled_calls_leave_no_task_and_no_stream(clock: MockClock, in_a_sweep: bool) -> None:
     running = 0
 
     async def forever(_incoming: IncomingCall) -> None:
@@ -351,7 +351,7 @@ async def test_ten_thousand_cancelled_calls_leave_no_task_and_no_stream(clock: M
                 await peer.request(OutgoingCall(cmd="c"))
 
         async with trio.open_nursery() as nursery:
-            for number in range(10_000):
+            for number in range(10_000 if in_a_sweep else 2_000):
                 nursery.start_soon(ask, number)
         await wait_all_tasks_blocked()
         assert running == 0

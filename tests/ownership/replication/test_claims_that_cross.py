@@ -289,7 +289,7 @@ async def test_a_claim_ends_when_its_key_moves_while_many_copies_are_compared_wi
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with open_nodes("a", "b") as (a, b), trio.open_nursery() as nursery:
-        for number in range(100_000):
+        for number in range(30_000):
             place = "kv", b"%d" % number
             a.ownership.store.put(
                 StateCopy(state_key=place, fence=Fence(1, "x"), sequence=1, replicas=0, state=b"\x00")

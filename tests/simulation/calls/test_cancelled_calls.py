@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
     from swimring.node import Node
 
-CALLS = 2_000
+CALLS = 600
 CALLS_OF_A_SWEEP = 10_000
 
 AT_ONCE = 100
@@ -141,7 +141,7 @@ async def cancel_many(kinds: Kinds, cluster: SimCluster, rng: random.Random, *, 
             nursery.start_soon(keep_asking)
 
 
-def test_thousands_of_cancelled_calls_of_all_kinds_leave_nothing_behind(in_a_sweep: bool) -> None:
+def test_many_cancelled_calls_of_all_kinds_leave_nothing_behind(in_a_sweep: bool) -> None:
     seed, calls = 1, CALLS_OF_A_SWEEP if in_a_sweep else CALLS
 
     async def main() -> None:

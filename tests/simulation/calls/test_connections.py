@@ -275,7 +275,7 @@ def test_a_deadline_and_a_cancellation_reach_over_two_hops(seed: int) -> None:
 
 
 @pytest.mark.costly
-def test_a_call_refused_by_a_leaving_peer_has_not_run(seed: int) -> None:
+def test_a_call_refused_by_a_leaving_peer_has_not_run(seed: int, in_a_sweep: bool) -> None:
     """Nodes that leave at once, again and again, while many small calls are on their way to them."""
 
     async def scenario() -> None:
@@ -295,7 +295,7 @@ def test_a_call_refused_by_a_leaving_peer_has_not_run(seed: int) -> None:
 
             for turn in range(3):
                 async with trio.open_nursery() as nursery:
-                    for number in range(50):
+                    for number in range(50 if in_a_sweep else 15):
                         nursery.start_soon(ask, number)
                     await trio.sleep(0.01)  # every caller has made several calls, and one is on its way
                     await two.drain()

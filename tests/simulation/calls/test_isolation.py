@@ -316,6 +316,7 @@ def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
         assert await caller.call(read, "k") == "shop"
 
 
+@pytest.mark.crashes_on_purpose
 @pytest.mark.parametrize("in_child", [False, True])
 async def test_a_task_that_drops_a_generator_in_a_lock_restarts_and_frees_the_lock(cluster, in_child):
     app = Service("importer")

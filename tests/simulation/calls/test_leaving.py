@@ -52,14 +52,14 @@ def test_a_handler_on_a_leaving_node_may_still_ask_others(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
-def test_no_call_fails_while_a_node_leaves_under_heavy_load_in_both_directions(seed: int) -> None:
+def test_no_call_fails_while_a_node_leaves_under_heavy_load_in_both_directions(seed: int, in_a_sweep: bool) -> None:
     async def scenario() -> None:
         ledger = Ledger()
         async with settled_cluster(3, ledger.service) as (cluster, nodes):
             leaver = nodes[seed % 3]
             others = [node for node in nodes if node is not leaver]
             async with under_load(
-                cluster, ledger, askers=others, callers=60, pause=0.02, work=0.02, relayed=0.4
+                cluster, ledger, askers=others, callers=60 if in_a_sweep else 24, pause=0.02, work=0.02, relayed=0.4
             ) as load:
                 await trio.sleep(0.2)
                 await leaver.drain()
@@ -100,7 +100,7 @@ def test_no_short_stream_breaks_while_a_node_leaves(seed: int, in_a_sweep: bool)
                     await trio.sleep(0.002)
 
             async with trio.open_nursery() as nursery:
-                for number in range(60 if in_a_sweep else 20):
+                for number in range(60 if in_a_sweep else 10):
                     nursery.start_soon(read, f"k{number}")
                 await trio.sleep(0.1)
                 await leaver.drain()

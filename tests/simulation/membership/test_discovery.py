@@ -231,7 +231,7 @@ def test_two_clusters_that_swap_addresses_never_merge(seed: int) -> None:
 
 
 @pytest.mark.parametrize("listed", [True, False], ids=["listed", "remembered"])
-def test_a_partition_older_than_all_tombstones_heals(seed: int, listed: bool) -> None:
+def test_a_partition_older_than_all_tombstones_heals(seed: int, listed: bool, in_a_sweep: bool) -> None:
     async def scenario(machines: Machines) -> None:
         profile = dataclasses.replace(LAN, tombstone_retention=60)
         names = [f"a{number}" for number in range(6)]
@@ -239,7 +239,7 @@ def test_a_partition_older_than_all_tombstones_heals(seed: int, listed: bool) ->
         nodes = [machines.start(name, join=joins[name], profile=profile) for name in names]
         await machines.wait_agreed(nodes)
         with machines.network.partition(names[:3], names[3:]):
-            await trio.sleep(300)
+            await trio.sleep(300 if in_a_sweep else 150)
             assert all({member.name for member in machine.node.members} == set(names[:3]) for machine in nodes[:3])
         assert await machines.wait_agreed(nodes) < 3 * LAN.heal_interval
 

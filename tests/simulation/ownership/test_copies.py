@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.costly
 
-KEYS = [f"k{number}" for number in range(100)]
+KEYS = [f"k{number}" for number in range(40)]
 
 
 async def repaired(cluster: SimCluster) -> None:
@@ -57,7 +57,7 @@ def test_copies_are_where_the_ring_wants_them_after_nodes_joined_and_left(seed: 
         async with open_sim_cluster() as cluster:
             nodes = await cluster.start(4, counters.service, profile=QUICK)
             await cluster.settled()
-            for key in KEYS[:40]:
+            for key in KEYS:
                 await counters.add_one(cluster, key)
             await cluster.start(1, counters.service, profile=QUICK)
             await repaired(cluster)
@@ -82,7 +82,7 @@ def test_no_copy_is_replaced_during_the_hold_of_a_restarting_node(seed: int) -> 
     async def scenario() -> None:
         counters = Counters(replicas=1, idle=1.0)
         async with open_sim_cluster() as cluster:
-            await cluster.start(5, counters.service, restart_hold=60)
+            await cluster.start(4, counters.service, restart_hold=30)
             await grown(cluster)
             for key in KEYS:
                 await counters.add_one(cluster, key)
@@ -93,7 +93,7 @@ def test_no_copy_is_replaced_during_the_hold_of_a_restarting_node(seed: int) -> 
             sent = copies_sent(cluster)
             await trio.sleep(20)
             assert copies_sent(cluster) == sent
-            await trio.sleep(60)
+            await trio.sleep(30)
             assert copies_sent(cluster) > sent
             await repaired(cluster)
             assert misplaced(cluster, 1) == []

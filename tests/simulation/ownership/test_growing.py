@@ -33,7 +33,9 @@ async def begin(cluster: SimCluster, counters: Counters) -> None:
 
 
 @pytest.mark.parametrize("replicas", all_but_first(pytest.mark.release, [0, 1]))
-def test_five_nodes_that_join_three_at_once_over_a_bad_network_lose_no_count(seed: int, replicas: int) -> None:
+def test_five_nodes_that_join_three_at_once_over_a_bad_network_lose_no_count(
+    seed: int, replicas: int, in_a_sweep: bool
+) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=replicas, idle=1.0)
         counters.patience = 10.0
@@ -41,7 +43,7 @@ def test_five_nodes_that_join_three_at_once_over_a_bad_network_lose_no_count(see
         async with open_sim_cluster() as cluster:
             await begin(cluster, counters)
             with cluster.loss(0.2), contextlib.ExitStack() as slow:
-                async with counters.load(cluster, keys=60, rate=20):
+                async with counters.load(cluster, keys=60, rate=20 if in_a_sweep else 10):
                     async with trio.open_nursery() as nursery:
                         for _ in range(5):
                             nursery.start_soon(partial(cluster.start, 1, counters.service, gradual=False))

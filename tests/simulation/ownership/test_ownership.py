@@ -23,11 +23,11 @@ pytestmark = pytest.mark.costly
 
 
 @pytest.mark.parametrize("work", [0.0, 0.05])
-def test_a_rolling_restart_loses_no_call_and_no_count(seed: int, work: float) -> None:
+def test_a_rolling_restart_loses_no_call_and_no_count(seed: int, work: float, in_a_sweep: bool) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=2, work=work)
         async with open_sim_cluster() as cluster:
-            nodes = await cluster.start(5, counters.service)
+            nodes = await cluster.start(5 if in_a_sweep else 4, counters.service)
             await cluster.settled()
             cluster.check(one_owner_at_a_time, one_owner_per_fence())
             async with counters.load(cluster, keys=16, rate=20, merged=1):
@@ -124,7 +124,7 @@ def test_crashes_of_as_many_nodes_as_replicas_lose_no_acknowledged_count(seed: i
     run_simulation(scenario, seed=seed)
 
 
-def test_a_node_that_is_killed_and_back_at_once_restores_from_its_replicas(seed: int) -> None:
+def test_a_node_that_is_killed_and_back_at_once_restores_from_its_replicas(seed: int, in_a_sweep: bool) -> None:
     async def scenario() -> None:
         counters = Counters(replicas=1)
         async with open_sim_cluster() as cluster:
@@ -133,7 +133,7 @@ def test_a_node_that_is_killed_and_back_at_once_restores_from_its_replicas(seed:
             cluster.check(one_owner_at_a_time, one_owner_per_fence())
             rng = dice("crash", current_seed())
             async with counters.load(cluster, keys=16, rate=20, merged=1):
-                for _ in range(3):
+                for _ in range(3 if in_a_sweep else 2):
                     await trio.sleep(2)
                     node = rng.choice(nodes)
                     node.crash()

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from swimring.testing import SimNode
 
 KEYS = [f"k{number}" for number in range(20)]
+RATE = 60
+"""Writes of each node a second."""
 
 
 @dataclass
@@ -45,7 +47,7 @@ async def read(request: Request) -> list[int]:
     return notes.of(request).state.numbers
 
 
-async def find_lost(count: int) -> list[str]:
+async def find_lost(count: int, rate: float = RATE) -> list[str]:
     """Write from all nodes while a partition ends; return what was acknowledged and lost after it."""
     rng = dice("notes", current_seed())
     stays: dict[str, list[int]] = {key: [] for key in KEYS}
@@ -54,7 +56,7 @@ async def find_lost(count: int) -> list[str]:
     async def keep_writing(node: SimNode) -> None:
         nonlocal written
         while True:
-            await trio.sleep(rng.expovariate(200))
+            await trio.sleep(rng.expovariate(rate))
             key, number, written = rng.choice(KEYS), written, written + 1
             with suppress(CallError):
                 if await node.node.call(write, key, number):
@@ -87,8 +89,8 @@ async def find_lost(count: int) -> list[str]:
 @pytest.mark.quick
 @pytest.mark.costly
 @pytest.mark.parametrize("count", all_but_first(pytest.mark.slow, [4, 5]))
-def test_what_an_owner_acknowledges_after_a_partition_is_not_lost(seed: int, count: int) -> None:
-    assert run_simulation(find_lost, count, seed=seed) == []
+def test_what_an_owner_acknowledges_after_a_partition_is_not_lost(seed: int, count: int, in_a_sweep: bool) -> None:
+    assert run_simulation(find_lost, count, 200 if in_a_sweep else RATE, seed=seed) == []
 
 
 @pytest.mark.parametrize(("count", "first"), all_but_first(pytest.mark.release, [(4, 0), (5, 1)]))

@@ -121,7 +121,9 @@ async def disturb(cluster: SimCluster, visits: Visits) -> None:
 
 @pytest.mark.costly
 @pytest.mark.usefixtures("refrozen_heap")
-def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_memory_of_a_cache_stays_the_same_from_day_to_day(
+    seed: int, monkeypatch: pytest.MonkeyPatch, in_a_sweep: bool
+) -> None:
     """New keys come all the time. Nodes without gossip, so that a week takes seconds."""
     for bound in (
         "calls.balancing.rings._MAX_CACHED_OWNERS",
@@ -130,6 +132,7 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch
     ):
         monkeypatch.setattr(f"swimring.{bound}", 2)  # so the caches of look-ups are full on the first day
     pages = Service("kv").own_keys(bytes, replicas=1, idle=HOUR / 2, forget_after=3 * HOUR)
+    days = 6 if in_a_sweep else 3
     an_hour = 5  # keys; two or three are open at a time
 
     async def write(own: KeyState[bytes]) -> None:
@@ -140,7 +143,7 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch
         hosts = {name: SimulatedHost(name, seed=current_seed()) for name in "ab"}
         async with open_nodes("a", "b", hosts=hosts, states=[pages], patience=HOUR) as (a, b):
             sizes, entries = list[int](), list[int]()
-            for number in range(7 * 24 * an_hour):
+            for number in range(days * 24 * an_hour + 1):
                 key = f"page-{number}"
                 owner = a if a.rings.owner("kv", key).name == "a" else b  # type: ignore[union-attr]
                 await owner.ownership.run(pages, key, write)
@@ -148,12 +151,12 @@ def test_the_memory_of_a_cache_stays_the_same_over_a_week(seed: int, monkeypatch
                 day, rest = divmod(number, 24 * an_hour)
                 if day and not rest:
                     sizes.append(a.ownership.store.size + b.ownership.store.size)
-                if day in {1, 6} and not rest:  # a leak only grows, and a look at all objects of the suite is slow
+                if day in {1, days} and not rest:  # a leak only grows, and a look at all objects of the suite is slow
                     for one in (a, b):
                         one.said.clear()
                     entries.append(count_entries())
             assert sizes[0] > 2 * 100 * 2.6 * an_hour
-            assert entries[1] < entries[0] + 10 * an_hour  # a leak in one key of 10 is more
+            assert entries[1] < entries[0] + 2 * (days - 1) * an_hour  # a leak in one key of 10 is more
             assert max(sizes) < 1.1 * sizes[0]
 
     run_simulation(scenario, seed=seed)

@@ -13,6 +13,7 @@ from swimring.codec import encode
 from swimring.recipes import Workflows
 from swimring.state import MissingKeyLog
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.claims.stage import rest
 from tests.support.state.trips import Trip, Trips
 from tests.support.suite.explorations import explore
 from tests.support.values.written_contracts import check, contract_of, routes_on
@@ -218,7 +219,7 @@ async def test_a_missing_key_starts_a_run_which_can_catch_its_error(cluster, opt
 
     node = await start(cluster, trips.app, flows)
     await node.call(order, "t")
-    await trio.sleep(610)
+    await rest(610)
     assert await look.result(node, "r") == "t"
     assert await listed(node) == []
     await check_missing(node, trips)

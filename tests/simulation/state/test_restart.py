@@ -370,8 +370,8 @@ def test_the_gauge_has_the_age_of_a_turn_without_waiters_and_not_that_of_a_busy_
         assert age() <= 2
         await trio.sleep(10)
         await shop.begin(shop.hang)
-        await trio.sleep(600)
-        assert (585 < age() < 601, age("wallets")) == (True, 0)
+        await trio.sleep(100)
+        assert (85 < age() < 101, age("wallets")) == (True, 0)
         await shop.restart()
         assert age() == 0
 

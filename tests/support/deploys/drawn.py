@@ -13,6 +13,7 @@ import trio
 from swimring.client import connect
 from swimring.ownership.expiry import tombstone_collector
 from swimring.testing import Latency, open_sim_cluster, run_simulation
+from tests.support.claims.stage import rest
 from tests.support.deploys.ledger import ChangedPage, Ledger, Page, Pages, Recipes, RestingPages
 from tests.support.deploys.operations import OPERATIONS, Operator
 from tests.support.simulation.quick_profile import QUICK
@@ -198,7 +199,7 @@ class _Deploy:
 
     async def _count_lasting_tombstones(self, cluster):
         """Return how many are left when the audited keys have closed, and the collector has had its rounds."""
-        await trio.sleep(self._plan.idle)
+        await rest(self._plan.idle)
         for _ in range(ROUNDS):
             await trio.sleep(tombstone_collector.INTERVAL)
             left = sum(one.node.ownership_statistics().deleted for one in cluster.running)
