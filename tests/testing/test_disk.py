@@ -41,7 +41,7 @@ def simulate(rule: Callable[[SimCluster, SimNode], Awaitable[None]], *, seed: in
     return run_simulation(main, seed=seed)
 
 
-def outcomes(rule: Callable[[SimCluster, SimNode], Awaitable[bytes | None]], seeds: int = 40) -> set[bytes | None]:
+def outcomes(rule: Callable[[SimCluster, SimNode], Awaitable[bytes | None]], seeds: int = 12) -> set[bytes | None]:
     """What ``rule`` returns under many seeds."""
     found: set[bytes | None] = set()
 

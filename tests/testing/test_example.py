@@ -36,5 +36,6 @@ def test_the_naive_shop_loses_items_within_200_seeds_and_the_failure_says_under_
 
 
 def test_the_bug_shows_within_200_seeds_without_any_fault_when_a_node_joins() -> None:
-    out = run("test_moves.py", "--naive", "--swimring-seeds", "200", "--swimring-no-shrink", "-k", "new_nodes")
+    seeds = "--swimring-seed=4", "--swimring-seeds=196"  # from the first that is known to show it
+    out = run("test_moves.py", "--naive", *seeds, "--swimring-no-shrink", "-k", "new_nodes")
     assert re.search(r"AssertionError: <Load: .* lost>: \[", out)

@@ -10,6 +10,7 @@ import uuid
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import nullcontext, suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +21,7 @@ from swimring import CallError, Reminder, Request, Service
 from swimring.errors import ConfigError, StreamLost
 from swimring.recipes import Cache, Locks, WorkflowRun, Workflows
 from swimring.testing.exploration.injector import Injector
-from swimring.testing.exploration.search import reports
+from swimring.testing.exploration.search import reports, runs
 from swimring.testing.exploration.search.faults import Kind, PointFault
 from swimring.testing.exploration.search.kinds import agenda_for
 from swimring.testing.exploration.search.runs import Trial
@@ -32,6 +33,14 @@ pytestmark = pytest.mark.slow
 
 CALL = "at the call of shop store from save+1 #1"
 REPLY = "at the reply of shop store from save+1 #1"
+
+
+@pytest.fixture
+def short_recovery(monkeypatch):
+    """Simulate fewer idle seconds after a fault, for a program that repairs nothing in the background."""
+    trial_of = runs.Trial.of
+    monkeypatch.setattr(runs, "USUALLY_RECOVERS_WITHIN", 1)
+    monkeypatch.setattr(runs.Trial, "of", lambda *given: replace(trial_of(*given), recovers_within=2))
 
 
 class Shop:
@@ -157,6 +166,7 @@ def test_the_task_of_a_workflow_is_never_held_alone_since_its_run_would_be_stuck
     assert kinds == {"crash", "freeze", "partition", "pause", "stall", "drain"}
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_stream_breaks_after_its_first_item():
     app = Service("rows")
 
@@ -203,6 +213,7 @@ def test_a_request_to_another_system_or_its_reply_is_late(kind, times):
     assert seen[-2:] == pytest.approx(times, abs=1)
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_an_outage_follows_if_the_program_repeats_a_refused_call():
     async def body(shop, request):
         for _ in range(3):
@@ -517,6 +528,7 @@ def test_a_test_that_fails_before_a_stall_has_ended_is_undecided():
     assert "has not waited for the end of the fault" in verdict_of(test, "stall at program+2 #1")
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_roll_shows_data_that_only_a_process_has():
     app = Service("visits")
 
@@ -537,6 +549,7 @@ def test_a_roll_shows_data_that_only_a_process_has():
 
 
 @pytest.mark.parametrize(("number", "verdict"), [(1, "fails"), (2, "may have ended its own stream"), (3, "fails")])
+@pytest.mark.usefixtures("short_recovery")
 def test_a_roll_is_excused_only_while_the_test_has_a_stream_open(number, verdict):
     app = Service("room")
 
@@ -593,6 +606,7 @@ def test_keys_in_memory_excuse_only_the_faults_that_can_harm_them(service, kind,
     replay(test)
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_drain_follows_a_crash_that_keys_in_memory_excuse():
     app = Service("keys")
     app.own_keys(int)
@@ -608,6 +622,7 @@ def test_a_drain_follows_a_crash_that_keys_in_memory_excuse():
     assert "'drain at touch+2 #1'" in explore(test, 2).explanation[0]
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_fallback_for_a_call_that_a_draining_node_refuses_only_warns():
     app = Service("prices")
     prices = app.own_keys(int, durable=True)
@@ -629,6 +644,7 @@ def test_a_fallback_for_a_call_that_a_draining_node_refuses_only_warns():
     assert "Draining instead of 0" in summary
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_restart_that_fails_a_call_only_warns():
     slow = Service("slow")
 
@@ -654,6 +670,7 @@ def test_a_restart_that_fails_a_call_only_warns():
 # ----------------------------------------------------------------------------------------- warnings, order and reports
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_call_and_its_reply_get_one_warning_which_shows_what_differs_at_the_end():
     search = explore(with_shop(names_its_error, expects_one), only=("refuse", "lose", "delay"))
     assert (search.failure, search.no_verdict, search.search.ordinary_tried) == (None, "", 1)
@@ -688,6 +705,7 @@ def test_a_report_tells_a_further_call_from_another_answer(found, usual, text):
     assert [*reports._calls(record(usual), record(found), since=0)][1:] == [f"    add: {text}"]
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_report_compares_long_answers_whole_and_shows_their_first_difference():
     async def pads_its_answer(*arguments):
         return f"{'a' * 200} {await names_its_error(*arguments)} {'z' * 200}"
@@ -699,6 +717,7 @@ def test_a_report_compares_long_answers_whole_and_shows_their_first_difference()
     assert f": ...{'a' * 39} Unreachable {'z' * 28}... instead of ...{'a' * 39} 1 {'z' * 38}...\n" in summary
 
 
+@pytest.mark.usefixtures("short_recovery")
 def test_a_report_lists_at_most_eight_calls():
     async def check(act, stored):
         assert [await act(key) for key in "abcdef"] == [1, 2, 3, 4, 5, 6]
@@ -708,6 +727,7 @@ def test_a_report_lists_at_most_eight_calls():
 
 
 @pytest.mark.parametrize("name", ["shop store", "shop", "names_its_error"])
+@pytest.mark.usefixtures("short_recovery")
 def test_an_accepted_name_leaves_out_failed_and_late_calls_but_no_crash(name):
     test = with_shop(names_its_error, expects_one, idempotent=True)
     summary = summary_of(test, 100, accepted=[name], only=("refuse", "crash"))

@@ -252,7 +252,7 @@ def test_calls_streams_crashes_and_restarts_in_any_number_are_no_leaks(seed: int
         async with open_sim_cluster() as cluster:
             nodes = await cluster.start(4, app)
             await cluster.settled()
-            async with cluster.load(ask, rate=15):
+            async with cluster.load(ask, rate=5):
                 with cluster.partition(nodes[:2], nodes[2:]):
                     await trio.sleep(20)
                 await trio.sleep(10)

@@ -493,6 +493,7 @@ async def test_it(cluster, swimring_seed):
 
 
 @pytest.mark.parametrize("options", ["--swimring-seed=1", "--swimring-seeds=4 --swimring-processes=2"])
+@pytest.mark.crashes_on_purpose
 def test_the_summary_has_each_assertion_that_has_failed_in_a_node_under_any_seed(project: Project, options) -> None:
     output = project.run(HIDDEN_ERRORS, "-q", *options.split())
     assert (output.count("AssertionError: 2 leaders"), output.count("AssertionError: 2 votes")) == (1, 1)

@@ -81,12 +81,16 @@ async def cancel_many_waits() -> str:
     return repr(order)
 
 
-def in_another_process(function: str, *, hash_seed: str) -> str:
+def run_scenarios() -> str:
+    return " ".join(run_simulation(scenario, seed=5) for scenario in (gossip_at_random, cancel_many_waits))
+
+
+def in_another_process(*, hash_seed: str) -> str:
     program = (
         "import importlib.util, sys\n"
         f"spec = importlib.util.spec_from_file_location('scenarios', {__file__!r})\n"
         "scenarios = importlib.util.module_from_spec(spec); spec.loader.exec_module(scenarios)\n"
-        f"print(scenarios.run_simulation(scenarios.{function}, seed=5))\n"
+        "print(scenarios.run_scenarios())\n"
     )
     environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": os.pathsep.join(sys.path)}
     finished = subprocess.run(
@@ -95,13 +99,11 @@ def in_another_process(function: str, *, hash_seed: str) -> str:
     return finished.stdout.strip()
 
 
-@pytest.mark.parametrize("scenario", [gossip_at_random, cancel_many_waits])
-def test_equal_seeds_give_equal_traces_in_any_process(scenario: object) -> None:
-    name = getattr(scenario, "__name__", "")
-    here = run_simulation(globals()[name], seed=5)
-    assert here == run_simulation(globals()[name], seed=5)
-    assert here == in_another_process(name, hash_seed="1")
-    assert here == in_another_process(name, hash_seed="2")
+def test_equal_seeds_give_equal_traces_in_any_process() -> None:
+    here = run_scenarios()
+    assert here == run_scenarios()
+    assert here == in_another_process(hash_seed="1")
+    assert here == in_another_process(hash_seed="2")
 
 
 def test_different_seeds_give_different_traces() -> None:
