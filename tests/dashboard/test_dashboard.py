@@ -129,7 +129,9 @@ async def test_draining_a_node_from_the_page_changes_ring_and_time_line(tmp_path
         await browser.until("return !document.querySelector('#ring .moving')")
 
 
-async def test_the_page_shows_a_killed_node_as_dead_and_moves_its_keys(tmp_path: Path) -> None:
+async def test_the_page_shows_a_killed_node_as_dead_its_keys_as_moved_and_a_lost_connection(
+    tmp_path: Path,
+) -> None:
     async with opened(tmp_path) as (cluster, _, browser):
         cluster.nodes["node-c"].signal(signal.SIGKILL)
         await browser.until("return document.querySelector('#members [data-key=node-c] .state.dead')")
@@ -141,6 +143,14 @@ async def test_the_page_shows_a_killed_node_as_dead_and_moves_its_keys(tmp_path:
         assert sum(shares) == pytest.approx(100, abs=0.2)
         # The contrast of dead members has to suffice, too.
         assert await browser.run(AUDIT) == []
+        assert await browser.complaints() == []
+
+        cluster.nodes["node-a"].signal(signal.SIGTERM)
+        await browser.until("return document.getElementById('link').dataset.state === 'lost'")
+        assert await cluster.nodes["node-a"].wait_ended() == 0
+        await browser.go("about:blank")  # the page would go on reconnecting, and each attempt is a complaint
+        complaints = await browser.complaints()
+        assert all("/api/events" in each for each in complaints)
 
 
 async def test_the_page_shows_gauges_tracked_keys_and_classes_of_errors_and_no_replica_or_loss(tmp_path: Path) -> None:
@@ -155,6 +165,7 @@ async def test_the_page_shows_gauges_tracked_keys_and_classes_of_errors_and_no_r
         await browser.run(TYPE, "k1")
         await browser.until("return document.body.textContent.includes('next owner')")
         await browser.until("return document.querySelector('.kind.lost')?.textContent === 'gave'")
+        await check_version_and_blocked_stream_of_a_member(node, browser)
 
 
 async def test_the_page_shows_refused_calls_a_pause_of_background_work_and_that_it_is_loading(tmp_path: Path) -> None:
@@ -180,16 +191,6 @@ async def test_the_page_shows_refused_calls_a_pause_of_background_work_and_that_
         assert "No handler" in await browser.run("return document.getElementById('traffic-empty').textContent")
 
 
-async def test_the_page_shows_a_lost_connection(tmp_path: Path) -> None:
-    async with opened(tmp_path, "ab") as (cluster, _, browser):
-        cluster.nodes["node-a"].signal(signal.SIGTERM)
-        await browser.until("return document.getElementById('link').dataset.state === 'lost'")
-        assert await cluster.nodes["node-a"].wait_ended() == 0
-        await browser.go("about:blank")  # the page would go on reconnecting, and each attempt is a complaint
-        complaints = await browser.complaints()
-        assert all("/api/events" in each for each in complaints)
-
-
 async def test_the_page_is_readable_at_all_widths_and_in_both_themes(tmp_path: Path) -> None:
     async with opened(tmp_path) as (_, _, browser):
         await click(browser, "#legend button")
@@ -202,23 +203,24 @@ async def test_the_page_is_readable_at_all_widths_and_in_both_themes(tmp_path: P
                 await browser.until(SETTLED, width, theme)
                 faults[width, theme] = await browser.run(AUDIT)
         assert {drawn: found for drawn, found in faults.items() if found} == {}
+        await check_table_of_keys_with_long_names(browser)
+        await check_choice_of_theme(browser)
 
 
-async def test_the_theme_can_be_chosen_against_that_of_the_system(tmp_path: Path) -> None:
-    async with opened(tmp_path, "a") as (_, _, browser):
-        colour = "return getComputedStyle(document.body).backgroundColor"
-        by_day = await browser.run(colour)
-        await browser.show(width=1400, theme="dark")
-        await browser.until(f"{colour} !== arguments[0]", by_day)
-        by_night = await browser.run(colour)
-        await click(browser, "#theme")
-        assert await browser.run(colour) == by_day
-        await click(browser, "#theme")
-        assert await browser.run(colour) == by_night
+async def check_choice_of_theme(browser: Browser) -> None:
+    colour = "return getComputedStyle(document.body).backgroundColor"
+    by_day = await browser.run(colour)
+    await browser.show(width=1400, theme="dark")
+    await browser.until(f"{colour} !== arguments[0]", by_day)
+    by_night = await browser.run(colour)
+    await click(browser, "#theme")
+    assert await browser.run(colour) == by_day
+    await click(browser, "#theme")
+    assert await browser.run(colour) == by_night
 
 
 async def test_every_control_is_reachable_by_keyboard_with_a_visible_focus(tmp_path: Path) -> None:
-    async with opened(tmp_path) as (_, _, browser):
+    async with opened(tmp_path) as (_, node, browser):
         await browser.run(MARK)
         stops: list[dict[str, Any]] = []
         while True:
@@ -242,27 +244,27 @@ async def test_every_control_is_reachable_by_keyboard_with_a_visible_focus(tmp_p
         await browser.until("return document.getElementById('arc').textContent.includes('called in a minute')")
         await browser.press(ESCAPE)
         assert "Choose a range" in await browser.run(chosen)
+        await check_owner_and_running_calls_of_a_typed_key(node, browser)
         order, focused = await browser.run(REDRAW)
         assert order == ["#/handler?service=shop&handler=add", "#/node?name=n1", "#/key?service=shop&key=ada"]
         assert focused == "#/node?name=a"
 
 
-async def test_the_page_shows_the_owner_and_the_running_calls_of_a_key(tmp_path: Path) -> None:
-    async with opened(tmp_path) as (_, node, browser):
-        owner = node.lookup("lobby", service="shop").name
-        await browser.run("document.getElementById('key').focus()")
-        await browser.press(*"lobby")
-        found = "return document.getElementById('found').textContent"
-        await browser.until(f"{found}.includes('owns it')")
-        assert owner in (await browser.run(found)).split(" owns it")[0]
-        assert await browser.run("return document.querySelectorAll('#ring .pin circle').length") == 3
-        await browser.run("document.getElementById('run-key').focus()")
-        await browser.press(*"lobby", ENTER)
-        told = await browser.until("return (document.querySelector('#running .call') || {}).textContent")
-        assert "shop watch" in told
-        assert owner in told
-        assert "watch (dashboard_service.py:" in told
-        assert "ticking" in told
+async def check_owner_and_running_calls_of_a_typed_key(node: Node, browser: Browser) -> None:
+    owner = node.lookup("lobby", service="shop").name
+    await browser.run("document.getElementById('key').focus()")
+    await browser.press(*"lobby")
+    found = "return document.getElementById('found').textContent"
+    await browser.until(f"{found}.includes('owns it')")
+    assert owner in (await browser.run(found)).split(" owns it")[0]
+    assert await browser.run("return document.querySelectorAll('#ring .pin circle').length") == 3
+    await browser.run("document.getElementById('run-key').focus()")
+    await browser.press(*"lobby", ENTER)
+    told = await browser.until("return (document.querySelector('#running .call') || {}).textContent")
+    assert "shop watch" in told
+    assert owner in told
+    assert "watch (dashboard_service.py:" in told
+    assert "ticking" in told
 
 
 async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> None:
@@ -287,9 +289,9 @@ async def test_the_page_shows_the_storage_of_durable_keys(tmp_path: Path) -> Non
             assert await browser.complaints() == []
 
 
-async def test_the_page_shows_versions_and_blocked_streams_of_members(tmp_path: Path) -> None:
+async def check_version_and_blocked_stream_of_a_member(node: Node, browser: Browser) -> None:
     row = "return document.querySelector('#members [data-key=customers]').textContent"
-    async with opened(tmp_path, "ab") as (_, node, browser), trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery:
         await browser.until(f"{row}.includes('version {node.statistics().version}')")
         nursery.start_soon(node.call, read.with_streams(book=bytes(3_000_000)), "cart-1")
         await browser.until(f"{row}.includes('1 of 1 wait')")
@@ -335,10 +337,9 @@ return import("/panels.js").then((panels) => {
 """
 
 
-async def test_the_table_of_keys_keeps_long_names_whole_and_its_columns_apart(tmp_path: Path) -> None:
-    async with opened(tmp_path, "a") as (_, _, browser):
-        await click(browser, "[data-tab=keys]")
-        for width in (400, 800, 1010, 1400):
-            await browser.show(width=width)
-            await browser.until(SETTLED, width, "light")
-            assert await browser.run(CROWDED) == {"too_wide": [], "lines_of_the_name": 1}, width
+async def check_table_of_keys_with_long_names(browser: Browser) -> None:
+    await click(browser, "[data-tab=keys]")
+    for width in (400, 800, 1010, 1400):
+        await browser.show(width=width)
+        await browser.until(SETTLED, width, "light")
+        assert await browser.run(CROWDED) == {"too_wide": [], "lines_of_the_name": 1}, width

@@ -101,22 +101,22 @@ async def test_thirty_services_are_readable_and_names_stay_text():
             markup,
         )
         assert drawn == [0, markup]
+        await check_that_a_moved_box_keeps_the_focus(browser)
 
 
-async def test_a_box_keeps_the_focus_when_it_changes_its_place():
-    async with watching("inventory") as (_, browser):
-        orders = ["abcd", "cabd", "dbac", "bc", "abcd"]
-        drawn = await browser.run(
-            """return import("/graph.js").then(({ showGraph }) => arguments[0].map((names, round) => {
-              const arrowTo = (to, at) => ({ from: names[at], to, rate: 1, calls: 1, handlers: [] });
-              showGraph({ arrows: [...names.slice(1)].map(arrowTo) }, []);
-              if (round === 0) document.querySelector(".box[data-key=c]").focus();
-              const boxes = [...document.querySelectorAll("#graph-boxes .box")];
-              return [boxes.map((box) => box.dataset.key).join(""), document.activeElement.dataset.key];
-            }))""",
-            orders,
-        )
-        assert drawn == [[names, "c"] for names in orders]
+async def check_that_a_moved_box_keeps_the_focus(browser):
+    orders = ["abcd", "cabd", "dbac", "bc", "abcd"]
+    drawn = await browser.run(
+        """return import("/graph.js").then(({ showGraph }) => arguments[0].map((names, round) => {
+          const arrowTo = (to, at) => ({ from: names[at], to, rate: 1, calls: 1, handlers: [] });
+          showGraph({ arrows: [...names.slice(1)].map(arrowTo) }, []);
+          if (round === 0) document.querySelector(".box[data-key=c]").focus();
+          const boxes = [...document.querySelectorAll("#graph-boxes .box")];
+          return [boxes.map((box) => box.dataset.key).join(""), document.activeElement.dataset.key];
+        }))""",
+        orders,
+    )
+    assert drawn == [[names, "c"] for names in orders]
 
 
 async def test_an_arrow_turns_red_for_a_canary_with_unreadable_results():

@@ -1,6 +1,7 @@
 """Incidents of examples/shop in a real Chromium: each is on the first screen, and three clicks lead to its cause.
 
-The tests also check the looks of each view, and leave its screenshots in their temporary folder.
+The tests also check the looks of each view, and leave a screenshot of a faulty one in their temporary folder.
+With ``SCREENSHOTS=1`` in the environment, they leave those of all views.
 """
 
 import os
@@ -76,8 +77,9 @@ class OnCall:
         for width, theme in (390, "dark"), (390, "light"), (1440, "dark"), (1440, "light"):
             await browser.show(width=width, theme=theme, motion="reduce")
             await browser.until(RESIZED, width, theme)
-            (self._folder / f"{name}-{width}-{theme}.png").write_bytes(await browser.picture())
             faults = await browser.run(AUDIT) + await browser.run(OVERFLOWING) + await browser.run(AXE)
+            if faults or os.environ.get("SCREENSHOTS"):
+                (self._folder / f"{name}-{width}-{theme}.png").write_bytes(await browser.picture())
             assert faults == [], (name, width, theme)
         assert await browser.run("return document.querySelectorAll('main img').length") == 0
 

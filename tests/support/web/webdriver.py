@@ -28,13 +28,17 @@ RIGHT: Final = "\ue014"
 _OPTIONS: Final = [
     "--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage", "--no-first-run", "--hide-scrollbars",
     "--disable-background-networking", "--disable-component-update", "--no-proxy-server", "--lang=en",
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup",  # two hidden pages, which are most of a start's work
 ]  # fmt: skip
 
 _UNTIL: Final = """
 const done = arguments[arguments.length - 1], inside = arguments;
+let looks = 0;
 const look = () => {
   const found = (function () { %s }).apply(null, inside);
-  found ? done(found) : requestAnimationFrame(look);
+  if (found) done(found);
+  else if (++looks < 10) requestAnimationFrame(look);
+  else setTimeout(() => requestAnimationFrame(look), 100);
 };
 look();
 """
@@ -59,7 +63,7 @@ class Browser:
         return await self._do("execute/sync", {"script": script, "args": list(arguments)})
 
     async def until(self, script: str, *arguments: object) -> Any:
-        """Wait until ``script`` returns something true; it is asked with every picture that the page draws."""
+        """Wait until ``script`` returns something true; it is asked with ten frames, and then every 100 ms."""
         return await self._do("execute/async", {"script": _UNTIL % script, "args": list(arguments)})
 
     async def wait_for(self, script: str) -> Any:
