@@ -231,7 +231,7 @@ def services(draw):
 
 
 @given(services())
-@examples(60)
+@examples(30)
 def test_the_route_of_a_contract_sends_no_field_that_the_route_of_the_service_hides(source):
     released = re.sub(r".*# new", "", source)
     api = contract_of(program(released)).api

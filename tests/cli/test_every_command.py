@@ -101,6 +101,8 @@ def test_each_command_has_help_with_a_valid_example_and_a_text_for_each_option(r
     assert f"Usage: swimring {name}" in out
     assert f"\nExample: swimring {name}" in out
     assert "\x1b" not in out
+    assert ("\nExit status 1: " in out) == (name in ONE)
+    assert ("\nExit status 3: " in out) == (name in ASKING and name != "doctor")
     unexplained = [option for option, text in options_of(name).items() if not text]
     assert unexplained == []
     (example,) = re.findall(r"^Example: (.*)$", out, re.MULTILINE)
@@ -146,10 +148,9 @@ def test_each_client_command_refuses_an_invalid_time_limit(run: Run, name: str, 
     assert "seconds above 0" in err
 
 
-def test_the_documentation_lists_the_exit_statuses_of_all_commands(run: Run) -> None:
-    helps = {name: run(*name.split(), "--help")[1] for name in COMMANDS}
-    assert {name for name, text in helps.items() if "\nExit status 1: " in text} == set(ONE)
-    assert {name for name, text in helps.items() if "\nExit status 3: " in text} == set(ASKING) - {"doctor"}
+def test_the_documentation_lists_the_exit_statuses_of_all_commands() -> None:
+    """The test of each command's help looks for its statuses."""
+    assert {*ONE, *ASKING} <= set(COMMANDS)
     assert set(re.findall(r"^\| `swimring ([a-z]+)", PAGE.read_text(), re.M)) >= {
         name.split()[0] for name in COMMANDS if name != "uncordon"
     }

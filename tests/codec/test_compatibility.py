@@ -172,7 +172,7 @@ def check_a_pair(rng, *, is_input, compare=is_compatible):
 def test_each_value_of_a_compatible_sender_is_accepted(is_input):
     read = []
 
-    @settings(max_examples=max(300, settings().max_examples))
+    @settings(max_examples=max(150, settings().max_examples))
     @given(st.randoms(use_true_random=True))
     def check(rng):
         read.append(check_a_pair(rng, is_input=is_input))

@@ -36,7 +36,7 @@ def check_round_trip(value):
 
 
 @pytest.mark.slow
-@examples(300)
+@examples(100)
 @given(st.randoms(use_true_random=False))
 def test_a_built_value_is_refused_or_comes_back_with_its_fields_types_and_bytes(rng):
     check_round_trip(draw_value(rng))

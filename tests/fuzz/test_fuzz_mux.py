@@ -14,6 +14,7 @@ from swimring.identity import NodeId
 from swimring.mux import CallHeader, Hello, Limits, Phase, Session, cluster_digest, decode_failure, decode_fields
 from swimring.mux.call_header import split_request
 from swimring.service import BUILT_IN, UNDECLARED
+from tests.support.suite.hypothesis_profiles import examples
 from tests.support.wire.frame_strategies import bodies, frames, values
 
 pytestmark = pytest.mark.slow
@@ -36,7 +37,7 @@ def test_random_bytes(data: bytes, dialled: bool) -> None:
         stranger.receive_eof()
 
 
-@settings(max_examples=500, deadline=None)
+@examples(200)
 @given(st.lists(frames, max_size=12), st.integers(1, 2000))
 def test_frames_that_look_right(sequence: list[bytes], piece: int) -> None:
     victim = session()

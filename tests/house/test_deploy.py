@@ -6,8 +6,6 @@ import configparser
 import os
 import re
 import shlex
-import subprocess
-import sys
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -18,6 +16,7 @@ import yaml
 from swimring import issue_certificate
 from swimring.admin.http import AdminRoutes
 from swimring.admin.http.http_types import HttpRequest
+from swimring.cli import main
 from swimring.node.operations.drain import LONGEST_HAND_OFF
 from swimring.node.settings import DEFAULTS
 from swimring.swim import Profile
@@ -51,16 +50,16 @@ def secret(tmp_path: Path) -> Path:
 
 def check_settings(*arguments: str, **environ: str) -> None:
     """Have the product check the settings of a node, as `swimring run` would."""
-    own = {name: value for name, value in os.environ.items() if not name.startswith("SWIMRING_")}
-    done = subprocess.run(
-        [sys.executable, "-m", "swimring", "config", "check", *arguments],
-        cwd=ROOT,
-        env=own | environ,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+    with pytest.MonkeyPatch.context() as patch:
+        patch.chdir(ROOT)
+        patch.syspath_prepend(ROOT)  # so the folders that the command adds are removed, too
+        for name in [name for name in os.environ if name.startswith("SWIMRING_")]:
+            patch.delenv(name)
+        for name, value in environ.items():
+            patch.setenv(name, value)
+        with pytest.raises(SystemExit) as ended:
+            main(["config", "check", *arguments])
+    assert ended.value.code == 0
 
 
 async def answer_at(path: str) -> int:

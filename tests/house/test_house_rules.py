@@ -90,6 +90,7 @@ def test_no_async_generator_yields_inside_a_with_block() -> None:
     risky = [
         f"{relative(path)}:{block.lineno} in {function.name}"
         for path in MODULES
+        if all(word in path.read_text() for word in ("async def", "with", "yield"))
         for function in ast.walk(ast.parse(path.read_text()))
         if isinstance(function, ast.AsyncFunctionDef)
         and not any(re.search(r"contextmanager|\.on\(", ast.unparse(one)) for one in function.decorator_list)

@@ -51,7 +51,7 @@ def test_the_programs_in_readme_and_the_guide_are_the_examples(page: str, progra
 
 
 def test_the_tests_of_the_first_examples_pass() -> None:
-    tested_elsewhere = "assistant", "carts", "shop", "mesh/inventory", "mesh/orders", "mesh/search"
+    tested_elsewhere = "assistant", "carts", "pad", "shop", "mesh/inventory", "mesh/orders", "mesh/search"
     ignored = [f"--ignore=examples/{folder}" for folder in tested_elsewhere]
     status, output = run_pytest(ROOT, *AS_MODEL, "examples", *ignored)
     assert status == 0, output
