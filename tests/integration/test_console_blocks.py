@@ -26,6 +26,7 @@ from swimring.builtin import describe
 from swimring.client import connect
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.page_files import DOCS, WAY, blocks_of, edit, project_before
+from tests.support.system.fork_server import without_shell
 from tests.support.system.processes import environment, started
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ class Reader:
         script = f'curl() {{ command curl --silent --show-error "$@"; echo; }}; {command}'
         errors = subprocess.DEVNULL if command.startswith("python ") else subprocess.STDOUT  # a node logs there
         done = await trio.run_process(
-            ["bash", "-c", script],
+            without_shell(command) or ["bash", "-c", script],
             cwd=self.folder,
             env=self._environment,
             capture_stdout=True,
@@ -149,7 +150,9 @@ class Reader:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("page", [*PAGES, COMMAND_LINE, TESTING], ids=lambda page: page.stem)
-async def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path):
+async def test_the_commands_of_a_page_print_what_it_shows(page, tmp_path, request):
+    if page.stem == "README":
+        request.getfixturevalue("new_interpreters")
     shutil.copytree(ROOT / "examples", tmp_path / "examples", ignore=shutil.ignore_patterns(".*", "__pycache__"))
     text = page.read_text().partition("\n## ")[0] if page == COMMAND_LINE else page.read_text()
     text = text.partition("\n## ")[2] if page == TESTING else text

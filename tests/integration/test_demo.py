@@ -52,6 +52,7 @@ needs_proc = pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="lo
 
 
 @needs_proc
+@pytest.mark.usefixtures("new_interpreters")
 def test_the_demo_counts_correctly_after_a_kill_and_leaves_no_process() -> None:
     command = [sys.executable, "-m", "swimring", "demo", "--files", "40", "--json"]
     elsewhere = {"SWIMRING_LISTEN": "127.0.0.1:1", "SWIMRING_JOIN": "127.0.0.1:1"}  # its nodes must ignore these
@@ -80,6 +81,7 @@ def test_the_demo_counts_correctly_after_a_kill_and_leaves_no_process() -> None:
 
 
 @needs_proc
+@pytest.mark.usefixtures("new_interpreters")
 async def test_the_suggested_commands_work_on_the_ring_of_the_demo() -> None:
     with trio.fail_after(HANGS):
         async with started("demo", "--files", "10", "--keep-running", cwd=ROOT) as demo:
@@ -96,6 +98,7 @@ async def test_the_suggested_commands_work_on_the_ring_of_the_demo() -> None:
 
 
 @needs_proc
+@pytest.mark.usefixtures("new_interpreters")
 @pytest.mark.parametrize("number", all_but_first(pytest.mark.release, [signal.SIGINT, signal.SIGTERM]))
 async def test_a_signal_ends_the_demo_and_its_nodes(number: signal.Signals) -> None:
     """The demo runs in a terminal, because the progress bar shows when it is in flight."""

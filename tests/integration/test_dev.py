@@ -498,6 +498,7 @@ async def test_a_patch_of_starlette_holds_after_each_reload_and_others_keep_thei
             assert (int(line.split()[-1]) in before) is not bool(patch)
 
 
+@pytest.mark.usefixtures("new_interpreters")
 async def test_a_killed_dev_leaves_no_check_of_a_program_whose_import_never_ends(tmp_path):
     (tmp_path / "app.py").write_text(f"import sys, time\nprint('hangs', file=sys.stderr)\ntime.sleep({2 * HANGS})")
     with trio.fail_after(HANGS):

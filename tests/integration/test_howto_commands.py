@@ -18,6 +18,7 @@ import pytest
 import trio
 
 from tests.support.suite.hanging import HANGS
+from tests.support.system.fork_server import without_shell
 from tests.support.system.network_namespaces import Wires, open_wires, why_not
 from tests.support.system.processes import environment, started
 
@@ -98,17 +99,17 @@ class Machine:
         """Run a command that succeeds; return its output."""
         self._typed.append(line)
         done = await trio.run_process(
-            [*self._prefix, "sh", "-c", line],
+            [*self._prefix, *(without_shell(line) or ["sh", "-c", line])],
             cwd=self.folder, env={**self._environ, **environ}, check=False, capture_stdout=True, capture_stderr=True,
         )  # fmt: skip
         assert done.returncode == 0, (line, done.stdout, done.stderr)
         return done.stdout.decode()
 
-    def go_on(self, line: str) -> AbstractAsyncContextManager[Running]:
+    def go_on(self, line: str, **environ: str) -> AbstractAsyncContextManager[Running]:
         """Run a command until the end of the block."""
         self._typed.append(line)
-        shell = ("sh", "-c", f"exec {line}")
-        return started(prefix=self._prefix, command=shell, environ=self._environ, cwd=self.folder)
+        command = without_shell(line) or ("sh", "-c", f"exec {line}")
+        return started(prefix=self._prefix, command=command, environ=self._environ | environ, cwd=self.folder)
 
 
 @pytest.fixture

@@ -16,6 +16,7 @@ PAGE = (Path(__file__).parents[2] / "docs" / "howto" / "work-beside-your-tables.
 
 
 @pytest.mark.slow
+@pytest.mark.crashes_on_purpose
 async def test_tables_and_keys_stay_in_step_through_failures_and_repetitions(postgres, monkeypatch, tmp_path, caplog):
     program, database = types.ModuleType("accounts"), postgres.new_database()
     monkeypatch.setitem(sys.modules, "accounts", program)

@@ -29,8 +29,13 @@ def command(beginning):
     return re.search(rf"(?m)^\$ ({re.escape(beginning)}.*?)( +#.*)?$", "".join(blocks("console")))[1]
 
 
+async def settings_of(machine):
+    """Return the variables of swimring that the shell exports after the page's line."""
+    return dict(re.findall(r"(?m)^(SWIMRING_\w+)=(.*)", await machine.type(f"{command('chmod')} && env")))
+
+
 async def type_with_settings(machine, beginning):
-    return await machine.type(f"{command('chmod')} && {command(beginning)}")
+    return await machine.type(command(beginning), **await settings_of(machine))
 
 
 async def keep_running(process, task_status):
@@ -67,7 +72,7 @@ class Production:
 
     async def start(self, *some):
         for machine in some:
-            node = machine.go_on(f"sh -c '{command('chmod')} && exec {command('swimring run')}'")
+            node = machine.go_on(command("swimring run"), **await settings_of(machine))
             self.nodes[machine] = await self._nursery.start(keep_running, node)
         for machine in some:
             await self.nodes[machine].wait_said("answers HTTP")

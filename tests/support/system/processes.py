@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from tests.support.system.fork_server import run_forked
+from tests.support.system.fork_server import run_forked, take_terminal
 
 if sys.platform != "win32":
     import fcntl
@@ -242,7 +242,7 @@ async def in_terminal(
         stdout=theirs,
         stderr=theirs,
         start_new_session=True,
-        preexec_fn=_take_terminal,  # Ctrl-C becomes a signal
+        preexec_fn=take_terminal,  # Ctrl-C becomes a signal
         env={**(environ or environment()), "TERM": "xterm-256color"},
     )
     os.close(theirs)
@@ -257,10 +257,6 @@ async def in_terminal(
                 await process.wait()
             nursery.cancel_scope.cancel()
             os.close(ours)
-
-
-def _take_terminal() -> None:
-    fcntl.ioctl(0, termios.TIOCSCTTY, 0)
 
 
 @contextmanager
