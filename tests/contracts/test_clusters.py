@@ -87,7 +87,7 @@ def contract(rule: Rule) -> Callable[[Runner], None]:
 
 
 @contract
-async def test_nodes_agree_on_owners_and_owners_answer(cluster: Cluster) -> None:
+async def test_nodes_agree_on_owners_that_answer_and_a_load_counts_its_outcomes(cluster: Cluster) -> None:
     nodes = await cluster.start(3, app, beside=count, profile="local")
     assert [node.name for node in nodes] == ["n1", "n2", "n3"]
     await cluster.settled()
@@ -98,11 +98,25 @@ async def test_nodes_agree_on_owners_and_owners_answer(cluster: Cluster) -> None
         assert await nodes[number % 3].node.call(where, key) == owner.name
     assert await nodes[0].node.peer("n2").call(begun) == 1  # what runs beside a node runs beside each
 
+    async def ask(node: Node, number: int) -> str:
+        return await node.call(where, f"key {number}")
+
+    async def is_even(_node: Node, number: int, _answer: str) -> bool:
+        return number % 2 == 0
+
+    async with cluster.load(ask, rate=20, check=is_even) as load:
+        await trio.sleep(1)
+    assert load.acknowledged == load.outcomes[Outcome.ACKNOWLEDGED] == len(load.records) > 0
+    assert load.lost == sum(record.number % 2 for record in load.records)
+    assert {record.value for record in load.records} <= {"n1", "n2", "n3"}
+
 
 @contract
-async def test_nodes_are_killed_stopped_drained_and_started_again(cluster: Cluster) -> None:
+async def test_nodes_are_killed_stopped_drained_and_started_again_with_their_data_or_without(cluster: Cluster) -> None:
     one, two, three = await cluster.start(3, app, profile="local")
     await cluster.settled()
+    ask = one.node.peer("n2")
+    await ask.call(keep, None, "one ")
     two.crash()
     await cluster.settled()
     assert set(cluster.owners_of("key")) == {"n1", "n3"}
@@ -112,6 +126,8 @@ async def test_nodes_are_killed_stopped_drained_and_started_again(cluster: Clust
     await two.restart()
     await cluster.settled()
     assert set(cluster.owners_of("key")) == {"n1", "n2", "n3"}
+    await ask.call(keep, None, "two")
+    assert await ask.call(kept, None) == "one two"
     three.pause()
     three.pause()  # once is enough
     assert (three.paused, three.running, three in cluster.awake) == (True, True, False)
@@ -124,42 +140,10 @@ async def test_nodes_are_killed_stopped_drained_and_started_again(cluster: Clust
     await cluster.settled()
     with pytest.raises(ConfigError, match="is running"):
         await one.restart()
-
-
-@contract
-async def test_a_restart_finds_what_was_kept_or_nothing_if_it_is_without_data(cluster: Cluster) -> None:
-    one, two = await cluster.start(2, app, profile="local")
-    await cluster.settled()
-    ask = one.node.peer("n2")
-    await ask.call(keep, None, "one ")
-    two.crash()
-    await cluster.settled()
-    await two.restart()
-    await cluster.settled()
-    await ask.call(keep, None, "two")
-    assert await ask.call(kept, None) == "one two"
     await two.drain()
     await two.restart(data=False)
     await cluster.settled()
     assert await ask.call(kept, None) == ""
-
-
-@contract
-async def test_a_load_counts_the_outcomes_of_its_calls(cluster: Cluster) -> None:
-    await cluster.start(2, app, profile="local")
-    await cluster.settled()
-
-    async def ask(node: Node, number: int) -> str:
-        return await node.call(where, f"key {number}")
-
-    async def is_even(_node: Node, number: int, _answer: str) -> bool:
-        return number % 2 == 0
-
-    async with cluster.load(ask, rate=20, check=is_even) as load:
-        await trio.sleep(1)
-    assert load.acknowledged == load.outcomes[Outcome.ACKNOWLEDGED] == len(load.records) > 0
-    assert load.lost == sum(record.number % 2 for record in load.records)
-    assert {record.value for record in load.records} <= {"n1", "n2"}
 
 
 def test_no_process_outlives_its_cluster_not_even_one_that_stalls() -> None:

@@ -7,7 +7,6 @@ asserts that something is quick.
 # ruff: noqa: TID251, ASYNC110 - the clocks of `time` are under test, and no event of a process reaches the test
 
 import contextlib
-import datetime
 import functools
 import re
 import time
@@ -16,7 +15,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from swimring import Address, CallError, Request, Service, Status, StoreError, StoreFull, issue_certificate
+from swimring import Address, CallError, issue_certificate
 from swimring.testing import (
     FAULT_KINDS,
     MORE_FAULT_KINDS,
@@ -38,6 +37,7 @@ from swimring.testing.clusters.skips import ONLY_SIMULATED
 from tests.support.databases.tcp_postgres import tcp_postgres
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.pytest_process import ROOT
+from tests.support.system.fault_probes import add, alive, app, clocks, file, ledger, stock, wait, where
 
 pytestmark = pytest.mark.slow
 
@@ -47,57 +47,6 @@ A_WHILE = 0.25
 """Seconds for which a contract waits for what must not happen."""
 COVERED = set()
 """The methods of `Faults` and the kinds of steps whose effects a contract asserts."""
-
-app = Service("app")
-ledger = Service("ledger")
-counts = ledger.own_keys(int, durable=True)
-
-
-@app.on("where", idempotent=True)
-async def where(request: Request) -> str:
-    return request.node.name
-
-
-@app.on("alive", idempotent=True)
-async def alive(request: Request) -> list[str]:
-    return sorted(one.name for one in request.node.members if one.status is Status.ALIVE and one.name[0] == "n")
-
-
-@app.on("wait")
-async def wait(request: Request) -> None:
-    await trio.sleep_forever()
-
-
-@app.on("clocks", idempotent=True)
-async def clocks(request: Request) -> list[float]:
-    walls = [time.time(), time.time_ns() / 1e9, time.clock_gettime(time.CLOCK_REALTIME), time.mktime(time.localtime())]
-    dates = [datetime.datetime.now(datetime.UTC).timestamp(), NOW().timestamp()]
-    return [time.monotonic(), *walls, *dates, request.node.host.wall_ms() / 1000]
-
-
-@app.on("file")
-async def file(request: Request, text: str = "") -> str:
-    try:
-        if text:
-            await request.node.store.write("file", text.encode())
-        return (await request.node.store.read("file") or b"").decode()
-    except (StoreFull, StoreError) as error:
-        return type(error).__name__
-
-
-@ledger.on("add", once=True)
-async def add(request: Request) -> int:
-    counts.of(request).state += 1
-    return counts.of(request).state
-
-
-@app.resource
-@contextlib.asynccontextmanager
-async def stock(_node):
-    yield
-
-
-NOW = datetime.datetime.now
 
 
 def simulated(contract):
@@ -500,11 +449,14 @@ def test_the_same_holds_for_postgresql_in_a_schema_that_is_dropped(tcp_postgres)
 
 
 @pytest.mark.slow
-def test_a_seed_gives_the_same_steps_in_both_worlds():
+def test_a_seed_gives_the_same_owners_and_steps_in_both_worlds():
+    owners = []
     plans = []
 
     async def contract(cluster):
-        await cluster.start(2, app)
+        one, _ = await cluster.start(2, app)
+        await cluster.settled()
+        owners.append([await one.node.call(where, key) for key in range(40)])
         kinds = [(kind, 0.01, 0.05) for kind in ("partial partition", "one way", "pause", "clock", "slow storage")]
         steps = [*await cluster.random_faults(2, kinds=kinds), await cluster.random_fault(kinds=kinds)]
         plans.append((steps, [one.text for one in cluster.history.faults]))
@@ -513,19 +465,6 @@ def test_a_seed_gives_the_same_steps_in_both_worlds():
     on_processes(contract)
     assert plans[0] == plans[1]
     assert len(plans[0][0]) > 4
-
-
-@pytest.mark.slow
-def test_a_key_has_the_same_owner_in_both_worlds():
-    owners = []
-
-    async def contract(cluster):
-        one, _ = await cluster.start(2, app)
-        await cluster.settled()
-        owners.append([await one.node.call(where, key) for key in range(40)])
-
-    simulated(contract)
-    on_processes(contract)
     assert owners[0] == owners[1]
     assert set(owners[0]) == {"n1", "n2"}
 
