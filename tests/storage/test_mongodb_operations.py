@@ -10,9 +10,9 @@ import trio
 
 from swimring import CallError, StorageError
 from swimring.identity import Fence
-from swimring.storage import Due, Save, database_copy, open_storage
+from swimring.storage import PAGE_ROWS, Due, Save, database_copy, open_storage
 from swimring.storage.builtin import DUE_WITHIN
-from swimring.storage.mongodb import tables
+from swimring.storage.mongodb import scans, tables
 from swimring.storage.sql import WINDOW
 from tests.support.databases import tallies
 from tests.support.databases.at_size import Postgres, Shards, Sqlite, measure
@@ -49,20 +49,22 @@ def saves(keys, **fields):
 
 # ------------------------------------------------------------------------------------------------------------ at size
 
+WINDOW_ON_SHARDS = 2 * PAGE_ROWS
+"""Queries of MongoDB name their indexes, so their plans do not depend on the number of keys, as those of SQL do."""
 MOST = {
     # The round trips with SQL, those on shards, and the rows that are examined for each result.
     "start": (36, 32, 100),  # it includes the first scan for due rows
-    "backfill": (100, 250, 15),
+    "backfill": (100, 130, 15),
     "call": (4, 9, 12),
     "page": (1, 10, 1.5),
     "find": (1, 9, 4),
     "due": (4, 4, 1.5),
-    "list": (12, 70, 1.5),
-    "export": (800, 2_000, 3),
-    "purge": (12, 45, 100),
-    "copy from": (120, 60, 5),
-    "copy into": (160, 400, 1),
-    "import": (3_000, 10_000, 5),
+    "list": (12, 35, 1.5),
+    "export": (800, 850, 3),
+    "purge": (12, 40, 100),
+    "copy from": (120, 30, 5),
+    "copy into": (160, 180, 1),
+    "import": (3_000, 4_200, 5),
 }
 
 
@@ -73,9 +75,11 @@ def database(request, tmp_path):
     return {"mongodb": Shards, "postgres": Postgres}[request.param](request.getfixturevalue(request.param))
 
 
-async def test_each_operation_costs_what_it_returns_just_above_one_window(database, tmp_path):
+async def test_each_operation_costs_what_it_returns_just_above_one_window(database, tmp_path, monkeypatch):
+    monkeypatch.setattr(scans, "WINDOW", WINDOW_ON_SHARDS)
+    window = WINDOW_ON_SHARDS if isinstance(database, Shards) else WINDOW
     costs = {}
-    await measure(database, WINDOW + 100, tmp_path, costs.__setitem__)
+    await measure(database, window + 100, tmp_path, costs.__setitem__)
     print(costs)  # noqa: T201 - pytest shows it after a failure
     for name, (with_sql, on_shards, for_each_result) in MOST.items():
         assert costs[name].round_trips <= (on_shards if isinstance(database, Shards) else with_sql), name

@@ -6,7 +6,6 @@ Of 100 keys, two have five records, ten have a reminder, one more has a due remi
 import hashlib
 import itertools
 import json
-import sys
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -20,6 +19,7 @@ from swimring.ownership.expiry import clean_up
 from swimring.ownership.queries import index_passes
 from swimring.storage import PAGE_ROWS, Due, Existing, RecordEdit, Save, Span, open_storage
 from swimring.storage.sqlite.storage import SqliteStorage
+from tests.support.system.processes import swimring
 
 DAY = 86_400
 RECORDS = 5
@@ -220,8 +220,9 @@ async def fill(url, keys, folder):
 
 
 async def state_command(*arguments):
-    command = [sys.executable, "-m", "swimring", "state", *map(str, arguments)]
-    return (await trio.run_process(command, capture_stdout=True)).stdout
+    status, out, err = await swimring("state", *map(str, arguments))
+    assert status == 0, err
+    return out
 
 
 class Operations:
@@ -262,7 +263,7 @@ class Operations:
         return len((await state_command("list", "accounts", *self._join)).splitlines())
 
     async def export(self):
-        self._file.write_bytes(text := await state_command("export", "accounts", *self._join))
+        self._file.write_text(text := await state_command("export", "accounts", *self._join))
         lines = [json.loads(line) for line in text.splitlines()]
         return lines[-1]["exported"] + sum(len(one["records"]) for one in lines if isinstance(one.get("records"), list))
 
