@@ -49,15 +49,16 @@ async def tick(run: Run) -> None:
 class Load:
     """Uses keys that have the name of its node in them, so that it knows every answer."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, pause: float) -> None:
         self._node = node
+        self._pause = pause
         self.rounds = 0
         self.ended = trio.Event()
-        self._is_stopped = False
+        self._stopped = trio.Event()
 
     def stop(self) -> None:
         """Let `run` return after the current round."""
-        self._is_stopped = True
+        self._stopped.set()
 
     async def run(self) -> None:
         node, name, fence = self._node, self._node.name, 0
@@ -67,7 +68,7 @@ class Load:
             registry.announce(node, "nodes", f"{name}:1"),
             news.subscribe(node, f"{name}/+") as messages,
         ):
-            for number in itertools.takewhile(lambda _: not self._is_stopped, itertools.count()):
+            for number in itertools.takewhile(lambda _: not self._stopped.is_set(), itertools.count()):
                 key, turn = f"{name}-{number % KEYS}", number // KEYS + 1
                 with trio.fail_after(30):
                     assert await counts.add(node, key) == turn
@@ -88,7 +89,9 @@ class Load:
                 self.rounds += 1
                 if self.rounds == KEYS:
                     print(f"{name} has used all recipes", flush=True)
-                await trio.sleep(0.4)
+                if self.rounds >= KEYS:
+                    with trio.move_on_after(self._pause):
+                        await self._stopped.wait()
         self.ended.set()
 
 
@@ -98,7 +101,7 @@ async def main(name: str, seed: str) -> None:
         open_node(*SERVICES, name=name, zone=zone, cluster="rolled", listen="127.0.0.1:0", join=[seed]) as node,
         trio.open_nursery() as nursery,
     ):
-        load = Load(node)
+        load = Load(node, pause=1.5)
         nursery.start_soon(load.run)
         await node.wait_stop_asked()
         load.stop()

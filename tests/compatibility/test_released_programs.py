@@ -6,7 +6,7 @@ import os
 import re
 import subprocess
 import sys
-from itertools import zip_longest
+from itertools import filterfalse, zip_longest
 from pathlib import Path
 
 import pytest
@@ -72,14 +72,29 @@ def files_on(page: Path) -> dict[str, str]:
     return files
 
 
+each_with_its_successor = pytest.mark.parametrize(
+    ("commit", "successor"), all_but_last(pytest.mark.release, zip_longest(RELEASES[2:], RELEASES[3:]))
+)
+
+
 @pytest.mark.slow
-def test_the_examples_of_a_later_release_pass_their_tests(published: Path) -> None:
-    examples = published / "examples"
+@each_with_its_successor
+def test_the_examples_of_a_later_release_pass_their_tests(commit: str, successor: str | None, tmp_path: Path) -> None:
+    """A project that is the same in several releases runs once, with the last of them."""
+
+    def runs_with_successor(path: Path) -> bool:
+        folder = Path(*path.relative_to(tmp_path).parts[:2])
+        compare = ["git", "diff", "--quiet", commit, successor, "--", folder]
+        return successor is not None and subprocess.run(compare, cwd=ROOT, check=False).returncode == 0
+
+    examples = extract(commit, tmp_path, "examples") / "examples"
     projects = [examples / "carts", *(file.parent for file in examples.glob("mesh/*/pyproject.toml"))]
-    others = [str(test) for test in examples.rglob("test_*.py") if test.parent not in projects]
-    for project in projects:
+    for project in filterfalse(runs_with_successor, projects):
         run_tests(project, "--swimring-seeds", "1")
-    run_tests(published, "--swimring-seeds", "1", *others)
+    in_folders = [test for test in examples.glob("*/**/test_*.py") if test.parent not in projects]
+    others = [*examples.glob("test_*.py"), *filterfalse(runs_with_successor, in_folders)]
+    if others:
+        run_tests(tmp_path, "--swimring-seeds", "1", *map(str, others))
 
 
 @pytest.mark.slow
@@ -140,9 +155,7 @@ def projects_in(published: Path) -> dict[str, tuple[dict[str, str], list[tuple[s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("commit", "successor"), all_but_last(pytest.mark.release, zip_longest(RELEASES[2:], RELEASES[3:]))
-)
+@each_with_its_successor
 def test_the_programs_in_the_manual_of_a_later_release_run(commit: str, successor: str | None, tmp_path: Path) -> None:
     """A project that is the same in several releases runs once, with the last of them."""
     projects = projects_in(extract(commit, tmp_path / commit, "docs"))

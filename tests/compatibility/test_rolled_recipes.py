@@ -64,7 +64,7 @@ async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is
         nodes = [await start(stack, release, f"old{number}") for number in range(2)]
         await caller.wait_ring("counts", nodes=2)
         await caller.set_for_all("queue_for/counts", 30)  # nodes of 0.2 pass its tag on, and ignore it
-        load, ticks = recipe_load.Load(caller), 0
+        load, ticks = recipe_load.Load(caller, pause=0.4), 0
         async with trio.open_nursery() as nursery, AsyncExitStack() as later:
             nursery.start_soon(load.run)
             for version, name in ((ROOT, "new0"), (ROOT, "new1"), (release, "back0"), (release, "back1")):

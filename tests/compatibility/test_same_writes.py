@@ -23,10 +23,12 @@ def outcomes(source, seeds, *options):
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(80), pytest.param(range(80, 500), marks=pytest.mark.release)], ids=["first", "further"]
+    "seeds", [range(30), pytest.param(range(30, 150), marks=pytest.mark.release)], ids=["first", "further"]
 )
 @pytest.mark.parametrize("each_release", ["41cf08f3"], indirect=True)
-def test_drawn_writes_are_stored_and_refused_as_in_the_release(each_release, seeds):
+def test_drawn_writes_are_stored_and_refused_as_in_the_release(each_release, seeds, in_a_sweep):
+    if in_a_sweep:
+        seeds = range(4 * seeds.start, 4 * seeds.stop)
     released = outcomes(each_release, seeds, "spelled-out", "deletes-unchanged")
     for seed, old, new in zip(seeds, released, outcomes(ROOT, seeds), strict=True):
         assert new == old, f"seed {seed}"

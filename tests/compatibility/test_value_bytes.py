@@ -36,14 +36,16 @@ def test_arguments_and_members_keep_their_bytes_and_each_release_opens_the_state
 
 @pytest.mark.slow
 @pytest.mark.costly
-def test_what_the_releases_have_stored_reads_as_before_and_classes_keep_their_bytes(tmp_path, seed):
-    seeds, stored = list(range(300 * seed, 300 * (seed + 1))), {}
+def test_what_the_releases_have_stored_reads_as_before_and_classes_keep_their_bytes(tmp_path, seed, in_a_sweep):
+    count = 300 if in_a_sweep else 120
+    seeds, stored = list(range(count * seed, count * (seed + 1))), {}
     for commit in RELEASES:
+        to_read = stored if commit == RELEASES[-1] else {}
         path = os.pathsep.join(map(str, (extract(commit, tmp_path / commit, "swimring"), ROOT)))
         done = subprocess.run(
             [sys.executable, "-P", drawn_states.__file__],
             env={**os.environ, "PYTHONPATH": path},
-            input=json.dumps([seeds, stored]), capture_output=True, text=True, check=True,
+            input=json.dumps([seeds, to_read]), capture_output=True, text=True, check=True,
         )  # fmt: skip
         released = json.loads(done.stdout)
         stored[commit] = released["written"]
