@@ -63,7 +63,7 @@ async def test_answers_finish_in_a_roll_and_each_complete_one_is_stored_once(clu
             assert "".join([text async for text in answer]).endswith(" before")
 
     monkeypatch.setattr("chat.agent", type(agent)(FunctionModel(stream_function=count), tools=[price]))
-    day = await Day.begin(cluster, app)
+    day = await Day.begin(cluster, app, is_full=True)
     await day.run(act, crash_may_raise=CallError)
     histories = [await day.node.call(history, user) for user in day.users]
     day.assert_each_counts_once(question.parts[0].content for messages in histories for question in messages[::4])

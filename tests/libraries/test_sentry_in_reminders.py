@@ -51,6 +51,6 @@ async def test_the_user_in_the_scope_of_a_reminder_stays_out_of_other_events(clu
                 sentry.capture_exception(RuntimeError(request.key_text))
                 raise RuntimeError("from the log")
 
-    day = await Day.begin(cluster, app)
+    day = await Day.begin(cluster, app, is_full=True)
     await day.run(lambda visit: day.node.call(order, visit.user, fails=visit.number % 5 == 0), may_raise=HandlerFailed)
     assert reporting_shop.events == {("of a call", None), ("from the log", None), *((user, user) for user in USERS)}

@@ -11,6 +11,7 @@ import trio
 
 from swimring import CallError, HandlerFailed, InvalidRequest, KeepUnknown, Rate, Reminder, Request, Service
 from swimring.recipes import LockLost, Locks, Run, Schedule, Topics
+from swimring.recipes._shared import topic_filters
 from tests.support.simulation.ordinary_day import USERS, Day
 from tests.support.suite.page_programs import program_of
 
@@ -124,7 +125,9 @@ async def test_messages_count_once_under_a_rate_for_each_key(cluster):
     await assert_delivery(await Day.begin(cluster, app))
 
 
-async def test_a_wildcard_over_all_keys_gets_each_message_once(cluster):
+async def test_a_wildcard_over_all_keys_gets_each_message_once(cluster, monkeypatch, in_a_sweep):
+    if not in_a_sweep:
+        monkeypatch.setattr(topic_filters, "PARTITIONS", 16)  # the wildcard opens a stream to each
     news, received = Topics("news", str), []
     day = await Day.begin(cluster, news)
 

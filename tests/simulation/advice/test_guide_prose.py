@@ -263,6 +263,7 @@ async def test_a_long_answer_is_read_after_send_eof_and_a_shielded_opening_has_n
     await cluster.nothing_left()
 
 
+@pytest.mark.crashes_on_purpose
 async def test_a_task_that_delays_leaving_finishes_its_work_in_a_roll_also_after_a_restart(cluster):
     (posts, read), begun, starts = new_posts(), [], Counter()
 

@@ -84,7 +84,7 @@ async def test_a_caller_that_keeps_its_last_list_has_the_address_of_a_program_th
     registry, lists, last = Registry("registry"), [], []
 
     async def ping():
-        if 20 < len(day.visits) < 70:
+        if 10 < len(day.visits) < 40:
             await trio.sleep_forever()
 
     async def act(_visit):

@@ -41,7 +41,7 @@ async def collect(block, items):
 
 async def test_conditional_writes_lose_nothing_and_watchers_end_with_the_newest_values(cluster):
     store, keys = KeyValue("kv", list[str]), [f"settings/{number}" for number in range(4)]
-    day = await Day.begin(cluster, store)
+    day = await Day.begin(cluster, store, is_full=True)  # copies in memory move on to a third server
     values, groups = [], []
 
     async def act(visit):

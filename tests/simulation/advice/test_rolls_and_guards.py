@@ -17,7 +17,7 @@ from swimring import ConnectionLost, KeepUnknown, Request, Service, asgi, issue_
 from swimring.recipes import Cache, Presence
 from swimring.testing import NotLinearizable, check_linearizable, operation
 from swimring.testing.histories.linearizability import Operations
-from tests.support.simulation.ordinary_day import USERS, Day
+from tests.support.simulation.ordinary_day import THIN_RUSH_RATE, USERS, Day
 from tests.support.suite.page_files import DOCS, blocks_of
 from tests.support.suite.page_programs import program_of
 from tests.support.web.asgi_program import RunningProgram
@@ -161,7 +161,7 @@ async def test_three_rolls_rotate_the_secret(cluster):
     inventory = program_of("guide/contracts.md", "# inventory.py")
     servers = await cluster.start(2, inventory.app, secret=old, encrypt="auto")
     [entrance] = await cluster.start(1, secret=old, encrypt="auto")
-    day = Day(cluster, entrance.node, servers)
+    day = Day(cluster, entrance.node, servers, rush_rate=THIN_RUSH_RATE)
     for secret in ([old, new], [new, old], [new]):
         await cluster.settled()
         deploy(cluster.nodes, settings={"secret": secret, "encrypt": "auto"})
@@ -189,7 +189,7 @@ async def test_the_access_file_allows_and_refuses_the_same_calls_all_day(cluster
     [ops] = await cluster.start(1, tls=tls["ops"])
     [clerk] = await cluster.start(1, tls=tls["inventory"])
     await cluster.settled()
-    day = Day(cluster, ops.node, [*stores, *shops])
+    day = Day(cluster, ops.node, [*stores, *shops], rush_rate=THIN_RUSH_RATE)
 
     async def act(visit):
         await day.node.call(orders.place, visit.user, visit.id)

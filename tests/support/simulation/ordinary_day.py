@@ -1,7 +1,8 @@
 """An ordinary day for a program: a dozen users, some of whom give up for good, a roll, and a crash.
 
 A steady load runs all day. A rush of visits precedes each drain, start and crash, so that a few visits suffice to meet
-every fault in flight.
+every fault in flight. Seed 0, which CI runs, has a small day: two servers and thinner rushes. The other seeds of a
+sweep have three servers.
 
     day = await Day.begin(cluster, app)
     await day.run(lambda visit: day.node.call(vote, "drinks", "tea"))
@@ -20,6 +21,7 @@ USERS = [f"user{number}" for number in range(12)]
 _HANGS = 90
 """Seconds. A visit may wait for a lease to end, or for a reminder of the crashed node."""
 _RUSH_RATE = 600
+THIN_RUSH_RATE = 400
 _RUSH_LASTS = 0.02
 _TAKES_ITS_KEYS = 4
 """Seconds in which a node that has joined takes its share."""
@@ -41,23 +43,26 @@ class Visit:
 
 
 class Day:
-    """Three ``servers``, and the ``node`` of the users: a member without keys, which no fault hits."""
+    """The ``servers``, and the ``node`` of the users: a member without keys, which no fault hits."""
 
-    def __init__(self, cluster, node, servers, users=USERS):
+    def __init__(self, cluster, node, servers, users=USERS, *, rush_rate=_RUSH_RATE):
         self.cluster = cluster
         self.node = node
         self.servers = servers
         self.users = users
+        self.rush_rate = rush_rate
         self.visits = []
         self.dice = random.Random(cluster.seed)
         self.has_crashed = False
 
     @classmethod
-    async def begin(cls, cluster, *services, **settings):
-        servers = await cluster.start(3, *services, **settings)
+    async def begin(cls, cluster, *services, is_full=False, **settings):
+        """Start the nodes. With ``is_full``, the day has its full size under seed 0, too."""
+        count, rush_rate = (3, _RUSH_RATE) if is_full or cluster.seed else (2, THIN_RUSH_RATE)
+        servers = await cluster.start(count, *services, **settings)
         [entrance] = await cluster.start(1)
         await cluster.settled()
-        return cls(cluster, entrance.node, servers)
+        return cls(cluster, entrance.node, servers, rush_rate=rush_rate)
 
     @property
     def answered(self):
@@ -99,7 +104,7 @@ class Day:
             return self.cluster.load(visit, rate=rate, give_up=0.25, give_up_within=give_up_within, patience=2 * _HANGS)
 
         async def rush(task_status):
-            async with open_load(_RUSH_RATE + len(loads)) as load:  # loads of one rate would draw the same moments
+            async with open_load(self.rush_rate + len(loads)) as load:  # equal rates would draw the same moments
                 loads.append(load)
                 await trio.sleep(0.75 * _RUSH_LASTS)
                 task_status.started()
