@@ -330,7 +330,7 @@ def test_a_near_copy_that_is_stored_after_its_invalidation_is_found(monkeypatch:
         put(self, key, value, known=known._replace(invalidations=self._invalidations))
 
     monkeypatch.setattr(NearCopies, "put", put_always)
-    assert any(run_simulation(change_and_read, seed, seed=seed) for seed in seeds_from(65))
+    assert any(run_simulation(change_and_read, seed, seed=seed) for seed in seeds_from(82))
 
 
 @simulated

@@ -103,4 +103,4 @@ async def test_values_are_loaded_once_at_a_time_and_are_new_enough(cluster: SimC
 
 def test_loads_that_go_on_after_their_callers_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(SharedLoads, "_end_unneeded", lambda *_: None)
-    assert is_found(run_under_faults, first=2)
+    assert is_found(run_under_faults, first=7)

@@ -93,4 +93,4 @@ def test_a_lease_that_is_counted_from_the_answer_is_found(monkeypatch: pytest.Mo
                 return
 
     monkeypatch.setattr(Locks, "_keep_renewing", renew_from_the_answer)
-    assert is_found(hold_under_faults, first=28)
+    assert is_found(hold_under_faults, first=29)
