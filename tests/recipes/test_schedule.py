@@ -14,6 +14,7 @@ import trio
 from swimring import ConfigError, LocalProtocolError, Overloaded
 from swimring.recipes import KeyValue, NoSuchJob, Run, Schedule
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.simulation.rare_probes import RARE_PROBES
 from tests.support.simulation.simulated_nodes import PORT, in_virtual_time, node_at, simulated
 from tests.support.state.counter_cluster import grown
 
@@ -45,7 +46,10 @@ class Jobs:
 @simulated
 async def test_a_job_runs_at_its_times_on_one_of_the_nodes(network: SimulatedNetwork) -> None:
     app = Jobs("*/2 * * * *")
-    async with node_at(network, "a", app.jobs) as a, node_at(network, "b", app.jobs, join=[f"a:{PORT}"]):
+    async with (
+        node_at(network, "a", app.jobs, profile=RARE_PROBES) as a,
+        node_at(network, "b", app.jobs, join=[f"a:{PORT}"], profile=RARE_PROBES),
+    ):
         await trio.sleep(360)
         assert [run.due.minute % 2 for run in app.runs] == [0] * 3
         assert [run.due - app.runs[0].due for run in app.runs] == [timedelta(minutes=2 * one) for one in range(3)]
@@ -145,7 +149,7 @@ async def test_a_run_goes_on_from_what_it_saved_when_its_node_is_killed_or_leave
 async def test_a_job_that_ends_its_nodes_rests_and_is_started_by_hand() -> None:
     app = Jobs(every=60)
     async with open_sim_cluster(seed=6) as cluster:
-        await cluster.start(5, app.jobs)
+        await cluster.start(5, app.jobs, profile=RARE_PROBES)
         await cluster.settled()
 
         async def kill(run: Run) -> None:

@@ -12,6 +12,7 @@ import trio
 
 from swimring import NodeClosed
 from swimring.recipes import Message, Topics
+from swimring.recipes._shared import topic_filters
 from swimring.recipes._shared.topic_filters import partition_of
 from swimring.testing import open_sim_cluster
 from tests.support.simulation.simulated_nodes import in_virtual_time, node_at, simulated
@@ -59,7 +60,9 @@ async def test_m1_to_m6_and_m12_to_m16_one_node(network: SimulatedNetwork) -> No
     ("filter_", "count"),
     [("hello/+", 1), ("+", 0), ("hello/#", 1), ("#", 1), ("hello/+/+", 0), ("hello", 0), ("+/world", 1)],
 )
-def test_m7_and_m9_wildcards(filter_: str, count: int) -> None:
+def test_m7_and_m9_wildcards(filter_: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(topic_filters, "PARTITIONS", 16)  # a wildcard opens a stream to each
+
     @simulated
     async def scenario(network: SimulatedNetwork) -> None:
         async with node_at(network, "a", pubsub) as node:

@@ -11,6 +11,14 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 
 @pytest.fixture
+def many(monkeypatch, in_a_sweep):
+    """A number of nodes whose ring is computed in slices. Only a sweep starts as many as the real threshold needs."""
+    if not in_a_sweep:
+        monkeypatch.setattr(rings, "_MANY_CHANGES", 12)
+    return rings._MANY_CHANGES + 2
+
+
+@pytest.fixture
 def sliced(monkeypatch):
     """The number of nodes of each ring that is computed in slices."""
     sizes = []
@@ -25,10 +33,10 @@ def sliced(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.costly
-def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch, sliced):
+def test_a_seed_with_many_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch, many, sliced):
     async def scenario():
         async with open_sim_cluster(rules=()) as cluster:
-            await cluster.start(66, Service("app"), points=16)
+            await cluster.start(many, Service("app"), points=16)
             await cluster.settled()
             return cluster.network.trace.digest, cluster.history.timeline()
 
@@ -44,16 +52,16 @@ def test_a_seed_with_66_nodes_repeats_whichever_rings_are_alive(seed, monkeypatc
 
 @pytest.mark.slow
 @pytest.mark.costly
-def test_a_running_node_that_joins_66_others_computes_their_ring_in_slices_before_it_returns(seed, sliced):
+def test_a_running_node_that_joins_many_others_computes_their_ring_in_slices_before_it_returns(seed, many, sliced):
     async def scenario():
         async with open_sim_cluster(rules=()) as cluster:
-            first, *_ = await cluster.start(66, app := Service("app"), points=16, gradual=False)
+            first, *_ = await cluster.start(many, app := Service("app"), points=16, gradual=False)
             await cluster.settled()
             (late,) = await cluster.start(1, app, points=16, gradual=False, join=["10.9.9.9:7979"])
             assert len(late.node.ring()) == 1
             sliced.clear()
             await late.node.join([first.node.me.address])
-            assert len(late.node.ring()) == 67
-            assert 67 in sliced
+            assert len(late.node.ring()) == many + 1
+            assert many + 1 in sliced
 
     run_simulation(scenario, seed=seed)

@@ -15,6 +15,7 @@ from swimring.recipes.workflows.pending import Pending
 from swimring.service import builtin_api
 from swimring.testing import sometimes
 from tests.support.access.access_teams import ACCESS, logged, teams  # noqa: F401 - a fixture
+from tests.support.simulation.rare_probes import RARE_PROBES
 
 # ruff: noqa: F811 - the fixture
 
@@ -339,7 +340,7 @@ async def test_a_bank_without_cycles_has_no_victim(cluster, seed):
 )
 async def test_a_reminder_runs_behind_many_that_call_a_hung_key(cluster, nodes, waiters, at_once, after):
     bank = Bank(durable=True, reminders_at_once=at_once, idle=20)
-    node = await start(cluster, nodes, bank.app)
+    node = await start(cluster, nodes, bank.app, profile=RARE_PROBES)
 
     async def hang():
         with pytest.raises(DeadlineExceeded, match="restarted"):
@@ -387,7 +388,7 @@ async def count_repeated_reminders(cluster, turns):
         runs.append(request.key)
         await request.node.call(book, "ledger")
 
-    node = await start(cluster, 1, app)
+    node = await start(cluster, 1, app, profile=RARE_PROBES)
     await together([(node.call, order, f"k{number}") for number in range(len(durations))])
     await trio.sleep(sum(turns) + 60)
     assert not durations

@@ -18,6 +18,7 @@ from swimring.observe.metrics import Metrics
 from tests.support.access.access_teams import logged
 from tests.support.simulation import mistaken_programs as programs
 from tests.support.simulation.mistaken_programs import BAD, GOOD, Mistake
+from tests.support.simulation.rare_probes import RARE_PROBES
 from tests.support.simulation.supervisor import supervise
 from tests.support.suite.tiers import all_but_first
 
@@ -136,8 +137,9 @@ async def test_a_mistake_for_one_key(cluster, caplog, program_of, kind, cell):
         program = program_of(mistake)
         # On a single node, the other keys are surely beside the bad one. Three show how far a call spreads.
         count = 3 if cell in {TWO_NODES, EVERY_NODE} else 2 if deaths else 1
-        nodes = await cluster.start(count, program.app, gradual=False)
-        [web] = await cluster.start(1, Service("web"))
+        profile = "lan" if deaths and kind != "exits" else RARE_PROBES  # only probes find a stalled node
+        nodes = await cluster.start(count, program.app, gradual=False, profile=profile)
+        [web] = await cluster.start(1, Service("web"), profile=profile)
         if cell.sign.startswith("swimring_"):
             metrics.watch(nodes[0].node)
         await cluster.settled()

@@ -338,6 +338,7 @@ async def test_a_commit_that_a_stalled_loop_delays_is_not_blamed_on_the_database
         await trio.sleep(31)
 
 
+@pytest.mark.crashes_on_purpose
 async def test_a_task_that_crashes_is_named(cluster):
     feeds = Service("feeds")
 

@@ -17,6 +17,7 @@ from tests.support.monitoring.marked_shop import SoldOut
 from tests.support.monitoring.web_requests import send_request, web
 from tests.support.quiet_events.events import EVENTS, LinkHeals
 from tests.support.quiet_events.scene import Scene, cases_of
+from tests.support.simulation.rare_probes import RARE_PROBES
 
 
 def red(groups):
@@ -230,8 +231,8 @@ async def test_all_is_not_well_while_most_calls_or_requests_fail(cluster, seed, 
             await caller.call(buy, key, harm)
             calls["ok"] += 1
 
-    (front,) = await start_ports(cluster, 1)
-    owners = await start_ports(cluster, rng.choice([1, 2]), app)
+    (front,) = await start_ports(cluster, 1, profile=RARE_PROBES)
+    owners = await start_ports(cluster, rng.choice([1, 2]), app, profile=RARE_PROBES)
     async with connect("n1:7979") as client, trio.open_nursery() as nursery:
         caller, port = rng.choice([client, front.node]), rng.choice([front, *owners])
         with ExitStack() as faults:

@@ -16,6 +16,7 @@ from tests.support.access import access_teams
 from tests.support.access.access_teams import teams  # noqa: F401
 from tests.support.monitoring.admin_ports import TOKEN, WITH_TOKEN, start_ports
 from tests.support.monitoring.marked_shop import buy, fail, follow, nap, orders, put, shop
+from tests.support.simulation.rare_probes import RARE_PROBES
 
 SHOWN_BY_0_10 = {"/api/running": {"task"}, "/api/keys": {"run"}}
 """The tasks below a running handler, and the recently called keys."""
@@ -92,7 +93,7 @@ async def test_the_right_to_inspect_allows_no_order(cluster):
 
 @pytest.mark.parametrize("key", ["ada", b"\xff\x00"])
 async def test_a_view_shows_the_actual_copies_and_neither_makes_a_state_nor_prolongs_one(cluster, key):
-    port, *_ = await start_ports(cluster, 3, shop)
+    port, *_ = await start_ports(cluster, 3, shop, profile=RARE_PROBES)
     await port.node.call(put, key, "tea")
     line = (await port.read("/api/handler", service="shop", handler="put"))["slowest"][0]["key"]
     view = await port.read("/api/key", service="shop", key=line)
@@ -119,7 +120,7 @@ async def test_many_followers_of_a_key_do_not_hide_the_holder_of_its_turn(cluste
 
 
 async def test_the_steps_of_a_run_come_in_pages_and_looking_does_not_keep_the_run(cluster):
-    (port,) = await start_ports(cluster, 1, orders)
+    (port,) = await start_ports(cluster, 1, orders, profile=RARE_PROBES)
     await buy.start(port.node, "long", "visa", steps=210)
     await trio.sleep(3000)
     first = await port.read("/api/run", service="orders", id="long")

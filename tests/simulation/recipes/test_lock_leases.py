@@ -12,6 +12,7 @@ from swimring import CallError
 from swimring.ownership.expiry.forgotten_fences import ForgottenFences
 from swimring.recipes import LockLost, Locks
 from swimring.testing import open_sim_cluster, run_simulation
+from tests.support.simulation.rare_probes import RARE_PROBES
 
 
 @pytest.mark.parametrize("stalls_after", [0.05 + tenths / 10 for tenths in range(8)])
@@ -153,7 +154,7 @@ async def test_fences_rise_after_a_corrected_clock_and_a_roll(cluster, monkeypat
     send = ForgottenFences._send
     receivers = []
     monkeypatch.setattr(ForgottenFences, "_send", lambda *arguments: receivers.append(arguments[1]) or send(*arguments))
-    nodes = await cluster.start(3, locks)
+    nodes = await cluster.start(3, locks, profile=RARE_PROBES)
     await cluster.settled()
     with cluster.clock_skew(ahead, nodes):
         async with locks.hold(nodes[0].node, "invoices") as first:

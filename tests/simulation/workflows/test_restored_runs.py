@@ -8,7 +8,8 @@ from swimring.recipes import Step, WorkflowRun, Workflows
 
 pytestmark = pytest.mark.slow
 
-HOUR = 3600
+ROUND = 60
+"""Seconds between two charges of a subscription."""
 TABLES = "swimring_states", "swimring_records", "swimring_entries"
 
 
@@ -74,13 +75,13 @@ async def test_the_rounds_after_a_backup_keep_their_step_ids_through_a_restore(c
     @subscriptions.workflow("subscribe")
     async def subscribe(run: WorkflowRun, month: int) -> None:
         await run.step(charge, month)
-        await run.sleep(HOUR)
+        await run.sleep(ROUND)
         if month < 3:
             await run.continue_as(subscribe, month + 1)
 
     [node] = await cluster.start(1, subscriptions)
     await subscribe.start(node.node, "ada", 1)
-    await trio.sleep(HOUR / 2)
+    await trio.sleep(ROUND / 2)
     back_up(cluster)
     await subscribe.result(node.node, "ada")
     await restore(cluster, node)

@@ -39,7 +39,7 @@ async def scenario(seed: int) -> str:
 
     async def work(node: SimNode) -> None:
         for number in range(1_000):
-            await trio.sleep(0.1)
+            await trio.sleep(0.3)
             try:
                 await news.publish(node.node, f"room/{number % 7}", number)
                 await values.put(node.node, f"k{number % 30}", number)

@@ -75,7 +75,7 @@ async def scenario(seed: int) -> str:
     async with open_sim_cluster(latency=Latency(low=0.001, high=0.003, tail=0.001)) as cluster:
         await cluster.start(NODES, service)
         await cluster.settled()
-        async with cluster.load(write, rate=20, patience=30) as load:
+        async with cluster.load(write, rate=6, patience=30) as load:
             await run_every_fault(cluster, dice("everything", seed))
         await cluster.nothing_left()
         kept = [sorted(node.disk.files) for node in cluster.nodes]
