@@ -32,11 +32,11 @@ def close_recipes(node: Node) -> set[trio.lowlevel.Task]:
     names = set()
     if resources is None:
         return set()
-    for resource, life in resources._lives.items():
+    for resource, running in resources._running.items():
         if getattr(resource.opener, "__module__", "").startswith("swimring.recipes."):
             names.add(f"swimring resource {resource}")
-            life.closing.set()
-            life.scope.cancel()
+            running.closing.set()
+            running.scope.cancel()
     return {task for root in resources._nursery.child_tasks if root.name in names for task in _own_tasks(root)}
 
 
