@@ -34,8 +34,9 @@ print("digest", run_simulation(lambda: bad_day(12, hours=SHORT), seed=3).digest)
 """
 
 
-def test_a_crowd_agrees_again_after_a_bad_day(in_a_sweep: bool) -> None:
-    account = run_simulation(functools.partial(bad_day, 100 if in_a_sweep else 34, hours=SHORT), seed=1)
+@pytest.mark.parametrize("members", [34, pytest.param(100, marks=pytest.mark.release)])
+def test_a_crowd_agrees_again_after_a_bad_day(members: int) -> None:
+    account = run_simulation(functools.partial(bad_day, members, hours=SHORT), seed=1)
     assert account.joined_after < 3
     assert account.deaths_known_after < SHORT.split - SHORT.deaths
     assert account.healed_after < SHORT.end - SHORT.healed
