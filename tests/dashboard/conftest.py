@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.system.fork_server import forking
 from tests.support.web.webdriver import MISSING
 
 
@@ -11,3 +12,9 @@ def _browser(pytestconfig):
         pytest.skip("needs Chromium and other programs: nox -s dashboard")
     if MISSING:
         pytest.fail(f"no {' and no '.join(MISSING)}: apt install chromium chromium-driver")
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forked_processes():
+    with forking():
+        yield
