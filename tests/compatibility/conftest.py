@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.suite.tiers import all_but_last
+from tests.support.system.fork_server import forking
 
 ROOT = Path(__file__).parents[2]
 RELEASES = (
@@ -48,6 +49,13 @@ def _share_bytecode(commit: str, folder: Path) -> None:
         shared.mkdir(parents=True, exist_ok=True)
         if not (package / "__pycache__").exists():
             (package / "__pycache__").symlink_to(shared)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def forked_processes():
+    """Only processes of today are forks. Those of a release get a new interpreter."""
+    with forking():
+        yield
 
 
 @pytest.fixture(scope="session")

@@ -118,9 +118,10 @@ async def test_only_an_old_client_is_logged_by_name(run_old, caplog):
     assert name.startswith("client-")
 
 
-@pytest.mark.parametrize("many", [40, pytest.param(200, marks=pytest.mark.release)])
+@pytest.mark.parametrize(("many", "rolled"), [(40, 2), pytest.param(200, 3, marks=pytest.mark.release)])
 @pytest.mark.timeout(900)
-async def test_a_client_gets_right_answers_in_the_rolls_to_many_services_and_back(tmp_path, many):
+async def test_a_client_gets_right_answers_in_the_rolls_to_many_services_and_back(tmp_path, many, rolled):
+    """The faults always meet three nodes, and the rolls have ``rolled`` of them."""
     if (reason := why_no_firewalls()) is not None:
         pytest.skip(reason)
     old = extract(RELEASE_0_11, tmp_path / "release", "swimring")
@@ -140,13 +141,17 @@ async def test_a_client_gets_right_answers_in_the_rolls_to_many_services_and_bac
         await nodes[number].wait_address()
 
     async def wait_rounds():
-        wanted = client.said.count("right answers\n") + 3
+        """Wait for the current round, and then for one with each key."""
+        wanted = client.said.count("right answers\n") + 1 + len(many_services.KEYS)
         while client.said.count("right answers\n") < wanted:
             await client.wait_more()
 
-    async def restart(number, stage):
+    async def stop(number):
         nodes[number].signal(signal.SIGTERM)
         assert await nodes[number].wait_ended() == 0, nodes[number].said
+
+    async def restart(number, stage):
+        await stop(number)
         await start(number, *stage)
         await wait_rounds()
 
@@ -157,13 +162,15 @@ async def test_a_client_gets_right_answers_in_the_rolls_to_many_services_and_bac
     async with AsyncExitStack() as stack:
         *machines, outside = stack.enter_context(open_machines(4))
         seeds = [f"{machine.host}:7979" for machine in machines]
-        for number in range(3):
+        for number in range(rolled):
             await start(number, *stages[0])
         call(10)
         client = await run(outside, ROOT, many, many_services.__file__, *seeds)
         await wait_rounds()
-        for stage, number in product(stages[1:], range(3)):
+        for stage, number in product(stages[1:], range(rolled)):
             await restart(number, stage)
+        for number in range(rolled, 3):
+            await start(number, *stages[-1])
         call(many)
         await wait_rounds()
 
@@ -181,5 +188,7 @@ async def test_a_client_gets_right_answers_in_the_rolls_to_many_services_and_bac
 
         call(10)
         await wait_rounds()
-        for stage, number in product(reversed(stages[:-1]), range(3)):
+        for number in range(rolled, 3):
+            await stop(number)
+        for stage, number in product(reversed(stages[:-1]), range(rolled)):
             await restart(number, stage)

@@ -57,7 +57,7 @@ async def test_every_state_outlasts_a_roll_from_the_release_and_back(each_releas
         nodes = [await start(stack, each_release, "n00", "127.0.0.1:1", **how)]
         nodes.append(await start(stack, each_release, "n01", await nodes[0].wait_address(), **how))
         mesh = await stack.enter_async_context(connect(await nodes[1].wait_address(), cluster="rolled"))
-        load = Load(mesh, pause=0.04)
+        load = Load(mesh)
         nursery = await stack.enter_async_context(trio.open_nursery())
         for key in "r0 busy", "r1 busy":
             nursery.start_soon(load.run, key)

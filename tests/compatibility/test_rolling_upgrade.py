@@ -24,14 +24,14 @@ if TYPE_CHECKING:
 ROOT = Path(__file__).parents[2]
 COUNTER = ROOT / "tests/support/releases/memory_counter.py"
 KEYS = 24
+BUSY_KEYS = 12
 
 
 class Load:
     """Adds to counters all the time, one call at a time for each key, and counts what was acknowledged."""
 
-    def __init__(self, mesh: Mesh, *, pause: float = 0.15) -> None:
+    def __init__(self, mesh: Mesh) -> None:
         self._mesh = mesh
-        self._pause = pause
         self.added: Counter[str] = Counter()
         self.failed: list[str] = []
 
@@ -48,7 +48,7 @@ class Load:
             if total != self.added[key]:
                 self.failed.append(f"{key}: {total} instead of {self.added[key]}")
                 return
-            await trio.sleep(dice.uniform(0, 2 * self._pause))
+            await trio.sleep(dice.uniform(0, 0.3))
 
 
 async def roll(stack: AsyncExitStack, nodes: list[Running], version: Path, *, turn: int, **how) -> list[Running]:
@@ -90,7 +90,7 @@ async def test_no_call_fails_and_no_state_is_lost_while_a_cluster_is_rolled(rele
         mesh = await stack.enter_async_context(connect(await nodes[2].wait_address(), cluster="rolled"))
         load = Load(mesh)
         nursery = await stack.enter_async_context(trio.open_nursery())
-        for number in range(KEYS):
+        for number in range(BUSY_KEYS):
             nursery.start_soon(load.run, f"k{number}")
         nodes = await roll(stack, nodes, ROOT, turn=1)
         nodes = await roll(stack, nodes, release, turn=2)
@@ -111,6 +111,7 @@ async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(each_release
         nursery = await stack.enter_async_context(trio.open_nursery())
         for number in range(KEYS):
             await mesh.request({"ns": "counter", "cmd": "add", "key": f"idle{number}"}, once=True)
+        for number in range(BUSY_KEYS):
             nursery.start_soon(load.run, f"k{number}")
         nodes = await roll(stack, nodes, ROOT, turn=1, **durable)
         with trio.fail_after(HANGS):

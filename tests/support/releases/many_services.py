@@ -13,6 +13,8 @@ import trio
 from swimring import NodeView, Request, Service
 from swimring.client import connect
 
+KEYS = "abcdef"
+
 
 def make_counter(number):
     service = Service(f"kind_of_entity_{number:03}")
@@ -37,14 +39,14 @@ async def is_well(node: NodeView) -> bool:
 async def keep_calling(*seeds):
     expected = Counter()
     async with connect(*seeds) as mesh:
-        for round_number in itertools.count():
+        for round_number, key in enumerate(itertools.cycle(KEYS)):
             called = int(await trio.Path("called").read_text())
-            for number, key in itertools.product({0, called - 1, round_number * 7 % called}, "abcdef"):
+            for number in 0, called - 1, round_number * 7 % called:
                 expected[number, key] += 1
                 assert await mesh.within(120).call(handlers[number], key) == expected[number, key]
             sys.stdout.write(f"{expected.total()} right answers\n")
             sys.stdout.flush()
-            await trio.sleep(0.2)
+            await trio.sleep(0.15)
 
 
 if __name__ == "__main__":
