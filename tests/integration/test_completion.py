@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from pathlib import Path
 
+COMPLETION = sys.executable, "-m", "swimring", "completion"
 LINES = [
     (["dra"], "drain"),
     (["keys", "re"], "remove"),
@@ -56,7 +57,7 @@ def script(environ: dict[str, str], tmp_path: Path, request: pytest.FixtureReque
     shell = request.node.name.split("_")[1]
     needed(shell)
     file = tmp_path / f"completion.{shell}"
-    file.write_text(shown(["swimring", "completion", shell], environ))
+    file.write_text(shown([*COMPLETION, shell], environ))
     return file
 
 
@@ -101,7 +102,7 @@ async def wait_after(shell: Terminal, before: int, words: str) -> None:
 
 
 def test_the_completion_is_installed_where_bash_finds_it(environ: dict[str, str], tmp_path: Path) -> None:
-    output = shown(["swimring", "completion", "bash", "--install"], environ)
+    output = shown([*COMPLETION, "bash", "--install"], environ)
     (file,) = (tmp_path / ".local" / "share" / "bash-completion" / "completions").iterdir()
     assert output == f"written to {file}, and to .bashrc how it is loaded: open a new shell\n"
     assert str(file) in (tmp_path / ".bashrc").read_text()
@@ -110,7 +111,7 @@ def test_the_completion_is_installed_where_bash_finds_it(environ: dict[str, str]
 
 def test_a_failed_installation_is_one_line(environ: dict[str, str], tmp_path: Path) -> None:
     (tmp_path / ".local").touch()
-    command = ["swimring", "completion", "bash", "--install"]
+    command = [*COMPLETION, "bash", "--install"]
     done = subprocess.run(command, env=environ, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout) == (2, "")
     assert "cannot be written: Not a directory" in done.stderr
@@ -118,5 +119,5 @@ def test_a_failed_installation_is_one_line(environ: dict[str, str], tmp_path: Pa
 
 
 def test_a_shell_that_is_not_known_is_wrong_usage(environ: dict[str, str]) -> None:
-    done = subprocess.run(["swimring", "completion", "tcsh"], env=environ, capture_output=True, text=True, check=False)
+    done = subprocess.run([*COMPLETION, "tcsh"], env=environ, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (2, "swimring: shell: found 'tcsh'; use one of: bash, zsh, fish\n")

@@ -26,6 +26,7 @@ from tests.support.databases.postgres_server import NO_SERVER, find_programs, ru
 from tests.support.state import drill_shop as shop
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.page_files import DOCS, blocks_of
+from tests.support.system.fork_server import without_shell
 from tests.support.system.free_ports import free_port
 from tests.support.system.processes import environment, started
 
@@ -115,7 +116,7 @@ class Site:
 
     async def _run_line(self, line):
         options = {"cwd": self.folder, "env": self.variables, "capture_stdout": True, "capture_stderr": True}
-        done = await trio.run_process(line, shell=True, check=False, **options)
+        done = await trio.run_process(without_shell(line) or ["sh", "-c", line], check=False, **options)
         return done.returncode, (done.stdout + done.stderr).decode()
 
     async def start(self, line, addresses=()):
@@ -126,7 +127,8 @@ class Site:
 
     async def _run_node(self, line, address, task_status):
         variables = self.variables | {"SWIMRING_LISTEN": address}
-        async with started(command=("sh", "-c", f"exec {line}"), cwd=self.folder, environ=variables) as node:
+        command = without_shell(line) or ("sh", "-c", f"exec {line}")
+        async with started(command=command, cwd=self.folder, environ=variables) as node:
             task_status.started(node)
             try:
                 await node.wait_ended()

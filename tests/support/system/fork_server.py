@@ -45,7 +45,7 @@ _PROGRAMS = re.compile(
     rf"-m (swimring|examples|benchmarks\.chaos|hypercorn|uvicorn)\b|(\S*/)?examples/|{re.escape(_SCRIPT)}"
 )
 """How the arguments of Python begin."""
-_SUPERVISORS = re.compile(r"dev|--workers|benchmarks\.chaos|examples\.shop|.*/examples/mesh")
+_SUPERVISORS = re.compile(r"dev|bench|--workers|benchmarks\.chaos|examples\.shop|.*/examples/mesh")
 """Arguments of commands that start nodes. Such a command gets a server of its own."""
 _LOADED = (
     "cli.app", "cli.cluster.call", "cli.cluster.doctor", "cli.cluster.members", "cli.cluster.operate",
