@@ -3,6 +3,7 @@
 import gc
 
 import pytest
+import trio
 
 from swimring import Service
 from swimring.calls.balancing import rings
@@ -31,14 +32,24 @@ def sliced(monkeypatch):
     return sizes
 
 
+class Steps(trio.abc.Instrument):
+    """Counts the steps of tasks. The trace shows a missing pause only if another task happens to run in it."""
+
+    count = 0
+
+    def before_task_step(self, task):
+        self.count += not task.name.startswith("<")  # Trio's own tasks also wake for the real process
+
+
 @pytest.mark.slow
 @pytest.mark.costly
 def test_a_seed_with_many_nodes_repeats_whichever_rings_are_alive(seed, monkeypatch, many, sliced):
     async def scenario():
+        trio.lowlevel.add_instrument(steps := Steps())
         async with open_sim_cluster(rules=()) as cluster:
             await cluster.start(many, Service("app"), points=16)
             await cluster.settled()
-            return cluster.network.trace.digest, cluster.history.timeline()
+            return steps.count, cluster.network.trace.digest, cluster.history.timeline()
 
     monkeypatch.setattr(hashring, "_in_use", {})  # so the second run finds every ring of the first
     first = run_simulation(scenario, seed=seed)
