@@ -3,7 +3,8 @@
 Within `forking`, `subprocess.Popen` and so Trio hand the commands of `_PROGRAMS` to that server. The result is a child
 of the caller with the given arguments, variables, folder and descriptors, so signals, the exit status and the count of
 processor time are as usual. It differs from a new interpreter in its modules, in the seed of `hash`, which all forks
-share, and in its ``cmdline`` and ``environ`` under /proc.
+share, and in its ``cmdline`` and ``environ`` under /proc. After ``ip netns exec``, it has that network, but the
+caller's /sys and /etc.
 
 A command gets a new interpreter if that would import other files or begin with other settings, if the system is not
 Linux, or if the variable ``NEW_INTERPRETERS`` is set.
