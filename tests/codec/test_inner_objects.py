@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import attrs
 import pytest
-from pydantic import AfterValidator, BaseModel, RootModel, create_model, model_validator
+from pydantic import AfterValidator, BaseModel, PrivateAttr, RootModel, create_model, model_validator
 
 from swimring import Serializer
 from swimring.codec import RESULT, STORED, WEB_INPUT, Form, compile_validator, decode, encode
@@ -187,6 +187,28 @@ def test_an_argument_that_normalises_its_lines_skips_no_ids(source, caplog):
     load = compile_validator(Invoice).load
     assert [load({"items": [{"code": "tea"}]}).id for _ in range(3)] == [1, 2, 3]
     assert not caplog.records
+
+
+@pytest.mark.parametrize("holder_in", [lambda order: order, lambda order: order.lines[0]], ids=["outer", "inner"])
+def test_an_argument_with_its_id_in_a_plain_attribute_skips_none(holder_in):
+    ids = count(1)
+
+    def prepare(order):
+        order.lines[0].cents = abs(order.lines[0].cents)
+        holder_in(order).id = next(ids)
+
+    load = compile_validator(dataclass_with(prepare)).load
+    assert [holder_in(load({"lines": [{"cents": -5}]})).id for _ in range(3)] == [1, 2, 3]
+
+
+def test_an_argument_with_its_id_in_a_private_attribute_skips_none_and_warns_its_caller(caplog):
+    class Order(model_with(tax_in_place)):
+        _id: int = PrivateAttr(default_factory=count(1).__next__)
+
+    validator = compile_validator(Order)
+    assert [validator.load({"lines": [{"cents": 5}]})._id for _ in range(3)] == [1, 2, 3]
+    validator.dump(Order(lines=[Line(1000)]))
+    assert [record.event for record in caplog.records] == ["field.reconverted"]
 
 
 @pytest.mark.parametrize("form", [RESULT, STORED])

@@ -69,6 +69,11 @@ class Snapshot:
             return [getattr(part, field.name, None) for field in self._fields[type(part)]]
         return [*part, *part.values()] if isinstance(part, dict) else [*part]
 
+    def has_other_attributes(self) -> bool:
+        """Return whether one of the objects now has an attribute that is not among its fields."""
+        objects = (part for part, _contents in self._contents.values() if type(part) in self._fields)
+        return any(has_attribute_beside(part, [field.name for field in self._fields[type(part)]]) for part in objects)
+
     def changes(self) -> set[_Change]:
         """Return the kinds of change that the parts have had by now."""
         changes: set[_Change] = set()
@@ -89,6 +94,13 @@ class Snapshot:
             changed_keys = [key for key in {*items, *part} if differs(items.get(key), part.get(key))]
             return [_change_from(items.get(key)) for key in changed_keys]
         return ["overwritten"]
+
+
+def has_attribute_beside(value: object, names: Collection[str]) -> bool:
+    """Return whether ``value`` has an attribute with another name, or a private attribute of pydantic."""
+    if hasattr(type(value), "__pydantic_private__") and getattr(value, "__pydantic_private__", None):
+        return True
+    return any(name not in names for name in getattr(value, "__dict__", ()))
 
 
 def _change_from(value: object, field: Field | None = None) -> _Change:
