@@ -67,7 +67,7 @@ class OldNodes:
         """Members that have proved to be current, or for which `_check_release` runs."""
 
     async def finish_starting(self) -> None:
-        """Check the members that this node has joined. Without ``large_metadata``, this is no checkpoint.
+        """Check the members that this node has joined. If there is none to check, this is no checkpoint.
 
         Raises:
             ConfigError: this node has ``large_metadata``, and a member is old.
@@ -83,8 +83,13 @@ class OldNodes:
 
     async def _find_old(self) -> list[str]:
         old = []
+        asked: set[NodeId] = set()
+
+        def unasked() -> list[Member]:
+            return [member for member in self._membership.others if _may_be_old(member) and member.id not in asked]
 
         async def ask(member: Member) -> None:
+            asked.add(member.id)
             is_old = await self._is_old(member)
             if is_old:
                 old.append(member.name)
@@ -92,9 +97,10 @@ class OldNodes:
                 self._examined.add(member.id)
 
         with trio.move_on_after(self._profile.stream_patience):
-            async with trio.open_nursery() as nursery:
-                for member in filter(_may_be_old, self._membership.others):
-                    nursery.start_soon(ask, member)
+            while members := unasked():  # more records can arrive meanwhile
+                async with trio.open_nursery() as nursery:
+                    for member in members:
+                        nursery.start_soon(ask, member)
         return old
 
     async def _is_old(self, member: Member) -> bool | None:
@@ -165,8 +171,10 @@ class OldNodes:
         self._examined.discard(node)
 
     def _stop_one_side(self, old: NodeId) -> None:
-        active = (member for member in self._membership.others if member.status.active)
-        if self._yields_to(old, (member.id for member in active if not named_manifests(member))):
+        others = self._membership.others
+        active = [member for member in others if member.status.active]
+        counted = others if len(active) == 1 else active  # as in `turn_away`, where ``old`` is no member yet
+        if self._yields_to(old, (member.id for member in counted if not named_manifests(member))):
             self._observed.stop(_too_early(old.name))
         else:
             self._observed.evict(old.name, reason=_REASON)

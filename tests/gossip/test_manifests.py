@@ -127,6 +127,53 @@ async def test_a_node_that_started_alone_stops_only_for_a_larger_and_earlier_old
     assert ("is evicted" in caplog.text) == (error is Evicted)
 
 
+@pytest.mark.parametrize("contact", ["rumour", "checksum"])
+@simulated
+async def test_a_seed_that_has_left_counts_for_its_old_cluster_of_two(contact, caplog, monkeypatch):
+    async def meet():
+        async with open_cluster() as cluster:
+            seed = await cluster.start("seed", metadata=OLD, generation=1)
+            old = await cluster.start("old", metadata=OLD, generation=1, join=["seed"])
+            await cluster.settle([seed, old])
+            await seed.gossiper.leave()
+            large = await cluster.start("renamed", metadata=SHOP, generation=5)
+            await large.gossiper.finish_starting()
+            if contact == "rumour":
+                large.gossiper.learn([old.gossiper.me])
+            else:
+                monkeypatch.setattr(push_pull, "parts", old_parts)
+                await old.gossiper._push_pull.try_exchange(large.address, briefly=True)
+            await trio.sleep(5)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        await meet()
+    assert caught.value.split(ConfigError)[1] is None
+    assert "is evicted" not in caplog.text
+
+
+@pytest.mark.parametrize("steps", range(3))
+@simulated
+async def test_an_old_cluster_that_appears_amid_the_check_of_a_starting_node_stays(steps, caplog):
+    async def learn_soon(node, record):
+        for _ in range(steps):
+            await trio.lowlevel.checkpoint()
+        node.gossiper.learn([record])
+
+    async def meet():
+        async with open_cluster() as cluster, trio.open_nursery() as nursery:
+            old = [await cluster.start(name, metadata=OLD, generation=1, join=["a"]) for name in "abc"]
+            await cluster.settle(old)
+            large = await cluster.start("large", metadata=SHOP, generation=5)
+            nursery.start_soon(learn_soon, large, old[0].gossiper.me)
+            nursery.start_soon(large.gossiper.finish_starting)
+            await trio.sleep(5)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        await meet()
+    assert caught.value.split(ConfigError)[1] is None
+    assert "is evicted" not in caplog.text
+
+
 def record_frames(monkeypatch):
     frames = []
     write = StreamCodec.write
