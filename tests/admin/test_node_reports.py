@@ -6,6 +6,7 @@ import pytest
 
 from swimring import Request, Service
 from swimring.admin.inspection.node_reports import HandlerRow, Report, read_report
+from swimring.codec import collecting_warnings
 from tests.support.monitoring.admin_ports import start_ports
 from tests.support.monitoring.marked_shop import orders, put, shop
 
@@ -14,6 +15,13 @@ def test_missing_fields_have_defaults_and_unknown_or_malformed_ones_hide_no_othe
     rows = [7, {"ns": "shop", "cmd": "add", "rate": 1, "of_a_later_release": 1}, {"ns": "shop", "cmd": 7}]
     report = read_report({"name": "a", "lag": "long", "ownership": None, "callers": 7, "traffic": rows, "new": 1})
     assert report == Report(name="a", traffic=[HandlerRow(ns="shop", cmd="add", rate=1.0)])
+
+
+def test_the_report_of_an_older_node_gives_no_warning_of_a_renamed_field(caplog):
+    with collecting_warnings() as warnings:  # the log has each warning only once in a process
+        report = read_report({"traffic": [{"ns": "shop", "cmd": "add", "not_read": 1}]})
+    assert report.traffic == [HandlerRow(ns="shop", cmd="add")]
+    assert (warnings, caplog.records) == ([], [])
 
 
 @pytest.mark.slow

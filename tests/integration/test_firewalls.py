@@ -84,7 +84,7 @@ async def test_all_keys_answer_the_doctor_names_the_link_and_a_drain_takes_its_u
     async def ask(*arguments, status=0):
         async with command(relay, "ops", *arguments) as asked:
             assert await asked.wait_ended() == status, asked.said
-        return json.loads(asked.said)
+            return json.loads(asked.said)
 
     async def place(keys):
         return await ask("call", "orders", "place", f"keys={keys}", "--key", "k", "--within", str(HANGS))

@@ -13,7 +13,7 @@ from functools import cache
 from typing import Any, Final, get_args, get_origin
 
 from swimring._internal.value_class import value_class
-from swimring.codec import RESULT, ShapeError, compile_validator
+from swimring.codec import RESULT, ShapeError, collecting_warnings, compile_validator
 
 # The parts that a node has only with the observers of the admin port.
 CAUSES: Final = "swimring.causes"
@@ -310,9 +310,12 @@ def _read_fitting(part: str, annotation: Any, values: list[Any]) -> Iterator[Any
     read = _reader(annotation)
     for value in values:
         try:
-            yield read(value)
+            with collecting_warnings():  # a missing field beside an unknown one would be logged as renamed
+                decoded = read(value)
         except ShapeError as error:
             _log.debug("the part %s of a report has an unknown form at %r", part, error.where)
+        else:
+            yield decoded
 
 
 @cache
