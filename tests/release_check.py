@@ -72,7 +72,7 @@ PARTS = {
 """The steps of each part, as the arguments of `nox -s`."""
 _SAME_ENVIRONMENT = {"simulate": "tests", "chaos": "tests", "coverage": "matrix(3.15)"}
 """Sessions with the Python and the packages of another one. A test that has passed in either has passed in both."""
-_WITH_OTHER_CONDITIONS = ("planted", "mutants", "fuzz", "sanitize", "laptops")
+_WITH_OTHER_CONDITIONS = ("mutants", "fuzz", "sanitize", "laptops")
 """Sessions that run a test several times, or with changed code. They keep no record of tests."""
 
 

@@ -6,6 +6,9 @@
 
 A test catches a bug if it fails with the bug, in the way that the row says, and passes without it. A test that is
 skipped, hangs, or cannot be imported or set up catches nothing. The status is 1 if a row is stale or not caught.
+
+The release check records each caught bug like a test that has passed. It plants that bug again only after a change of
+the package, of its row, or of its test's file.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -17,12 +20,14 @@ import signal
 import subprocess
 import sys
 import tempfile
+import zlib
 from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 from xml.etree import ElementTree
 
 from tests.planted.table import StaleRowError, read_bugs, seed_of
+from tests.support.suite.passed_tests import RECORD, SKIP, Result, append_results, read_results
 
 ROOT = Path(__file__).parents[2]
 HANGS_AFTER = 900
@@ -65,7 +70,7 @@ def run_pytest(checkout, tests, *options):
     status, output = run_in(checkout, command)
     if status not in {0, 1} or not report.exists():
         raise NotCaughtError(f"pytest has not run the test to its end:\n{output[-2000:]}")
-    file = tests[0].partition("::")[0]
+    file = file_of(tests[0])
     return {f"{file}::{case.get('name')}": case for case in reversed(ElementTree.parse(report).findall(".//testcase"))}
 
 
@@ -93,24 +98,20 @@ def check_failure(bug, case):
 
 
 def find_passing(checkout, tests):
-    """Return those of ``tests`` that pass without a bug."""
-    by_file = defaultdict(list)
-    for test in sorted(tests):
-        by_file[test.partition("::")[0]].append(test)
+    """Return those of ``tests`` that pass without a bug. All are in one file."""
+    try:
+        cases = run_pytest(checkout, sorted(tests)) if tests else {}
+    except NotCaughtError as error:
+        print(error)
+        return set()
     passing = set()
-    for file, of_file in by_file.items():
-        try:
-            cases = run_pytest(checkout, of_file)
-        except NotCaughtError as error:
-            print(f"{file}: {error}")
-            continue
-        for test, case in cases.items():
-            if not any(child.tag in {"failure", "error", "skipped"} for child in case):
-                passing.add(test)
+    for test, case in cases.items():
+        if not any(child.tag in {"failure", "error", "skipped"} for child in case):
+            passing.add(test)
     return passing
 
 
-def count_caught(checkout, bugs):
+def find_caught(checkout, bugs):
     failing = {}
     for bug in bugs:
         try:
@@ -123,7 +124,35 @@ def count_caught(checkout, bugs):
     for name, test in failing.items():
         if test not in passing:
             print(f"NOT CAUGHT {name}: {test} does not pass without the bug")
-    return sum(test in passing for test in failing.values())
+    return [bug for bug in bugs if failing.get(bug.name) in passing]
+
+
+def count_caught(checkout, bugs):
+    # The runs of pytest must not inherit the two variables.
+    record = os.environ.pop(RECORD, os.devnull)
+    earlier = read_results(filter(None, os.environ.pop(SKIP, "").split(os.pathsep)))
+    count = 0
+    by_file = defaultdict(list)
+    for bug in bugs:
+        if result_of(checkout, bug) in earlier:
+            count += 1
+        else:
+            by_file[file_of(bug.test)].append(bug)
+    for of_file in by_file.values():
+        caught = find_caught(checkout, of_file)
+        append_results(record, [result_of(checkout, bug) for bug in caught])
+        count += len(caught)
+    return count
+
+
+def result_of(checkout, bug):
+    """Return the line of the record which says that ``bug`` is caught."""
+    digest = zlib.crc32(repr(bug).encode() + (checkout / file_of(bug.test)).read_bytes())
+    return Result(seconds=0, has_passed=True, test=bug.name, file_digest=digest)
+
+
+def file_of(test):
+    return test.partition("::")[0]
 
 
 def without_stale(checkout, bugs):
