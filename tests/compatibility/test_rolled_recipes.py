@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 import subprocess
 import sys
@@ -42,12 +43,15 @@ async def loaded_node(version: Path, name: str, seed: str) -> AsyncIterator[Runn
             yield node
         finally:
             node.process.kill()
+            output = node.said + node.unfinished.decode(errors="replace")
+            sys.stderr.write(f"The output of {name}:\n{output}\n")  # pytest shows it if the test fails
 
 
 @pytest.mark.parametrize("commit", all_but_last(pytest.mark.release, RELEASES[1:]))
 async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(
-    commit: str, tmp_path: Path
+    commit: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, "swimring")  # a failure then shows who had joined, left or become a suspect
     release = extract(commit, tmp_path, "swimring")
     async with AsyncExitStack() as stack:
         caller = await stack.enter_async_context(open_node(name="caller", cluster="rolled", listen="127.0.0.1:0"))
