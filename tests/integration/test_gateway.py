@@ -71,7 +71,8 @@ async def served() -> AsyncIterator[int]:
             await super().startup(*args, **kwargs)
             started.set()
 
-    server = Server(uvicorn.Config(gateway, port=0, log_level="warning", lifespan="on"))
+    # The gateway has no WebSockets. For those, the lowest uvicorn would import a deprecated module of `websockets`.
+    server = Server(uvicorn.Config(gateway, port=0, log_level="warning", lifespan="on", ws="none"))
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(server.serve)
         await started.wait()
