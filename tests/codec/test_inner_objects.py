@@ -6,7 +6,7 @@ from typing import Annotated, Any
 
 import attrs
 import pytest
-from pydantic import AfterValidator, BaseModel, PrivateAttr, RootModel, create_model, model_validator
+from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, RootModel, create_model, model_validator
 
 from swimring import Serializer
 from swimring.codec import RESULT, STORED, WEB_INPUT, Form, compile_validator, decode, encode
@@ -201,13 +201,48 @@ def test_an_argument_with_its_id_in_a_plain_attribute_skips_none(holder_in):
     assert [holder_in(load({"lines": [{"cents": -5}]})).id for _ in range(3)] == [1, 2, 3]
 
 
-def test_an_argument_with_its_id_in_a_private_attribute_skips_none_and_warns_its_caller(caplog):
+@pytest.mark.parametrize(
+    ("fields", "namespace"), [([("id", int, 0)], {}), ([], {"__slots__": ("lines", "id")})], ids=["field", "slot"]
+)
+def test_an_argument_that_draws_its_id_in_each_run_skips_none(fields, namespace):
+    ids = count(1)
+
+    def prepare(order):
+        order.lines[0].cents = abs(order.lines[0].cents)
+        order.id = next(ids)
+
+    kind = make_dataclass("Order", [("lines", list[Line]), *fields], namespace={"__post_init__": prepare, **namespace})
+    load = compile_validator(kind).load
+    assert [load({"lines": [{"cents": -5}]}).id for _ in range(3)] == [1, 2, 3]
+
+
+@each_form
+@pytest.mark.parametrize("assign", [setattr, object.__setattr__])
+def test_an_order_with_a_computed_total_and_unused_defaults_is_found(form, assign, caplog):
+    def prepare(order):
+        assign(order, "total", sum(line.cents for line in taxed(order.lines)))
+
+    class Model(model_with(prepare)):
+        total: int = 0
+        currency: str = "EUR"
+        tags: list[str] = Field(default_factory=list)
+
+    fields = [("lines", list[Line]), ("total", int, 0), ("currency", str, "EUR")]
+    for kind in Model, make_dataclass("Order", fields, namespace={"__post_init__": prepare}, slots=True):
+        through(kind(lines=[Line(1000)]), form)
+    assert [record.event for record in caplog.records] == ["field.reconverted"] * 2
+
+
+def test_a_model_with_its_id_in_a_private_attribute_is_tried_as_a_result_but_not_as_an_argument(caplog):
     class Order(model_with(tax_in_place)):
         _id: int = PrivateAttr(default_factory=count(1).__next__)
 
     validator = compile_validator(Order)
     assert [validator.load({"lines": [{"cents": 5}]})._id for _ in range(3)] == [1, 2, 3]
-    validator.dump(Order(lines=[Line(1000)]))
+    validator.dump(Order(lines=[Line(1000)]))  # the object takes 4, and the writer's read-back takes 5
+    order = Order(lines=[Line(1000)])
+    assert order._id == 6
+    through(order, RESULT)
     assert [record.event for record in caplog.records] == ["field.reconverted"]
 
 

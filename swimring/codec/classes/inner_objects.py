@@ -22,6 +22,7 @@ from collections import deque
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from itertools import chain, cycle
+from types import MemberDescriptorType
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
 
 from swimring.codec.values.validator import differs
@@ -97,10 +98,16 @@ class Snapshot:
 
 
 def has_attribute_beside(value: object, names: Collection[str]) -> bool:
-    """Return whether ``value`` has an attribute with another name, or a private attribute of pydantic."""
+    """Return whether ``value`` has an attribute or a slot with another name, or a private attribute of pydantic."""
     if hasattr(type(value), "__pydantic_private__") and getattr(value, "__pydantic_private__", None):
         return True
-    return any(name not in names for name in getattr(value, "__dict__", ()))
+    return any(name not in names for name in chain(getattr(value, "__dict__", ()), _slots_of(type(value))))
+
+
+def _slots_of(kind: type) -> list[str]:
+    """Return the names of the slots, without special ones such as ``__pydantic_extra__``."""
+    members = chain.from_iterable(vars(base).items() for base in kind.__mro__)
+    return [name for name, member in members if type(member) is MemberDescriptorType and not name.startswith("__")]
 
 
 def _change_from(value: object, field: Field | None = None) -> _Change:
@@ -115,6 +122,7 @@ class InnerWatch:
         self,
         kind: type,
         nested: Mapping[str, Iterable[StructType]],
+        may_try: Callable[[Any, Any, Collection[Snapshot]], bool],
         prepare_trial: Callable[[Any, Any], tuple[Mapping[str, object], Callable[[], object]]],
     ) -> None:
         """Begin with the first runs.
@@ -122,10 +130,12 @@ class InnerWatch:
         Args:
             kind: the class.
             nested: its fields that may have mutable objects inside, each with the classes of those.
+            may_try: gets an object, its map and its snapshots. It returns False if a trial could use up ids.
             prepare_trial: gets an object and the map that it was made of. It returns copies of the object's fields,
                 and a function that runs the constructor on them.
         """
         self._kind = kind
+        self._may_try = may_try
         self._prepare_trial = prepare_trial
         self._fields = {
             found.kind: [field for field in found.fields if not (field.hidden or field.name in found.descriptors)]
@@ -150,7 +160,8 @@ class InnerWatch:
 
     def check(self, snapshots: Mapping[str, Snapshot], made: object, wire: object) -> None:
         """Warn if the constructor of ``made`` has changed objects from ``wire``, and would change them again."""
-        if changed := _outdated(snapshots):
+        changed = _outdated(snapshots)
+        if changed and self._may_try(made, wire, snapshots.values()):
             # In a context of its own, the trial spends no steps of the running load, and reports nothing to it.
             repeated = Context().run(self._changed_again, changed, made, wire)
             warn_of_reconverted(self._kind, repeated)
