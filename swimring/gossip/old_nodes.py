@@ -60,9 +60,11 @@ class OldNodes:
         self._exchange = exchange
         self._start_duty = start_duty
         self._asking = trio.CapacityLimiter(_AT_ONCE)
+        self.has_joined = False
+        """Set by the `Gossiper` when a join is answered. Until then, this node may know only some of the members."""
         self._has_started = False
         self._started_alone = False
-        """Whether this node has ``large_metadata``, and found no member to check at its start."""
+        """Whether this node has ``large_metadata``, and had no member list to check at its start."""
         self._examined: set[NodeId] = set()
         """Members that have proved to be current, or for which `_check_release` runs."""
 
@@ -75,7 +77,7 @@ class OldNodes:
         if named_manifests(self._membership.me):
             if old := await self._find_old():
                 raise _too_early(min(old))
-            self._started_alone = self._membership.alone
+            self._started_alone = self._membership.alone or not self.has_joined
             self._observed.on_change.append(self._follow)
             for member in self._membership.others:
                 self._examine(member)

@@ -17,6 +17,7 @@ NAMES = tuple(f"a_kind_of_entity_{number:03}" for number in range(200))
 SHOP = LargeMetadata(services=NAMES).with_serving_state(ServingState(storage=bytes(1009)))
 GROWN = replace(SHOP, services=(*NAMES, "new"))
 OLD = Metadata(services=NAMES[:1]).with_serving_state(ServingState(level=5))
+UPGRADED = OLD.with_serving_state(ServingState(level=6))
 
 
 async def start_three(cluster):
@@ -172,6 +173,38 @@ async def test_an_old_cluster_that_appears_amid_the_check_of_a_starting_node_sta
         await meet()
     assert caught.value.split(ConfigError)[1] is None
     assert "is evicted" not in caplog.text
+
+
+@pytest.mark.parametrize("join", [[], ["large"]])
+@simulated
+async def test_a_seed_that_has_only_heard_of_an_upgraded_member_stops_for_the_old_ones(join, caplog):
+    async def meet():
+        async with open_cluster() as cluster:
+            old = [await cluster.start(name, metadata=OLD, generation=1, join=["a"]) for name in "abc"]
+            upgraded = await cluster.start("upgraded", metadata=UPGRADED, generation=2, join=["a"])
+            await cluster.settle([*old, upgraded])
+            await trio.sleep(10)
+            large = await cluster.start("large", metadata=SHOP, generation=5, join=join)
+            large.gossiper.learn([upgraded.gossiper.me])
+            await large.gossiper.finish_starting()
+            await trio.sleep(60)
+
+    with pytest.raises(ExceptionGroup) as caught:
+        await meet()
+    assert caught.value.split(ConfigError)[1] is None
+    assert "is evicted" not in caplog.text
+
+
+@simulated
+async def test_a_node_that_has_joined_an_upgraded_cluster_does_not_stop_for_a_stray_old_node():
+    async with open_cluster() as cluster:
+        for name in "ab":
+            await cluster.start(name, metadata=UPGRADED, generation=2, join=["a"])
+        large = await cluster.start("large", metadata=SHOP, generation=5, join=["a"])
+        await large.gossiper.finish_starting()
+        large.gossiper.learn([member("old", metadata=OLD, generation=1)])
+        await trio.sleep(0.1)
+        assert record_of(large, "old").status is Status.DEAD
 
 
 def record_frames(monkeypatch):
