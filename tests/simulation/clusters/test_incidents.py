@@ -8,7 +8,7 @@ import re
 import shutil
 import tempfile
 from contextlib import suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
@@ -247,9 +247,10 @@ async def fewer_nodes(prometheus, tasks, *, count, lost, expect=1, is_planned=Fa
 @situation("a certificate expires in 13 days", "CertificateExpires", days=13)
 @situation("a certificate expires in 15 days", days=15)
 async def old_certificate(prometheus, tasks, *, days):
+    skew = (prometheus.began - datetime.now(UTC)).total_seconds()  # the dashboard judges by the node's date
     with allow("certificates are files"), tempfile.TemporaryDirectory() as folder:
         end = prometheus.began + timedelta(days)
-        await prometheus.start(1, tls=Authority(Path(folder)).issue(not_after=end))
+        await prometheus.start(1, tls=Authority(Path(folder)).issue(not_after=end), skew=skew)
         await trio.sleep(7 * MINUTE)
 
 
