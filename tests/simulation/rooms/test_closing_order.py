@@ -410,3 +410,24 @@ async def test_the_old_object_has_cleaned_up_before_the_next_owners_setup(game, 
     await game.start(2, budget=1, one_at_a_time=False)
     await game.move_under(**{kind: change_late if kind == "stream" else stay})
     assert seen == ["setup", "ended"]
+
+
+async def test_the_exit_stores_each_edit_that_was_confirmed_to_a_guest(game):
+    """So the exit cannot run beside the guests, although its ``finally`` could then wake them."""
+    confirmed = []
+
+    async def edit(request):
+        while True:
+            game.resource.of(request).guests.append(1)
+            await game.channel.send(1)
+            confirmed.append(1)
+            await trio.sleep(0.05)
+
+    async def store(request):
+        request.own.state.points = len(game.rooms[0].guests)
+        await request.own.checkpoint()
+
+    game.exit = store
+    await game.start(2, budget=3)
+    stored = await game.move_under(shared_stream=edit)
+    assert stored >= len(confirmed) > 0
