@@ -23,13 +23,14 @@ CUSTOMERS = "ada", "bob", "eve", "kim"
 @pytest.mark.parametrize("commit", all_but_last(pytest.mark.release, RELEASES[9:]))
 async def test_states_records_indexes_reminders_and_runs_survive_an_upgrade_and_a_rollback(mongodb, tmp_path, commit):
     release = extract(commit, tmp_path / "release", "swimring")
+    database = mongodb.new_database()
 
     @asynccontextmanager
     async def run_node(folder):
         shutil.copy(shop.__file__, folder / "shop.py")
         environ = environment() | ({"PYTHONPATH": str(release)} if folder == release else {})
         run = "run", "shop:services", "--paused", "--listen", "127.0.0.1:0", "--admin", "off"
-        async with started(*run, "--storage", mongodb.url(), cwd=folder, environ=environ) as node:
+        async with started(*run, "--storage", mongodb.url(database), cwd=folder, environ=environ) as node:
             yield await node.wait_address()
             node.signal(signal.SIGTERM)
             assert await node.wait_ended() == 0, node.said
@@ -49,4 +50,5 @@ async def test_states_records_indexes_reminders_and_runs_survive_an_upgrade_and_
                 _, exported, _ = await swimring("state", "export", "wallets", "--join", address)
                 assert exported.count('"charge"') == len(orders) * len(CUSTOMERS)
         # An interrupted repair of a torn dump leaves this field, which release 0.10 does not know.
-        mongodb.client().shop.swimring_states.update_many({"value": {"$exists": True}}, {"$set": {"stamps": [b"1"]}})
+        states = mongodb.client()[database].swimring_states
+        states.update_many({"value": {"$exists": True}}, {"$set": {"stamps": [b"1"]}})
