@@ -173,6 +173,24 @@ def test_a_released_test_runs_again_if_something_that_it_uses_has_changed(tmp_pa
     assert {ids[test] for test in unchanged_tests(ids, released, today)} == TESTS - changed
 
 
+@pytest.mark.parametrize(
+    ("path", "uses_shop"),
+    [
+        ('ROOT / "examples" / "pad"', False),
+        ('ROOT / "examples" / "shop"', True),
+        ('ROOT / "examples" / name', True),
+        ('ROOT / "examples" / "pad" / ".."', True),
+        ('folder / "copy" / "examples" / "shop"', True),
+    ],
+)
+def test_a_path_in_several_parts_does_not_use_all_of_its_first_folder(tmp_path, path, uses_shop):
+    files = {"tests/test_one.py": f"def test_run(): run({path})", "examples/pad/web.py": ""}
+    released = Checkout(commit(tmp_path / "released", files | {"examples/shop/web.py": "PRICE = 1"}))
+    today = Checkout(commit(tmp_path / "today", files | {"examples/shop/web.py": "PRICE = 2"}))
+    is_unchanged = bool(unchanged_tests(["tests/test_one.py::test_run"], released, today))
+    assert is_unchanged != uses_shop
+
+
 def test_ci_or_the_release_check_has_each_session_that_checks_something():
     sessions = set(re.findall(r"(?m)^@nox\.session.*\ndef (\w+)", (ROOT / "noxfile.py").read_text()))
     in_parts = {re.match(r"\w+", step)[0] for steps in PARTS.values() for step in steps if step != CI}

@@ -105,6 +105,8 @@ class Moves:
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.ImportFrom) and not node.level and node.module in self._before.defined:
                 statements = [self._import(node.module, alias) for alias in node.names]
+                if statements == [f"from {node.module} import {ast.unparse(alias)}" for alias in node.names]:
+                    statements = [ast.unparse(node)]  # split up, it would count as changed
                 imports[node.lineno - 1] = " " * node.col_offset + "; ".join(statements)
                 for index in range(node.lineno - 1, node.end_lineno):
                     lines[index] = ""  # so a traceback keeps the released numbers of lines

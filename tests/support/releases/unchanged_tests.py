@@ -11,6 +11,7 @@ tests, and the seeds that they add are in a test's id.
 
 import ast
 import fnmatch
+import posixpath
 import re
 import subprocess
 from collections import defaultdict
@@ -177,10 +178,17 @@ class Checkout:
 
 def _walk(node):
     """Yield the nodes below ``node``, without docstrings: they name files that the code does not read."""
-    if not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
-        yield node
-        for child in ast.iter_child_nodes(node):
-            yield from _walk(child)
+    match node:
+        case ast.Expr(ast.Constant()):
+            pass
+        case ast.BinOp(ast.BinOp(base, ast.Div(), ast.Constant(str(folder))), ast.Div(), ast.Constant(str(name))):
+            yield node.right  # `ROOT / "examples" / "shop"` does not use the other examples
+            path = posixpath.normpath(f"{folder}/{name}")
+            yield from _walk(ast.BinOp(base, ast.Div(), ast.Constant(path)))
+        case _:
+            yield node
+            for child in ast.iter_child_nodes(node):
+                yield from _walk(child)
 
 
 def _conftests_of(file):
