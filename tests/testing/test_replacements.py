@@ -76,6 +76,15 @@ def test_a_class_can_store_a_built_in_function(strict):
     assert run_simulation(main, seed=0, strict=strict).formatTime(record, "%H") == "01"
 
 
+def test_a_copy_of_trios_clock_runs_on():
+    async def main():
+        timer = copy.deepcopy({"clock": trio.current_time, "began": trio.current_time()})
+        await trio.sleep(60)
+        return timer["clock"]() - timer["began"]
+
+    assert run_simulation(main, seed=0) == 60
+
+
 @pytest.mark.slow
 async def test_a_clock_that_was_imported_by_name_runs_on_under_freezegun(cluster):
     with freezegun.freeze_time("2040-01-01"):

@@ -52,6 +52,9 @@ def _restore(owner: object, name: str, original: object) -> None:
 class StaticFunction(staticmethod):  # type: ignore[type-arg]
     """A static method with weak references. Unlike a `LikeBuiltin`, a pydantic model accepts it as a function."""
 
+    def __reduce__(self) -> str:
+        return self.__name__  # so `copy` treats it as a function
+
 
 class LikeBuiltin(functools.partial[Any]):
     """Wraps a function so that a class which stores it makes no method of it, as in ``converter = time.gmtime``."""
