@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 
+import trio
+
 from swimring.codec import encode
 from swimring.service import Request, Service
 
@@ -46,10 +48,11 @@ async def put(request: Request, file: str, counts: dict[str, int]) -> None:  # n
 @app.on("held")
 async def held(request: Request) -> dict[str, int]:
     """Return for each file the number of its words that this node stores and owns."""
-    return {
-        file: sum(number for word, number in counts.items() if request.node.owns(word))
-        for file, counts in _counts.items()
-    }
+    words_in: dict[str, int] = {}
+    for file, counts in list(_counts.items()):
+        words_in[file] = sum(number for word, number in counts.items() if request.node.owns(word))
+        await trio.lowlevel.checkpoint()  # a node that answers no probe for seconds is declared dead
+    return words_in
 
 
 @app.on("totals")
