@@ -3,6 +3,7 @@
 
 import asyncio
 import copy
+import dataclasses
 import logging
 import random
 import socket
@@ -78,11 +79,16 @@ def test_a_class_can_store_a_built_in_function(strict):
 
 def test_a_copy_of_trios_clock_runs_on():
     async def main():
-        timer = copy.deepcopy({"clock": trio.current_time, "began": trio.current_time()})
-        await trio.sleep(60)
-        return timer["clock"]() - timer["began"]
+        @dataclasses.dataclass
+        class Timer:
+            clock: object = trio.current_time
 
-    assert run_simulation(main, seed=0) == 60
+        timers = copy.deepcopy([Timer(), Timer(trio.current_time)])
+        began = trio.current_time()
+        await trio.sleep(60)
+        return [timer.clock() - began for timer in timers]
+
+    assert run_simulation(main, seed=0) == [60, 60]
 
 
 @pytest.mark.slow
