@@ -59,8 +59,9 @@ async def held(request: Request) -> dict[str, int]:
 async def totals(request: Request) -> int:
     """Stream the total of every word that this node owns, and return the number of these words."""
     total: Counter[str] = Counter()
-    for counts in _counts.values():
+    for counts in list(_counts.values()):
         total.update(counts)
+        await trio.lowlevel.checkpoint()
     owned = [(word, number) for word, number in total.items() if request.node.owns(word)]
     async with request.streams["totals"] as stream:
         for start in range(0, len(owned), _WORDS_A_CHUNK):
