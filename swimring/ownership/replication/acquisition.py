@@ -27,13 +27,14 @@ One case needs less. In a large service whose ring has settled, a key's replicas
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from swimring.errors import StateUnavailable
 from swimring.ownership.fencing import next_fence
 from swimring.ownership.leases.lease import Claimed
+from swimring.service import StateOptions
 from swimring.state import CLOSE, NEVER_WRITTEN
 
 from .claim_requests import ClaimRequests
@@ -44,9 +45,17 @@ if TYPE_CHECKING:
 
     from swimring.identity import Fence
     from swimring.ownership.leases.context import Context
+    from swimring.service import OwnedKeys
     from swimring.state import StateCopy, StateKey
 
     from .claim_requests import ClaimReply
+
+_DEFAULT_BUDGET: Final = StateOptions().budget
+
+
+def closes_slowly(owned: OwnedKeys[Any], budget: float) -> bool:
+    """Return whether one of these keys may take longer to close than the default budget."""
+    return bool(owned._resources) or budget > _DEFAULT_BUDGET  # noqa: SLF001 - no program needs it
 
 
 class LeaseAcquirer:
@@ -166,13 +175,30 @@ class LeaseAcquirer:
             return None
         return Claimed(fence=fence, copy=copy, last_write=last_write)
 
-    async def ask_to_close(self, state_key: StateKey) -> None:
+    async def ask_to_close(self, state_key: StateKey, *, is_slow: bool) -> None:
         """Only let the earlier owners close a key. That suffices for a key whose state is in a storage."""
         history = self._context.history
         if history.is_unsettled(state_key[0], now=trio.current_time()):  # the ring has changed lately
             claim = _Claim(self._context, self._requests, state_key, self._context.store.get(state_key))
+            names = history.owners(*state_key) + self._owners_before_join(state_key, is_slow=is_slow)
             with contextlib.suppress(StateUnavailable):  # the storage fences an owner that cannot be asked
-                await claim.ask(history.owners(*state_key), CLOSE)
+                await claim.ask(names, CLOSE)
+
+    def _owners_before_join(self, state_key: StateKey, *, is_slow: bool) -> tuple[str, ...]:
+        """Return the nodes that may still be closing a durable key which they have owned before this node joined.
+
+            a has the key     b joins, and its first ring names b     a drains, so no ring of b leads to a
+
+        The next node on the first ring is that owner if nodes come and go one at a time. A key that `closes_slowly`
+        can outlast several such changes, so it needs the search of keys in memory. Other keys do without that, since
+        one silent member would delay each opening.
+        """
+        history = self._context.history
+        if not history.is_young(now=trio.current_time()):
+            return ()
+        if is_slow:
+            return self._search.members(state_key, 0, self._search.gap(state_key[0]), asked=set(), is_known=False)
+        return history.owner_before(self._context.me, *state_key)
 
     def _has_expired(self, copy: StateCopy | None) -> bool:
         return copy is not None and self._context.store.has_ended(copy, now=self._context.boot_time())

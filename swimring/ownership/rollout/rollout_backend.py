@@ -29,10 +29,13 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from swimring.errors import LocalProtocolError, OwnershipLost, StateUnavailable, StorageError
 from swimring.identity import Fence
 from swimring.ownership.durable.backend import DurableBackend, FenceTooLow, to_claimed
 from swimring.ownership.durable.row_content import flags_of, is_sole, read_content, to_shared
+from swimring.ownership.replication.acquisition import closes_slowly
 from swimring.state import CLOSE, NEVER_WRITTEN, NO_STATE, CallAnswers, delays_expiry, split_mark
 from swimring.storage import Save, Take
 
@@ -70,15 +73,7 @@ class RolloutBackend(DurableBackend):
         salt: int,
     ) -> None:
         """``memory`` is the backend of keys in memory. The other arguments are those of `DurableBackend`."""
-        super().__init__(
-            context,
-            leases,
-            storage,
-            states=states,
-            ask_to_close=memory.acquirer.ask_to_close,
-            reminders=reminders,
-            salt=salt,
-        )
+        super().__init__(context, leases, storage, states=states, reminders=reminders, salt=salt)
         self._memory = memory
         self._rollout = rollout
         self.lender: Final = RowLender(context, self.client, rollout, memory, states=states)
@@ -98,7 +93,7 @@ class RolloutBackend(DurableBackend):
         row = self._add_row(lease)
         rollout = self._rollout
         if not rollout.claims_memory(row.owned, lease.state_key):
-            await self._let_calls_finish(lease)  # a claim in memory does that by itself
+            await self._let_calls_finish(row)  # a claim in memory does that by itself
         while True:  # the next fence is above the one that was found, so only a rival's new take repeats this again
             # Asked anew after each wait, during which a member with the old program may have joined.
             in_memory = await self._memory.claim(lease) if rollout.claims_memory(row.owned, lease.state_key) else None
@@ -113,6 +108,13 @@ class RolloutBackend(DurableBackend):
                 if in_memory is not None:
                     copy = await self._reconcile(row, copy, in_memory.copy)
                 return to_claimed(lease, copy)
+
+    async def _let_calls_finish(self, row: OpenRow) -> None:
+        # A take would fail the calls that still run at the earlier owner, and the saves of its resources' exits. No
+        # saved state depends on this wait, so an owner that is silent for longer than its budget is passed over.
+        budget = row.lease.options.budget
+        with trio.move_on_after(budget + 1):
+            await self._memory.acquirer.ask_to_close(row.lease.state_key, is_slow=closes_slowly(row.owned, budget))
 
     async def _read(self, row: OpenRow, found: Row) -> StateCopy:
         copy = await super()._read(row, found)

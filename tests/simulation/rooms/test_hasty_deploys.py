@@ -1,0 +1,107 @@
+"""A node that has just joined waits for the last owner of a key, although none of its rings names that owner."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from swimring import Request, Service
+
+KEYS = [f"room {number}" for number in range(12)]
+
+
+def make_rooms(**options):
+    """Return a service whose lines reach the state only by a slow exit, and its handler."""
+    app = Service("rooms")
+
+    @app.own_keys(list[int], **options).resource
+    @asynccontextmanager
+    async def room(request: Request):
+        lines = list(request.own.state)
+        yield lines
+        await trio.sleep(1.7)
+        async with request.own.turn():
+            request.own.state = lines
+
+    @app.on("say", shared=True)
+    async def say(request: Request, line: int) -> list[int]:
+        room.of(request).append(line)
+        return room.of(request)
+
+    return app, say
+
+
+def make_counters(**options):
+    """Return a durable service without resources, and its handler."""
+    app = Service("counters")
+    app.own_keys(int, durable=True, **options)
+
+    @app.on("add")
+    async def add(request: Request, seconds: float) -> int:
+        if seconds:
+            await request.own.wait_moving()
+            await trio.sleep(seconds)
+        request.own.state += 1
+        return request.own.state
+
+    return app, add
+
+
+async def expect_of_all(caller, handler, argument, expected):
+    async def call(key):
+        assert await caller.node.call(handler, key, argument) == expected
+
+    async with trio.open_nursery() as nursery:
+        for key in KEYS:
+            nursery.start_soon(call, key)
+
+
+@asynccontextmanager
+async def deploying(cluster, app, old, *, joining, drains):
+    """Start ``joining`` nodes at once, and yield one while the ``old`` nodes still close their keys."""
+    async with trio.open_nursery() as draining:
+
+        def drain_all():
+            for node in old:
+                draining.start_soon(node.drain)
+
+        if drains == "before":
+            drain_all()
+            await trio.sleep(0.3)
+        async with trio.open_nursery() as starting:
+            for _ in range(joining):
+                starting.start_soon(cluster.start, 1, app)
+        if drains == "after":
+            drain_all()
+        await trio.sleep(0.6)
+        yield cluster.awake[-1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"durable": True}, pytest.param({"replicas": 1}, marks=pytest.mark.release)],
+    ids=["durable", "in memory"],
+)
+@pytest.mark.parametrize(
+    ("nodes", "joining", "drains"), [(1, 1, "after"), (1, 1, "before"), (1, 4, "never"), (3, 9, "after")]
+)
+async def test_a_room_opens_after_its_exit_at_the_old_node(cluster, options, nodes, joining, drains):
+    app, say = make_rooms(**options)
+    old = await cluster.start(nodes, app)
+    await cluster.settled()
+    await expect_of_all(old[0], say, 1, [1])
+    async with deploying(cluster, app, old, joining=joining, drains=drains) as new:
+        await expect_of_all(new, say, 2, [1, 2])
+
+
+@pytest.mark.parametrize(("budget", "joining", "drains"), [(1, 1, "after"), (5, 1, "before"), (5, 4, "after")])
+async def test_a_call_finishes_within_its_budget_at_the_old_node(cluster, budget, joining, drains):
+    app, add = make_counters(budget=budget)
+    old = await cluster.start(1, app)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(expect_of_all, caller, add, 0.9 * budget, 1)
+        await trio.sleep(1)
+        async with deploying(cluster, app, old, joining=joining, drains=drains) as new:
+            await expect_of_all(new, add, 0, 2)
