@@ -52,6 +52,7 @@ async def test_open_rooms_keep_their_lines_and_guests_in_a_roll_and_back(each_re
         await wait_served_by("0.12.0")
         nodes = await roll(stack, nodes, ROOT, turn=1, **how)
         await wait_served_by(swimring.__version__)
+        # A new node of 0.12 waits only for an old one that holds copies, as this one does of the rooms in memory.
         await roll(stack, nodes, each_release, turn=2, **how)
         await wait_served_by("0.12.0")
         nursery.cancel_scope.cancel()

@@ -16,7 +16,7 @@ app = Service("rooms")
 async def open_room(request: Request) -> AsyncIterator[list[int]]:
     lines = list(request.own.state)
     yield lines
-    await trio.sleep(0.05)  # the next owner has to wait
+    await trio.sleep(0.5)  # the next owner has to wait
     async with request.own.turn():
         request.own.state = lines
 
