@@ -10,7 +10,7 @@ from swimring import Request, Service
 KEYS = [f"room {number}" for number in range(12)]
 
 
-def make_rooms(**options):
+def make_rooms(*, exit_takes=1.7, **options):
     """Return a service whose lines reach the state only by a slow exit, and its handler."""
     app = Service("rooms")
 
@@ -19,7 +19,7 @@ def make_rooms(**options):
     async def room(request: Request):
         lines = list(request.own.state)
         yield lines
-        await trio.sleep(1.7)
+        await trio.sleep(exit_takes)
         async with request.own.turn():
             request.own.state = lines
 
@@ -105,3 +105,22 @@ async def test_a_call_finishes_within_its_budget_at_the_old_node(cluster, budget
         await trio.sleep(1)
         async with deploying(cluster, app, old, joining=joining, drains=drains) as new:
             await expect_of_all(new, add, 0, 2)
+
+
+@pytest.mark.parametrize("has_row", [True, False])
+@pytest.mark.loses_data_on_purpose
+async def test_an_exit_that_outlasts_the_lower_budget_of_a_new_node_is_logged(cluster, caplog, has_row):
+    app, say = make_rooms(durable=True, budget=8, exit_takes=4)
+    old = await cluster.start(1, app)
+    saved = []
+    if has_row:
+        saved = [0]
+        await expect_of_all(old[0], say, 0, saved)
+        await old[0].drain()
+        await old[0].restart()
+    await expect_of_all(old[0], say, 1, [*saved, 1])
+    impatient, _ = make_rooms(durable=True)
+    async with deploying(cluster, impatient, old, joining=1, drains="after") as new:
+        await expect_of_all(new, say, 2, [*saved, 2])
+    await new.drain()  # without a row, the old node's exit inserts one, and the new node loses its room
+    assert [record.event for record in caplog.records].count("handoff.failed") == len(KEYS)
