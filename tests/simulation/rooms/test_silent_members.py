@@ -51,7 +51,6 @@ async def test_the_wait_for_an_unrelated_silent_member_is_bounded(cluster, has_r
         assert trio.current_time() - began == pytest.approx(wait, abs=0.2)
 
 
-@pytest.mark.release
 async def test_the_first_room_of_a_large_service_does_not_ask_all_members(cluster):
     app, add = make_counters(has_resource=True, budget=None)
     *_, owner, silent = await cluster.start(34, app)
