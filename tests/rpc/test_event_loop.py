@@ -58,21 +58,19 @@ async def test_a_parked_task_returns_when_it_is_woken_and_raises_when_it_is_canc
             await TRIO.park(call)
         ended.append("cancelled" if scope.cancelled_caught else "woken")
 
-    for _ in range(3):  # the places of the first round are used again
-        ended.clear()
-        calls, scopes = [Call() for _ in range(4)], [trio.CancelScope() for _ in range(4)]
-        async with trio.open_nursery() as nursery:
-            for call, scope in zip(calls, scopes, strict=True):
-                nursery.start_soon(wait, call, scope)
-            await trio.testing.wait_all_tasks_blocked()
-            scopes[1].cancel()
-            TRIO.wake(calls[2])
-            assert [call.waiter is None for call in calls] == [False, True, True, False]
-            await trio.testing.wait_all_tasks_blocked()
-            assert sorted(ended) == ["cancelled", "woken"]
-            TRIO.wake(calls[0])
-            scopes[3].cancel()
-        assert sorted(ended) == ["cancelled", "cancelled", "woken", "woken"]
+    calls, scopes = [Call() for _ in range(4)], [trio.CancelScope() for _ in range(4)]
+    async with trio.open_nursery() as nursery:
+        for call, scope in zip(calls, scopes, strict=True):
+            nursery.start_soon(wait, call, scope)
+        await trio.testing.wait_all_tasks_blocked()
+        scopes[1].cancel()
+        TRIO.wake(calls[2])
+        assert [call.waiter is None for call in calls] == [False, True, True, False]
+        await trio.testing.wait_all_tasks_blocked()
+        assert sorted(ended) == ["cancelled", "woken"]
+        TRIO.wake(calls[0])
+        scopes[3].cancel()
+    assert sorted(ended) == ["cancelled", "cancelled", "woken", "woken"]
 
 
 @pytest.mark.slow

@@ -1,5 +1,6 @@
 """Trio's behaviour decides on the short cuts of `swimring.rpc.workers.event_loop`. Tests run the public ways too."""
 
+import math
 import subprocess
 import sys
 from dataclasses import replace
@@ -37,33 +38,23 @@ def short_cuts(monkeypatch):
     """Those of a new process, whose Trio has a later number."""
     monkeypatch.setattr(trio, "__version__", "99.0.0")
     monkeypatch.setattr(fallbacks, "_taken", {})
-    monkeypatch.setattr(event_loop, "TRIO", replace(event_loop.TRIO, park=event_loop._park_publicly))
+    monkeypatch.setattr(event_loop, "TRIO", replace(event_loop.TRIO, deadline=trio.current_effective_deadline))
     return event_loop._ShortCuts()
 
 
 async def test_a_renumbered_trio_keeps_the_short_cuts(short_cuts, caplog):
     short_cuts.take_if_sound()
     assert short_cuts.innermost_scope is not None
-    assert event_loop.TRIO.park is event_loop._park
+    assert event_loop.TRIO.deadline is event_loop._effective_deadline
     assert not caplog.records
-
-
-def set_only_another_deadline(scope, deadline, set_deadline=trio.CancelScope.deadline.fset):
-    if deadline != scope.deadline:
-        set_deadline(scope, deadline)
-
-
-async def wait_twice(abort):
-    await trio.lowlevel.wait_task_rescheduled(abort)
-    await trio.lowlevel.cancel_shielded_checkpoint()
 
 
 @pytest.mark.parametrize(
     "change",
     [
         (event_loop, "_was_cancelled", attrgetter("_renamed")),
-        (event_loop, "wait_task_rescheduled", wait_twice),
-        (trio.CancelScope, "deadline", trio.CancelScope.deadline.setter(set_only_another_deadline)),
+        (event_loop, "_innermost_scope", attrgetter("_cancel_status._parent._scope")),
+        (event_loop, "_effective_deadline", lambda: math.inf),
     ],
 )
 async def test_a_trio_that_behaves_differently_gets_the_public_ways_and_one_warning(short_cuts, caplog, change):
@@ -72,7 +63,7 @@ async def test_a_trio_that_behaves_differently_gets_the_public_ways_and_one_warn
         short_cuts.take_if_sound()
         event_loop._ShortCuts().take_if_sound()
     assert short_cuts.innermost_scope is None
-    assert event_loop.TRIO.park is event_loop._park_publicly
+    assert event_loop.TRIO.deadline is trio.current_effective_deadline
     [warning] = caplog.messages
     assert warning.startswith("trio 99.0.0 has changed")
 

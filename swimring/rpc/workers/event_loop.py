@@ -1,18 +1,15 @@
 """Trio as the event loop of calls and streams.
 
-`TRIO` is the `EventLoop` of nodes. A *trap* is the value that a coroutine yields to Trio's scheduler to be parked.
+`TRIO` is the `EventLoop` of nodes. A `Parked` is any object with the field ``waiter``, for its parked task.
 
-Trio's own functions park a caller with six objects, and find its deadline by recursion through all scopes. The short
-cuts for both use private names. A process takes the public ways until its first node has tried the short cuts, and for
-good if Trio does not behave as they expect.
+Each call asks about the cancel scopes of its task, and Trio's public answers are slow or missing. The *short cuts* read
+private fields of the scopes instead, and write none. A process takes the public ways until its first node has tried the
+short cuts, and for good if Trio does not behave as they expect.
 
-    to                             the public way                       the short cut
-    park a caller                  `_park_publicly`                     `_park`
-    find the deadline of a task    `trio.current_effective_deadline`    `_effective_deadline`
-    give a handler its deadline    `_set_deadline`                      `_show_deadline`
-
-`_show_deadline` lets the code in a scope see a deadline, but sets no timer in Trio's heap of deadlines. Most handlers
-end without a wait, and so never need one. A `Parked` is any object with the field ``waiter``, for its parked task.
+    to find                          the public way                       the short cut
+    the deadline of a task           `trio.current_effective_deadline`    `_effective_deadline`
+    whether a scope was cancelled    `trio.CancelScope.cancel_called`     `_was_cancelled`
+    a scope that was left open       a new scope for each call            `_innermost_scope`
 
 Invariant: no short cut is used before `_ShortCuts.take_if_sound` has checked it against the installed Trio.
 """
@@ -20,13 +17,10 @@ Invariant: no short cut is used before `_ShortCuts.take_if_sound` has checked it
 from __future__ import annotations
 
 import math
-import types
-from contextlib import closing
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final, Literal
 
-import outcome
 import trio
 from trio.lowlevel import Abort, current_task, reschedule, wait_task_rescheduled
 
@@ -40,7 +34,7 @@ from swimring.net.threads import threads_for
 from .held_turns import held_turns, hold_turns
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
+    from collections.abc import Callable
     from os import PathLike
 
     from swimring.calls import Parked
@@ -86,44 +80,7 @@ class Wakeup:
 _SUCCEEDED: Final = Abort.SUCCEEDED
 
 
-class _ParkingSpot:
-    """A spot for one parked task, used again and again.
-
-    `wait_task_rescheduled` makes six objects for each wait, only to yield a trap to Trio. That trap depends on nothing
-    but the abort function. So a spot gets one trap for its own `_abort`, and `_park` yields it again for each wait.
-    """
-
-    __slots__ = ("parked", "trap")
-
-    def __init__(self) -> None:
-        self.parked: Parked | None = None
-        waiting = wait_task_rescheduled(self._abort)  # noqa: ASYNC105 - only its first step is run
-        self.trap: Any = waiting.send(None)
-        waiting.close()
-
-    def _abort(self, _raise_cancel: Callable[[], Any]) -> Abort:
-        assert self.parked is not None
-        self.parked.waiter = None
-        return _SUCCEEDED
-
-
-_MAX_FREE: Final = 1024
-_free_spots: Final[list[_ParkingSpot]] = []
-
-
-@types.coroutine
-def _park(parked: Parked) -> Generator[Any, Any, None]:
-    spot = _free_spots.pop() if _free_spots else _ParkingSpot()
-    spot.parked = parked
-    parked.waiter = current_task()
-    result = yield spot.trap
-    spot.parked = None
-    if len(_free_spots) < _MAX_FREE:
-        _free_spots.append(spot)
-    result.unwrap()  # raises Cancelled
-
-
-async def _park_publicly(parked: Parked) -> None:
+async def _park(parked: Parked) -> None:
     def abort(_raise_cancel: Callable[[], Any]) -> Abort:
         parked.waiter = None
         return _SUCCEEDED
@@ -156,15 +113,6 @@ def _effective_deadline() -> float:
     return deadline
 
 
-def _show_deadline(scope: trio.CancelScope, deadline: float) -> None:
-    scope._deadline = deadline  # noqa: SLF001 - there is no public way without the heap
-
-
-def _set_deadline(scope: trio.CancelScope, deadline: float) -> None:
-    scope.deadline = deadline
-
-
-_timer_of: Final = attrgetter("_registered_deadline")
 _was_cancelled: Final = attrgetter("_cancel_called")
 _innermost_scope: Final = attrgetter("_cancel_status._scope")
 
@@ -174,13 +122,6 @@ class _ShortCuts:
 
     def __init__(self) -> None:
         self.is_checked = False
-        self.preset_deadline: Callable[[trio.CancelScope, float], None] = _set_deadline
-        """Shows a deadline to the code inside a scope. Nothing need be cancelled before `CancelScope.deadline` is set.
-
-        Trio keeps each deadline in a heap, which costs more than a handler that does not wait.
-        """
-        self.timer_of: Callable[[trio.CancelScope], float] = attrgetter("deadline")
-        """Returns when Trio cancels a scope, whatever `preset_deadline` shows."""
         self.was_cancelled: Callable[[trio.CancelScope], bool] = attrgetter("cancel_called")
         """Returns `CancelScope.cancel_called` without the clock, so a deadline counts when Trio has noticed it."""
         self.innermost_scope: Callable[[trio.lowlevel.Task], trio.CancelScope] | None = None
@@ -192,18 +133,15 @@ class _ShortCuts:
             return
         self.is_checked = True
         try:
-            is_sound = all(_try_scopes()) and _can_reuse_trap()
+            is_sound = all(_try_scopes())
         except Exception:  # noqa: BLE001 - a private part can change in any way
             is_sound = False
         if not is_sound:
             note_fallback("trio", "calls cost up to three times as much")
             return
-        self.timer_of = _timer_of  # first, because a node in another thread may be using them
-        self.preset_deadline = _show_deadline
         self.was_cancelled = _was_cancelled
         self.innermost_scope = _innermost_scope
         object.__setattr__(TRIO, "deadline", _effective_deadline)  # it is frozen for programs
-        object.__setattr__(TRIO, "park", _park)
 
 
 SHORT_CUTS: Final = _ShortCuts()
@@ -220,29 +158,14 @@ def _try_scopes() -> list[bool]:
     holds = []
     with trio.CancelScope(shield=True) as outer, trio.CancelScope(deadline=late) as inner:  # noqa: ASYNC100 - only read
         holds += [_innermost_scope(current_task()) is inner, is_deadline(late)]
-        _show_deadline(outer, early)
-        holds += [is_deadline(early), _timer_of(outer) == math.inf]
-        outer.deadline = early  # this has to set the timer, although the deadline looks unchanged
-        holds += [_timer_of(outer) == early, not _was_cancelled(outer)]
+        outer.deadline = early
+        holds += [is_deadline(early), not _was_cancelled(outer)]
         inner.shield = True
         outer.cancel()
         holds += [is_deadline(late), _was_cancelled(outer)]
         inner.shield = False
         holds += [is_deadline(-math.inf)]
     return holds
-
-
-def _can_reuse_trap() -> bool:
-    """Return whether a wait yields a value that depends only on its abort function, and then unwraps an outcome."""
-    spot = _ParkingSpot()
-    with closing(wait_task_rescheduled(spot.trap.abort_func)) as waiting:  # noqa: ASYNC105 - run by hand
-        if waiting.send(None) != spot.trap:
-            return False
-        try:
-            waiting.send(outcome.Value(spot))
-        except StopIteration as end:
-            return end.value is spot
-    return False
 
 
 _reusable_scopes: Final = trio.lowlevel.RunVar[set[trio.CancelScope]]("swimring_reusable_scopes")
@@ -275,7 +198,7 @@ TRIO: Final = EventLoop(
     now=trio.current_time,
     deadline=trio.current_effective_deadline,
     wakeup=Wakeup,
-    park=_park_publicly,
+    park=_park,
     wake=_wake,
     closed=trio.ClosedResourceError,
     too_slow=trio.TooSlowError,

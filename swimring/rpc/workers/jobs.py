@@ -15,8 +15,7 @@ import trio
 from .event_loop import SHORT_CUTS
 
 if TYPE_CHECKING:
-    import types
-    from collections.abc import Coroutine, Generator, Sized
+    from collections.abc import Coroutine, Sized
 
     from swimring.policies import AdmissionQueue, OverloadProof
 
@@ -96,50 +95,3 @@ async def answer_after_damage(job: Job, error: Exception) -> None:
     """Report that ``job`` has damaged its task, and send its answer from the supervisor."""
     job.report_damage(error)
     await job.answer()
-
-
-class StartedCoroutine:
-    """A coroutine that has begun to wait, and is awaited from there on.
-
-    It has the attributes of the coroutine that `trio.lowlevel.Task.iter_await_frames` reads, so that the stack of a
-    worker shows where its handler is.
-    """
-
-    __slots__ = ("_running", "_trap", "send")
-
-    def __init__(self, running: Coroutine[Any, Any, None], trap: Any) -> None:
-        """``trap`` is the value that the coroutine has yielded to Trio."""
-        self._running: Any = running
-        self._trap = trap
-        self.send = running.send
-
-    def throw(self, *error: Any) -> Any:
-        """Raise ``error`` in the coroutine."""
-        return self._running.throw(*error)
-
-    def close(self) -> None:
-        """Close the coroutine."""
-        self._running.close()
-
-    def __await__(self) -> Generator[Any, Any, None]:
-        return self
-
-    def __iter__(self) -> StartedCoroutine:
-        return self
-
-    def __next__(self) -> Any:
-        # The coroutine has yielded its first trap to `Workers.begin`. Trio has to get it before the next step.
-        trap = self._trap
-        self._trap = None
-        return self.send(None) if trap is None else trap
-
-    @property
-    def cr_frame(self) -> types.FrameType | None:
-        """The outermost frame of the coroutine."""
-        frame: types.FrameType | None = self._running.cr_frame
-        return frame
-
-    @property
-    def cr_await(self) -> Any:
-        """The object that the coroutine awaits."""
-        return self._running.cr_await
