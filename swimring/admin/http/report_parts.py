@@ -28,7 +28,6 @@ from swimring.net.listener import has_lacked_descriptors
 from swimring.node import wiring_of
 from swimring.node.watches.loop_watch import BLOCKED, blocking_handler
 from swimring.ring import CIRCLE
-from swimring.rpc import Pool
 
 from .old_calls import find_old_calls, find_old_requests
 from .recent_calls import MINUTE, RECENT_CALLS
@@ -72,7 +71,7 @@ def add_reports(node: Node, traffic: TrafficRows, trips: Trips) -> None:
 def add_evidence(node: Node, traffic: TrafficRows, calls: RecentCalls, events: RecentEvents, web: WebTraffic) -> None:
     """Add the parts for findings, and for the views that explain them."""
     wiring = wiring_of(node)
-    (pool,) = (transport for transport in wiring.transports if isinstance(transport, Pool))
+    pool = wiring.get_serving().pool
     node.add_report(BLOCKED, lambda _query: blocking_handler())
     node.add_report(CAUSES, lambda _query: _plain(calls.causes()))
     node.add_report(CONDITION, lambda _query: asdict(_condition(node)))

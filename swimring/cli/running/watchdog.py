@@ -63,9 +63,8 @@ class Watchdog:
         wiring = wiring_of(node)
         wiring.stop_at_crash(shutdown.requested.set)
         wiring.on_left = self._expect_exit
-        assert wiring.nursery is not None
         # The node owns this task, because the heartbeat has to go on during the hand-off, which follows this block.
-        wiring.nursery.start_soon(self._beat, shutdown.started, name="swimring heartbeat")
+        wiring.get_serving().nursery.start_soon(self._beat, shutdown.started, name="swimring heartbeat")
         with unwrap_single_error():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._watch_web_server, node, shutdown.requested, name="swimring watchdog")

@@ -101,10 +101,12 @@ class Scenario:
         with trio.move_on_after(4 * chance):  # cancelled at any await
             await node.node.remove_service("counter")
         if chance < 0.5:
-            await node.node.remove_service("counter") if "counter" in node.node._wiring.services else None
+            await node.node.remove_service("counter") if "counter" in node.node._wiring.serving.services else None
         with trio.move_on_after(0 if chance < 0.2 else 10):
-            await node.node.add_service(self.counters.service) if "counter" not in node.node._wiring.services else None
-        if "counter" not in node.node._wiring.services:
+            await node.node.add_service(
+                self.counters.service
+            ) if "counter" not in node.node._wiring.serving.services else None
+        if "counter" not in node.node._wiring.serving.services:
             await node.node.add_service(self.counters.service)
         elif "counter" not in node.node.offered_services:
             await node.node.offered_services.offer("counter")
