@@ -282,6 +282,23 @@ def test_the_cost_of_a_registration_does_not_grow_with_the_number_of_patterns(co
     assert calls(800) < 10 * calls(100)
 
 
+@pytest.mark.crashes_on_purpose
+@pytest.mark.parametrize(
+    ("predicate", "warnings"),
+    [
+        (lambda order: order.total > 1000, 1),
+        (lambda order: order["total"] > LIMIT, 1),  # noqa: F821 - the mistake
+        (lambda order: order["missing"], 0),
+        (lambda order: order["total"].startswith("x"), 0),
+    ],
+    ids=["attribute of a dict", "undefined name", "missing field", "other type"],
+)
+def test_a_predicate_that_raises_rejects_and_is_warned_of_once_if_it_has_a_mistake(predicate, warnings, caplog):
+    pattern = Pattern({"order": predicate})
+    assert not any(pattern.matches({"order": {"total": 5000}}) for _ in range(3))
+    assert [record.event for record in caplog.records] == ["pattern.mistaken"] * warnings
+
+
 def test_a_predicate_that_exits_rejects_the_value() -> None:
     router = router_of({"cmd": lambda _value: sys.exit(2)}, "ns:kv")
     assert won(router, {"cmd": "x", "ns": "kv"}) == 1
