@@ -224,6 +224,31 @@ def test_an_outage_follows_if_the_program_repeats_a_refused_call():
     assert f"again: --swimring-fault 'outage {CALL}'" in summary_of(with_shop(body, expects_one), 2, only="refuse")
 
 
+def test_an_outage_follows_if_swimring_repeats_the_refused_call_of_a_reminder():
+    async def test(cluster):
+        shop = Shop(Shop.save)
+        app = Service("outbox")
+        keys = app.own_keys(int, durable=True)
+        attempts = []
+
+        @app.on("later")
+        async def later(request: Request) -> None:
+            await keys.of(request).remind("save", after=0)
+
+        @keys.on_reminder("save")
+        async def send(request: Request, reminder: Reminder) -> None:
+            attempts.append(reminder)
+            if len(attempts) <= 2:  # the bug: it drops its work at the third attempt
+                await shop.save(request)
+
+        node = await start(cluster, shop.app, app)
+        await node.call(later, "a")
+        await trio.sleep(1)
+        assert shop.stored
+
+    assert "again: --swimring-fault 'outage at the call of" in summary_of(test, 2, only="refuse")
+
+
 async def gives_up(shop, request):
     try:
         return await shop.save(request)

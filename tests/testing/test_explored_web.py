@@ -9,11 +9,11 @@ import hypercorn.trio
 import pytest
 import trio
 import trio_websocket
-from fastapi import Depends, FastAPI
+from fastapi import Depends, FastAPI, HTTPException
 
 from swimring import Caller, Channel, ConnectionLost, Request, Service, asgi
-from tests.support.suite.explorations import start, summary_of, verdict_of
-from tests.support.suite.tiers import all_but_first
+from tests.support.suite.explorations import explore, start, summary_of, verdict_of
+from tests.support.suite.tiers import all_but_first, marked
 
 pytestmark = pytest.mark.slow
 
@@ -231,6 +231,33 @@ def test_a_status_500_of_another_server_is_judged_in_the_same_way(work, verdict)
             assert (await client.post(f"http://{other.name}:8000/goal")).status_code == 200
 
     assert verdict in verdict_of(test, "crash after a commit of rooms #1")
+
+
+@pytest.mark.parametrize(
+    ("status", "is_strict", "result"),
+    [
+        (401, False, "warns with a crash"),
+        (401, True, "fails with a crash"),
+        (409, True, "ends with HTTPStatusError"),
+        *marked(pytest.mark.release, [(status, True, "ends with HTTPStatusError") for status in (408, 429)]),
+    ],
+)
+def test_raise_for_status_shows_a_refusal_unless_that_can_report_the_fault(status, is_strict, result):
+    web = web_with(count)
+
+    @web.post("/goal")
+    async def goal(mesh: Annotated[Caller, Depends(asgi.mesh)]) -> int:
+        try:
+            return await mesh.call(score, "hall")
+        except ConnectionLost:
+            raise HTTPException(status) from None
+
+    async def test(cluster):
+        _, other = await start_web(cluster, web)
+        (await post(other, "/goal")).raise_for_status()
+
+    search = explore(test, 1, only="crash after a commit", is_strict=is_strict)
+    assert result in "\n".join(search.summary())
 
 
 def test_a_client_that_gives_up_is_not_repeated_and_gets_advice():

@@ -54,6 +54,7 @@ usual search:
 
     wrong result    a crash makes the test fail, and the same waits without it do not        the test fails
     reported fault  the test ends with the error that reports the fault, as ConnectionLost   undecided
+    refused request ``raise_for_status`` ends the test with a status such as 401             warns
     slow test       the waits alone fail the test, as one that measures its duration         undecided
     lost guest      the test counts on its own stream, which the fault has ended             undecided
     unchecked fault the test ends before it could notice the fault                           not counted
