@@ -208,6 +208,7 @@ def test_a_simulated_network_causes_no_warning_about_strangers(
     async def rule(cluster: SimCluster) -> None:
         await cluster.start(2, kv)
 
+    caplog.set_level("INFO")
     simulate(rule)
     told = [record.__dict__.get("event") for record in caplog.records]
     assert "node.alone" in told
@@ -264,7 +265,39 @@ async def test_new_nodes_join_after_the_first_three_are_gone(cluster, end):
     assert {one.name for one in cluster.running[-1].node.members if one.status.active} >= {"n7", "n8", "n9"}
 
 
-async def test_the_only_node_of_a_test_warns_of_no_node_that_does_not_exist(cluster, caplog):
+async def test_a_healthy_start_logs_no_warning(cluster, caplog):
+    await cluster.start(3, kv)
+    await cluster.settled()
+    assert not caplog.records
+
+
+async def test_a_node_that_cannot_reach_the_running_ones_warns_that_it_is_alone(cluster, caplog):
+    with cluster.isolate(await cluster.start(1, kv)):
+        await cluster.start(1, kv)
+    assert "n2 runs alone" in caplog.text
+
+
+async def test_rules_run_again_after_their_stop(cluster):
+    asked = []
+    cluster.stop_checks()
+    cluster.check(lambda cluster: asked.append(trio.current_time()) or [])
+    await trio.sleep(2.5)
+    assert asked == [0, 1, 2]
+
+
+@pytest.mark.swimring_allow_gaps
+async def test_the_errors_for_the_names_of_other_kits_say_what_to_type(cluster):
+    one, other = await cluster.start(2, kv)
+    for owner, name, advice in (one, "call", ".node.call"), (one, "kill", ".crash()"), (cluster, "heal", "`with "):
+        with pytest.raises(AttributeError) as raised:
+            getattr(owner, name)
+        assert advice in str(raised.value)
+    with pytest.raises(TypeError, match=r"write `with cluster\."):
+        await cluster.partition(one, other)
+
+
+async def test_the_only_node_of_a_test_names_no_node_that_does_not_exist(cluster, caplog):
+    caplog.set_level("INFO")
     await cluster.start(1, Service("alone"))
     assert "n1 runs alone" in caplog.text
     assert "n2" not in caplog.text

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Generic, Protocol, SupportsInt, TypeAlias, TypeVar
 
 from swimring.errors import ConfigError
+from swimring.node import Node
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from swimring.identity import KeyLike
-    from swimring.node import Node
     from swimring.service import Service
 
 NAME_IN_BOTH_WORLDS: Final = "simulated"
@@ -25,6 +25,35 @@ def check_count(count: object) -> None:
     """Raise `ConfigError` unless the first argument of ``start`` is a number."""
     if not isinstance(count, SupportsInt):
         raise ConfigError("count", count, "the number of nodes comes first: write cluster.start(3, app)")
+
+
+_IN_PLACE_OF: Final = {
+    "kill": "to kill a node, write nodes[0].crash()",
+    "stop": "write await nodes[0].drain() for an orderly stop, nodes[0].crash() or nodes[0].pause()",
+    "heal": "a fault ends with its block, so write `with cluster.partition(...):`",
+}
+"""Advice for the names that other test kits have."""
+
+
+def no_such_attribute(owner: object, name: str) -> AttributeError:
+    """Return the error for a name that a cluster or a node of it lacks, with what to type."""
+    text = f"{type(owner).__name__!r} object has no attribute {name!r}"
+    if name in _IN_PLACE_OF:
+        text += f": {_IN_PLACE_OF[name]}"
+    elif not name.startswith("_") and hasattr(Node, name):
+        text += f": that belongs to the `Node` on a machine of the cluster, so write nodes[0].node.{name}"
+    return AttributeError(text, name=name, obj=owner)
+
+
+class ExplainsWrongNames:
+    """A cluster or a node, whose error for an unknown attribute says what to type."""
+
+    if not TYPE_CHECKING:  # type checkers go on reporting unknown attributes
+
+        def __getattr__(self, name):
+            if hasattr(type(self), name):  # a property has raised an `AttributeError` of its own, so show that
+                return object.__getattribute__(self, name)
+            raise no_such_attribute(self, name)
 
 
 class Asker(Protocol):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final, NoReturn
 
+from .cluster_node import no_such_attribute
+
 ONLY_SIMULATED: Final = {
     "slow": "an event loop cannot be made slow from outside",
     "weight": "the test cannot call `Node.update` in another process",
@@ -40,7 +42,7 @@ class SkipsUnsupported:
 
     def __getattr__(self, name: str) -> NoReturn:
         if name not in {*ONLY_SIMULATED, *_NEED_THE_RELAY, *_PARTS_OF_SIMULATIONS}:  # a typing error must not skip
-            raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}", name=name, obj=self)
+            raise no_such_attribute(self, name)
         self._lack(name)
 
     def _lack(self, what: str) -> NoReturn:

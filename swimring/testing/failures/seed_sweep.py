@@ -23,7 +23,9 @@ from typing import TYPE_CHECKING, Any, Self
 import pytest
 
 from swimring.errors import ConfigError
+from swimring.testing.gap_summary import GAPS
 from swimring.testing.run_summary import DATA_WARNINGS, HIDDEN_ERRORS
+from swimring.testing.runtime.gaps import merge_gaps
 from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
 
 from .pytest_workers import hash_seed as hash_seed
@@ -123,6 +125,9 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         lines = sorted(line for report in reports for line in report.get(attribute, {}).items())
         for report in chosen["reports"]:
             report[attribute] = dict(lines)
+    gaps = merge_gaps(report.get(GAPS, {}) for report in reports)
+    for report in chosen["reports"]:
+        report[GAPS] = gaps
     return Swept(
         reports=[read_report(item.config, report, nodeid=item.nodeid) for report in chosen["reports"]],
         seeds=len(traces),

@@ -115,6 +115,8 @@ def _either(first: float, other: float) -> float:
 
 PASS = Verdict()
 """The verdict of a fault that does not affect a packet."""
+REFUSED = Verdict(refused=True)
+"""A verdict that affects only handshakes."""
 
 
 class Fault(Protocol):
@@ -188,7 +190,7 @@ class Refusal:
 
     def judge(self, packet: Packet) -> Verdict:
         """Refuse handshakes with these hosts."""
-        return Verdict(refused=True) if packet.target in self.hosts else PASS
+        return REFUSED if packet.target in self.hosts else PASS
 
 
 @dataclass(frozen=True, slots=True)
