@@ -2,10 +2,15 @@
 
 import io
 import os
+import select
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import redirect_stdout
+from contextlib import contextmanager, nullcontext, redirect_stdout
 
+import pytest
+
+from swimring.cli import standard_streams
 from swimring.cli.running import output_queue
 from tests.support.suite.hanging import HANGS
 
@@ -25,6 +30,47 @@ def read_late():
 
 def test_a_late_reader_blocks_no_write_and_gets_each_line():
     assert read_late() == LINES
+
+
+@contextmanager
+def full_pipe(monkeypatch):
+    """Make stdout a full pipe that does not block, as `swimring run` has it. Yield the reader, and the bytes in it."""
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with os.fdopen(reading, "rb") as pipe, os.fdopen(writing, "w") as stdout, redirect_stdout(stdout):
+        monkeypatch.setattr(sys, "__stdout__", stdout)
+        filled = os.write(writing, bytes(1 << 22))
+        with standard_streams.drop_unwritable_output():
+            yield pipe, filled
+
+
+@pytest.mark.parametrize("is_parent", [True, False], ids=["parent", "node"])
+def test_a_late_reader_gets_each_line_from_a_pipe_that_does_not_block(monkeypatch, is_parent):
+    monkeypatch.setattr(standard_streams, "_READER_PATIENCE", 0 if is_parent else HANGS)
+    waits = threading.Event()
+    real_select = select.select
+    monkeypatch.setattr(select, "select", lambda *arguments: waits.set() or real_select(*arguments))
+    text = "".join(LINES).encode()
+    with ThreadPoolExecutor(1) as reader, full_pipe(monkeypatch) as (pipe, filled):
+        read = reader.submit(lambda: waits.wait(HANGS) and pipe.read(filled + len(text)))
+        with output_queue.queued_stdout(str) if is_parent else nullcontext():
+            sys.stdout.writelines(LINES)
+            sys.stdout.flush()
+        assert read.result(HANGS)[filled:] == text
+
+
+def test_a_node_waits_only_once_for_a_stalled_reader_of_a_pipe_that_does_not_block(monkeypatch):
+    waits = []
+    monkeypatch.setattr(select, "select", lambda *arguments: waits.append(arguments))
+    with full_pipe(monkeypatch) as (pipe, filled):
+        for line in LINES:
+            sys.stdout.write(line)
+            sys.stdout.flush()
+        assert len(waits) == 1
+        os.read(pipe.fileno(), filled)
+        sys.stdout.write("read again\n")
+        sys.stdout.flush()
+        assert pipe.readline() == b"read again\n"
 
 
 def test_lines_beyond_the_capacity_are_counted(monkeypatch):
