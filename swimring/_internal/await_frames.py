@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType, SimpleNamespace
@@ -11,6 +12,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 _DRIVERS: Final = {"run_in_steps", "_releasing"}
 """Such methods of swimring. Each takes its coroutine as the first argument after ``self``."""
+_WAITS_FOR_NEWS: Final = {"wait", "park", "wait_task_rescheduled", "sleep_forever", "receive", "__anext__", "__aexit__"}
+"""The functions of Trio and swimring that wait for an event, an item, or the tasks of a nursery."""
 _LONG_WAITS: Final[set[CodeType]] = set()
 _LONG_POLLS: Final[set[CodeType]] = set()
 
@@ -23,6 +26,21 @@ def await_frames(task: Any) -> list[tuple[FrameType, int]]:
         coroutine = driver.f_locals.get(driver.f_code.co_varnames[1])
         frames += type(task).iter_await_frames(SimpleNamespace(coro=coroutine))
     return frames
+
+
+def is_idle(task: Any) -> bool:
+    """Return whether the program's code in ``task``, and in all tasks below it, only waits for an event or an item.
+
+    A long poll is idle in that sense. Code that awaits a call, a socket, a thread or a time is amid some work.
+    """
+    frames = [frame for frame, _ in await_frames(task)]
+    awaited = None
+    for frame, inner in itertools.pairwise(frames):
+        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("trio", "swimring"):
+            awaited = inner.f_code.co_name
+    if awaited is not None and awaited not in _WAITS_FOR_NEWS:
+        return False
+    return all(is_idle(child) for nursery in task.child_nurseries for child in nursery.child_tasks)
 
 
 def long_wait(function: F) -> F:

@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
+import trio_util
 
 from swimring import OwnershipLost, Request, Service
 from swimring.service import builtin_api
@@ -63,6 +64,66 @@ async def test_a_shared_call_costs_neither_the_exit_nor_unsaved_changes(game, ki
     game.tasks, game.exit = [add_one], add_one
     await game.start(2, budget=budget)
     assert await game.move_under(**{kind: stay}) == 2
+    assert not logged(caplog)
+
+
+async def call_lobby(game):
+    await game.call("look", 1, 5, key="lobby")
+
+
+async def in_a_task(wait):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+
+
+async def in_a_generator():
+    async def items():
+        yield await trio.Event().wait()
+
+    async for _ in items():
+        pass
+
+
+WORK = {
+    "time": lambda game: taking(5)(None),
+    "call": call_lobby,
+    "task": lambda game: in_a_task(lambda: call_lobby(game)),
+}
+NEWS = {
+    "event": lambda game: trio.Event().wait(),
+    "queue": lambda game: trio.open_memory_channel(0)[1].receive(),
+    "value": lambda game: trio_util.AsyncValue(0).wait_value(1),
+    "cancellation": lambda game: trio.sleep_forever(),  # noqa: ASYNC105 - the test awaits it
+    "event in a task": lambda game: in_a_task(trio.Event().wait),
+    "event in a generator": lambda game: in_a_generator(),
+}
+
+
+@pytest.mark.parametrize(
+    ("kind", "wait"), [*(("poll", wait) for wait in WORK | NEWS), ("shared_stream", "time"), ("stream", "time")]
+)
+async def test_a_call_with_the_object_is_warned_of_unless_it_only_waits_for_news(game, kind, wait, caplog):
+    async def use_object(request):
+        game.resource.of(request).guests.append(1)
+        await (WORK | NEWS)[wait](game)
+
+    await game.start(2, budget=2, one_at_a_time=False)
+    await game.move_under(**{kind: use_object})
+    assert game.events[0] == ORDERLY
+    warnings = [record for record in caplog.records if "key 'k'" in record.getMessage()]
+    assert [record.event for record in warnings] == ["key.resource_overdue"] * (wait in WORK)
+    assert all(f"has waited for {kind}" in record.getMessage() for record in warnings)
+
+
+async def test_a_guest_that_waits_for_an_item_of_its_channel_is_not_warned_of(game, caplog):
+    async def listen(request):
+        room = game.resource.of(request)
+        async for guest in game.channel:
+            room.guests.append(guest)
+
+    await game.start(2, budget=2)
+    await game.move_under(shared_stream=listen)
+    assert game.move_took > 1.9
     assert not logged(caplog)
 
 
