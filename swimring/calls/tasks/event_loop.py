@@ -96,6 +96,11 @@ def _leave_to_owner(_scope: Scope) -> None:
     """Do nothing: on Trio, only the task that has entered a scope may end it."""
 
 
+def _cannot_tell() -> bool:
+    """Return True: asyncio can cancel a task without any scope."""
+    return True
+
+
 @value_class
 class EventLoop:
     """The functions and types of one event loop."""
@@ -155,7 +160,9 @@ class EventLoop:
     """Let the current task end the scope around a block of the application, which another task may have entered."""
     wait_parent_ended: Callable[[], Awaitable[None]] | None = None
     """Wait until the task that has opened the current task's nursery has ended. None if another one may close that."""
+    is_cancelled: Callable[[], bool] = _cannot_tell
+    """Return False if the current task is certainly not cancelled, so that `cancelled` is an error of its code."""
 
     def failure_in(self, error: BaseException) -> tuple[Exception | None, BaseException | None]:
         """Split what a function of the application raised: see `swimring.errors.failure_in`."""
-        return failure_in(error, self.cancelled())
+        return failure_in(error, self.cancelled(), is_cancelled=self.is_cancelled())

@@ -29,6 +29,7 @@ from swimring.calls import EventLoop
 from swimring.calls.streams.stream_sources import ThreadedFile
 from swimring.calls.tasks.call_scopes import scopes_around
 from swimring.calls.tasks.task_beside import wait_parent_ended
+from swimring.containment import is_task_cancelled
 from swimring.net.threads import threads_for
 
 from .held_turns import held_turns, hold_turns
@@ -216,4 +217,5 @@ TRIO: Final = EventLoop(
     watch_scopes=lambda: partial(scopes_around, current_task()),
     end_of_channel=trio.EndOfChannel,
     wait_parent_ended=lambda: wait_parent_ended(trio),
+    is_cancelled=is_task_cancelled,
 )
