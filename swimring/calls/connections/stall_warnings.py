@@ -20,7 +20,9 @@ _log = logging.getLogger("swimring.calls")
 
 _CHECK_INTERVAL: Final = 5.0
 """The least seconds between two checks."""
-_NO_PLACES: Final = "calls to %s take all places, and further ones wait: start fewer at once, or raise its --max-streams"
+_NO_PLACES: Final = (
+    "calls to %s take all places, and further ones wait: start fewer at once, or raise its --max-streams"
+)
 _NO_CREDIT: Final = "unread streams to %s stall all others: open fewer at once, or raise its limits.connection_window"
 _NO_WINDOW: Final = "unread streams from %s stall all others: open fewer at once, or raise limits.connection_window"
 
