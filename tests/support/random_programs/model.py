@@ -77,6 +77,8 @@ class Key:
     """
     deleter: str = ""
     """The attempt that has deleted these items first. Only that one may change them, or bring them back."""
+    since_deletion: frozenset = frozenset()
+    """The kinds of steps since the deletion. A forgotten reminder and a change together bring the key back."""
     may_be_listed: bool = False
     used: float = 0
 
@@ -124,15 +126,20 @@ def _apply(key, part):
                 reminding = key.reminding if key.reminding == part.attempt else ""
                 deleter = key.deleter if key.deletion else part.attempt
                 key = Key(key.items, reminding=reminding, deletion=(part.attempt, tick), deleter=deleter, used=key.used)
-            case "remind" | "forget", slot, *data:
-                key.reminders = _with(key.reminders, slot, *data)
+            case "remind", slot, data:
+                key.reminders = _with(key.reminders, slot, data)
                 key.deletion = None
+            case "forget", slot:
+                key.reminders = _with(key.reminders, slot)
             case ("checkpoint",):
                 key.deletion = None
             case "begins", _:
                 key.reminding = part.attempt
             case ("returns",):
                 key.reminders -= {part.reminder}
+        key.since_deletion = key.since_deletion | {step[0]} if key.deletion else frozenset()
+        if "forget" in key.since_deletion and key.since_deletion & {"add", "append", "put", "erase"}:
+            key.deletion = None
     key.may_be_listed |= not part.is_read
     if part.attempt_tick < math.inf and part.end < math.inf:
         key.used = max(key.used, part.time)

@@ -1,0 +1,296 @@
+"""The law of deletion: whatever a handler does before and after ``delete()``, the key ends as a plain model says.
+
+A cell is a kind of call, a list of steps, and whether the call is repeated. Each cell has a key of its own, which is
+read after its node has gone. CI runs a sample that the seed draws, and the release check all cells.
+"""
+
+import itertools
+import random
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+import pytest
+import trio
+
+from swimring import KeyState, Reminder, Reply, Request, Service
+from swimring.errors import ConfigError, LocalProtocolError
+from swimring.ownership.isolation.start_over import StartOver
+
+SAMPLE = 5
+RINGS_AFTER = 200
+CLOSES_WITHIN = 4
+
+STEPS_OF = {
+    "state": ["state", "change", "assign"],
+    "open_records": ["append"],
+    **{name: [name] for name in ("view", "exists", "call_id", "kept", "checkpoints", "changes", "turn", "wait_moving")},
+    **{name: [name] for name in ("checkpoint", "delete", "remind", "forget_reminder", "run_reminder")},
+}
+WRITES = "change", "assign", "append", "checkpoint", "delete", "remind", "forget_reminder"
+KINDS = (
+    "plain", "once", "pure", "plain without turns", "once without turns", "stream", "follower", "reply", "reminder",
+    "reminder with once",
+)  # fmt: skip
+
+
+@dataclass
+class Wallet:
+    cents: int = 0
+
+
+@dataclass
+class Model:
+    auto_create: bool
+    is_stored: bool = False
+    cents: int = 0
+    records: list = field(default_factory=list)
+    reminders: set = field(default_factory=set)
+
+    def deposit(self, cents):
+        self.is_stored = True
+        self.cents += cents
+
+    def run(self, steps):
+        since_deletion = set()
+        for step in steps:
+            since_deletion.add(step)
+            match step:
+                case "change":
+                    self.cents += 1
+                case "assign":
+                    self.is_stored |= not self.auto_create
+                case "append":
+                    self.records.append("new")
+                case "checkpoint":
+                    self.is_stored = True
+                case "remind":
+                    self.is_stored = True
+                    self.reminders.add("new")
+                case "forget_reminder":
+                    self.reminders.discard("old")
+                case "delete":
+                    self.is_stored = False
+                    self.records = []
+                    self.reminders = set()
+                    since_deletion = set()
+            if "forget_reminder" in since_deletion and since_deletion & {"change", "assign", "append"}:
+                self.is_stored = True
+        if not self.is_stored:
+            self.cents = 0
+            self.records = []
+
+
+class Bank:
+    def __init__(self, kind, *, durable, auto_create):
+        self.kind = kind
+        self.durable = durable
+        self.auto_create = auto_create
+        self.unloadable = set()
+        self.runs = Counter()
+        self.rung = defaultdict(set)
+        self.app = Service("bank")
+        options = {"durable": True} if durable else {"replicas": 1}
+        options |= {"initial": self.load} if auto_create else {"auto_create": False}
+        self.wallets = self.app.own_keys(Wallet, one_at_a_time="without turns" not in kind, idle=1, **options)
+        self.ledger = self.wallets.records("ledger", str) if durable else None
+        self.declare_helpers()
+        self.act = self.declare_act()
+
+    async def load(self, key):
+        if key in self.unloadable:
+            raise KeyError(key)
+        return Wallet()
+
+    def add(self, request, cents):
+        own = self.wallets.of(request)
+        if not self.auto_create and not own.exists:
+            own.state = Wallet()
+        own.state.cents += cents
+
+    def declare_helpers(self):
+        @self.app.on("fill", once=True)
+        async def fill(request: Request, steps: list[str]) -> None:
+            self.add(request, 100)
+            if self.durable:
+                self.ledger.of(request).append("old")
+            await request.own.remind("ring", id="old", after=RINGS_AFTER)
+            if "reminder" in self.kind:
+                await request.own.remind("act", data=steps, after=0.1)
+
+        @self.app.on("deposit", once=True)
+        async def deposit(request: Request) -> None:
+            await trio.sleep(0.2)
+            self.add(request, 1000)
+
+        @self.app.on("show", idempotent=True, shared=True)
+        async def show(request: Request) -> tuple[int, list[str]]:
+            own = self.wallets.of(request)
+            records = [record.value for record in await self.ledger.of(request).page()] if self.durable else []
+            return own.state.cents if self.auto_create or own.exists else 0, records
+
+        @self.wallets.on_reminder("ring", shared=True)
+        async def ring(request: Request, reminder: Reminder) -> None:
+            self.rung[request.key].add(reminder.id)
+
+        self.fill, self.deposit, self.show = fill, deposit, show
+
+    def declare_act(self):
+        async def returns(request: Request, steps: list[str]) -> int:
+            await self.take(request, steps)
+            return self.runs[request.key]
+
+        async def yields(request: Request, steps: list[str]) -> AsyncIterator[int]:
+            if self.kind == "follower":
+                await anext(request.own.changes())
+            yield 0
+            await self.take(request, steps)
+
+        async def replies(request: Request, steps: list[str]) -> Reply[None]:
+            return Reply(None, {"done": lambda _stream: self.take(request, steps)})
+
+        async def reminds(request: Request, reminder: Reminder[list[str]]) -> None:
+            await self.take(request, reminder.data)
+
+        if "reminder" in self.kind:
+            return self.wallets.on_reminder("act", once="once" in self.kind)(reminds)
+        handler = {"stream": yields, "follower": yields, "reply": replies}.get(self.kind, returns)
+        return self.app.on("act", once=self.is_once, pure=self.kind == "pure")(handler)
+
+    @property
+    def is_once(self):
+        return self.kind in {"once", "pure", "once without turns"}
+
+    async def take(self, request, steps):
+        self.runs[request.key] += 1
+        own = self.wallets.of(request)
+        for step in steps:
+            match step:
+                case "change":
+                    own.state.cents += 1
+                case "assign":
+                    own.state = Wallet(own.state.cents)
+                case "append":
+                    self.ledger.of(request).append("new")
+                case "checkpoint" | "delete":
+                    await getattr(own, step)()
+                case "remind":
+                    await own.remind("ring", id="new", after=RINGS_AFTER)
+                case "forget_reminder":
+                    await own.forget_reminder("ring", id="old")
+                case "run_reminder":
+                    await own.run_reminder("none", trio.sleep)
+                case "changes":
+                    with suppress(LocalProtocolError):  # a transaction cannot follow its key
+                        await anext(own.changes())
+                case "turn":
+                    async with own.turn():
+                        pass
+                case "wait_moving":
+                    with trio.move_on_after(0.1):
+                        await own.wait_moving()
+                case _:
+                    with suppress(ConfigError):  # `exists` and `call_id` need an option
+                        getattr(own, step)
+
+    async def run(self, node, key, steps, model):
+        await node.call(self.fill, key, steps)
+        model.deposit(100)
+        model.records += ["old"] * self.durable
+        model.reminders.add("old")
+        if self.kind in {"stream", "follower"}:
+            async with node.open(self.act, key, steps) as items:
+                assert [item async for item in items] == [0]
+        elif self.kind == "reply":
+            async with node.open(self.act, key, steps) as call:
+                await (await call.result()).streams["done"].receive()
+        elif "reminder" not in self.kind:
+            await (node.repeated_as(key) if self.is_once else node).call(self.act, key, steps)
+        model.run(steps)
+        await trio.sleep(CLOSES_WITHIN)
+
+    async def repeat(self, node, key, steps, model):
+        """Repeat the call in a key that cannot be loaded, and then beside another call. Both find the key closed."""
+        self.unloadable.add(key)
+        try:
+            answers = [await node.repeated_as(key).call(self.act, key, steps)]
+        except KeyError as error:
+            answers = [error]
+        self.unloadable.remove(key)
+        await trio.sleep(CLOSES_WITHIN)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(node.call, self.deposit, key)
+            await trio.sleep(0.1)
+            answers.append(await node.repeated_as(key).call(self.act, key, steps))
+        model.deposit(1000)
+        return answers == [1, 1]
+
+
+def all_cells(*, durable):
+    steps = [step for steps in STEPS_OF.values() for step in steps]
+    programs = [[step, "delete"] for step in steps] + [["delete", step] for step in steps]
+    for first, second in itertools.product(WRITES, repeat=2):
+        programs.append(["delete", first, second])
+        if "forget_reminder" in {first, second}:
+            programs.append(["delete", first, "wait_moving", second])
+    programs += [["change", "delete", "forget_reminder"], ["delete", "forget_reminder", "delete", "change"]]
+    return [
+        (steps, is_repeated) for steps in programs for is_repeated in (False, True) if durable or "append" not in steps
+    ]
+
+
+async def broken_cells(cluster, bank, cells):
+    [first] = await cluster.start(1, bank.app)
+    cell_of = {f"{number}: {' '.join(cell[0])}{', twice' * cell[1]}": cell for number, cell in enumerate(cells)}
+    models = {key: Model(bank.auto_create) for key in cell_of}
+    broken = {}
+
+    async def run_cell(key, steps, is_repeated):
+        await bank.run(first.node, key, steps, models[key])
+        if is_repeated and not bank.is_once:
+            await bank.run(first.node, key, steps, models[key])
+        elif is_repeated and not await bank.repeat(first.node, key, steps, models[key]):
+            broken[key] = "the repetition got another answer"
+
+    async with trio.open_nursery() as nursery:
+        for key, cell in cell_of.items():
+            nursery.start_soon(run_cell, key, *cell)
+    if bank.durable:
+        first.crash()
+        node = await first.restart()
+    else:
+        [second] = await cluster.start(1, bank.app)
+        await first.drain()
+        node = second.node
+    await trio.sleep(RINGS_AFTER + 30)
+    listed = {key async for key in node.keys(bank.wallets)}
+    for key, model in models.items():
+        found = Model(bank.auto_create, key in listed, *await node.call(bank.show, key), bank.rung[key])
+        if found != model or not bank.runs[key]:
+            broken[key] = f"{found}, not {model}"
+    return broken
+
+
+def test_each_member_of_key_state_has_a_step():
+    assert {name for name in vars(KeyState) if not name.startswith("_")} == STEPS_OF.keys()
+
+
+@pytest.mark.loses_data_on_purpose  # without turns, a transaction waits after its deletion
+@pytest.mark.parametrize("size", ["sample", pytest.param("all", marks=pytest.mark.release)])
+@pytest.mark.parametrize("auto_create", [True, False])
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_key_ends_as_the_model_says(cluster, swimring_seed, kind, durable, auto_create, size):
+    cells = all_cells(durable=durable)
+    if size == "sample":
+        cells = random.Random(f"{swimring_seed} {kind} {auto_create}").sample(cells, SAMPLE)
+        cells += [(["delete", "forget_reminder"], True), (["delete", "forget_reminder", "change"], False)]
+    assert await broken_cells(cluster, Bank(kind, durable=durable, auto_create=auto_create), cells) == {}
+
+
+@pytest.mark.parametrize("kind", ["plain", "once"])
+async def test_the_law_finds_a_key_that_comes_back(cluster, monkeypatch, kind):
+    monkeypatch.setattr(StartOver, "creates_key", lambda start_over: start_over.has_forgotten)
+    bank = Bank(kind, durable=False, auto_create=True)
+    assert await broken_cells(cluster, bank, [(["delete", "forget_reminder"], False)])
