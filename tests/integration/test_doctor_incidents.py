@@ -2,6 +2,7 @@
 
 import json
 import sqlite3
+import ssl
 import subprocess
 import sys
 from contextlib import closing
@@ -14,8 +15,14 @@ import trio
 
 from swimring import Request, Service, open_node
 from swimring.admin.http import AdminRoutes
-from swimring.admin.inspection.doctor_checks import expiry_findings, loss_findings, member_findings
-from swimring.admin.inspection.node_reports import Report, read_report
+from swimring.admin.inspection.doctor_checks import (
+    dial_findings,
+    expiry_findings,
+    loss_findings,
+    member_findings,
+    refusal_findings,
+)
+from swimring.admin.inspection.node_reports import EventRow, Report, read_report
 from swimring.cli.cluster import doctor as doctor_command
 from swimring.node.requests import builtin_handlers
 from swimring.testing import open_sim_cluster, run_simulation
@@ -76,6 +83,41 @@ def test_a_certificate_that_has_expired_under_an_open_connection_is_bad():
     [finding] = expiry_findings("a", Report(wall=2_000, certificate_end=1.0))
     assert (finding.verdict, finding.found.endswith("has expired")) == ("bad", True)
     assert expiry_findings("of release 0.9", Report(wall=2_000)) == []
+
+
+async def test_refused_certificates_are_a_warning_and_the_commands_own_probes_are_none(doctor, tmp_path):
+    authority = Authority(tmp_path)
+    own = authority.issue("client")
+    expired = authority.issue("old", not_after=datetime.now(UTC) - timedelta(hours=1))
+    options = f"--tls-cert={own.cert}", f"--tls-key={own.key}", f"--tls-ca={own.ca}"
+    context = ssl.create_default_context(cafile=own.ca)
+    context.check_hostname = False
+    context.load_cert_chain(expired.cert, expired.key)
+    routes = AdminRoutes()
+    async with open_nodes(1, Service("shop"), tls=authority.issue(), instruments=routes.instruments) as (node,):
+        routes.attach(node)
+        for _ in range(5):
+            assert await doctor(node, *options) == {}
+        for _ in range(4):
+            stream = await trio.open_ssl_over_tcp_stream("127.0.0.1", node.me.address.port, ssl_context=context)
+            with pytest.raises(trio.BrokenResourceError):
+                await stream.receive_some()
+            await trio.aclose_forcefully(stream)
+        [refused] = (await doctor(node, *options)).values()
+        assert (refused["check"], refused["verdict"], "TLS" in refused["found"]) == ("strangers", "warn", True)
+
+
+def test_blocked_tcp_and_a_wrong_clock_of_another_process_are_warnings():
+    events = [
+        EventRow(kind=kind, subject=subject, cmd="", outcome="", count=4)
+        for kind, subject in [("refused", "time"), *(("dial failed", name) for name in ("b", "relayed", "gone"))]
+    ]
+    report = Report(events=events, relays={"relayed": "c"})
+    found = [*dial_findings("a", report, alive={"b", "relayed"}), *refusal_findings("a", report)]
+    assert [(one.check, one.subject, one.verdict) for one in found] == [
+        ("unconnected", "b", "warn"),
+        ("strangers", "a", "warn"),
+    ]
 
 
 async def test_fewer_members_than_expected_are_bad(doctor):

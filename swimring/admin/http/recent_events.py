@@ -5,14 +5,13 @@
 from __future__ import annotations
 
 from collections import deque
-from enum import StrEnum
 from typing import Final
 
 import trio
 
 from swimring._internal.commands import is_own_call
 from swimring._internal.program_lines import sendable
-from swimring.admin.inspection.node_reports import EventRow
+from swimring.admin.inspection.node_reports import Event, EventRow
 from swimring.instrument import Instrument
 from swimring.service import REMINDER_COMMAND
 
@@ -20,27 +19,6 @@ MOST_SUBJECTS: Final = 50
 """Rows of one kind. A further one replaces the one whose last event is oldest."""
 MOST_COUNTED: Final = 10
 """Events of one row."""
-
-
-class Event(StrEnum):
-    """The kinds of events, each with its subject."""
-
-    CALL_FAILED = "call failed"
-    """The service that this node has called."""
-    DIAL_FAILED = "dial failed"
-    """A member that answers probes."""
-    LEFT = "left"
-    """A member that has left in good order."""
-    REFUSED = "refused"
-    """The reason for which bytes were refused: one of `swimring.instrument.REFUSALS`."""
-    RETURNED = "returned"
-    """A member that was suspect or dead, and is alive."""
-    RING_CHANGED = "ring changed"
-    """None."""
-    SERVICE_MISSED = "service missed"
-    """A service for which a client has found no node."""
-    TASK_CRASHED = "task crashed"
-    """The title of a task of the program or of the node."""
 
 
 REMEMBERED_FOR: Final = dict.fromkeys(Event, 60.0) | {

@@ -496,3 +496,33 @@ def test_each_error_of_swimring_has_advice_and_one_of_the_program_has_none():
     without_advice = {kind for kind in kinds - {errors.HandlerFailed} if not cause_of(kind.__new__(kind))}
     assert without_advice == {errors.SwimringError, errors.ProtocolError, errors.CallError}  # only bases
     assert not cause_of(type("Unreachable", (Exception,), {})())
+
+
+async def test_errors_name_their_node_while_no_other_has_them(cluster):
+    async def time_out_on(owner):
+        with trio.move_on_after(1):
+            await try_call(port.node, wait, key_of(port.node, owner), "the bank")
+        await trio.sleep(2)
+        return (await shown(port, "faults"))["text"]
+
+    port, _ = await start_ports(cluster, 2, app)
+    assert ", all on n2; last called by n1" in await time_out_on("n2")
+    assert "all on" not in await time_out_on("n1")
+
+
+async def test_a_hot_key_stands_above_the_faults_that_it_causes(cluster):
+    async def keep_calling():
+        while True:
+            with trio.move_on_after(2):
+                await try_call(port.node, nap, "hot", 0.5, "MARK-argument")
+
+    (port,) = await start_ports(cluster, 1, shop)
+    async with background() as start:
+        for _ in range(8):
+            start(keep_calling)
+        await trio.sleep(9)
+        first, *others = await port.groups()
+        assert (first["check"], first["verdict"]) == ("wait", "bad")
+        assert first["cases"][0]["subjects"][0]["name"] == "key hot of shop"
+        assert first["cases"][0]["found"].endswith(" calls waiting behind nap")
+        assert "faults" in [group["check"] for group in others]

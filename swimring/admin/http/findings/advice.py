@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from swimring.admin.inspection.doctor_checks import Finding
+from swimring.admin.inspection.doctor_checks import UNCONNECTED, Finding
 from swimring.observe.handler_stats import OTHER
 
 if TYPE_CHECKING:
@@ -32,6 +32,9 @@ TITLES: Final = {
     "blocked": "Handlers block the event loop",
     "lag": "Event loops lag",
     "streams": "Connections have no free streams",
+    "commit": "Commits are slow",
+    "load": "Keys are slow to load",
+    "wait": "Calls wait long for their key",
     "old": "Calls do not end",
     "unanswered": "Web requests get no answer",
     "memory": "The memory for states is nearly full",
@@ -40,9 +43,6 @@ TITLES: Final = {
     "handoff": "States are slow to move",
     "drain": "Nodes have too many keys for a drain",
     "zones": "Writes are in one zone only",
-    "commit": "Commits are slow",
-    "load": "Keys are slow to load",
-    "wait": "Calls wait long for their key",
     "overload": "Calls are refused for overload",
     "faults": "Handlers fail",
     "unserved": "Calls fail at their callers",
@@ -159,14 +159,7 @@ _ADVICE: Final = {
         "each call for these services fails",
         "start or uncordon a node that offers the service; if it is retired, stop its callers and evict its dead nodes",
     ),
-    "unconnected": (
-        "gossip passes and TCP does not: calls between them fail, and keys in memory may not open on healthy nodes",
-        "open TCP between them, or mend what `connection.blocked` names in the log; else stop or evict the member",
-    ),
-    "strangers": (
-        "a process cannot join or call, because its secret, cluster name, certificate, clock or release does not fit",
-        "`bytes.refused` in this node's log has its address (for a cluster name, at DEBUG); correct or stop it",
-    ),
+    "unconnected": UNCONNECTED,
     "flapping": (
         "a member restarts, stalls or loses packets, and its keys move each time that it is declared dead",
         "check its log and its lag, and then the network between it and the others",

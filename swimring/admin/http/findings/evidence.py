@@ -9,10 +9,9 @@ from swimring._internal.value_class import value_class
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
 
-    from swimring.admin.http.recent_events import Event
     from swimring.admin.http.report_sums import HandlerSum, RouteSum
     from swimring.admin.http.workflow_report import Troubles
-    from swimring.admin.inspection.node_reports import EventRow, Report
+    from swimring.admin.inspection.node_reports import Event, EventRow, Report
     from swimring.swim import Member
 
 

@@ -6,9 +6,9 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
-from swimring.admin.http.recent_events import Event
 from swimring.admin.inspection import doctor_checks
-from swimring.admin.inspection.doctor_checks import BAD, WARN, Finding
+from swimring.admin.inspection.doctor_checks import BAD, FAILED_DIALS, WARN, Finding
+from swimring.admin.inspection.node_reports import Event
 from swimring.builtin import MONITORING
 from swimring.swim import LAST_INCARNATION, Status, withdrawn_services
 
@@ -30,19 +30,7 @@ FULL_MEMORY: Final = 0.8
 REFUSING_MEMORY: Final = 15 / 16
 MANY_DELETED: Final = 0.07
 FLAPS: Final = 4
-FAILED_DIALS: Final = 3
 
-_REFUSALS: Final = {
-    "key": (1, "has another secret"),
-    "secret": (1, "has another secret, or none"),
-    "sealed": (1, "has a secret, unlike this node"),
-    "unsealed": (1, "has no secret"),
-    "cluster": (4, "has another cluster name"),
-    "tls": (4, "fails in the handshake of TLS"),
-    "time": (4, "has a wrong clock"),
-    "version": (4, "has another version of the protocol"),
-}
-"""By kind, the refusals in a minute that are a finding, and their meaning. A port scanner causes the other kinds."""
 _WITHOUT_NODE: Final = frozenset({"NoSuchHandler", "ServiceDown", "Unreachable", "DeadlineExceeded"})
 """The outcomes of calls for a service without a node."""
 
@@ -76,6 +64,7 @@ def _of_doctor(evidence: Evidence) -> Iterator[Finding]:
         yield from doctor_checks.expiry_findings(name, report)
         yield from doctor_checks.access_findings(name, report.access, is_expected=False)
         yield from doctor_checks.relay_findings(name, report.relays)
+        yield from doctor_checks.refusal_findings(name, report)
         if own_clock is not None and report.wall is not None:
             yield doctor_checks.clock_finding(name, (report.wall - own_clock) / 1000)
     storages = {name: report.ownership.storage for name, report in reports.items() if report.ownership.storage}
@@ -140,13 +129,6 @@ def _of_services(evidence: Evidence) -> Iterator[Finding]:
 
 
 def _of_events(evidence: Evidence) -> Iterator[Finding]:
-    for node, row in evidence.events(Event.REFUSED):
-        condition = evidence.reports[node].condition
-        is_neighbour = row.subject == "cluster" and condition is not None and condition.is_on_shared_ports
-        if row.subject in _REFUSALS and not is_neighbour:
-            least, meaning = _REFUSALS[row.subject]
-            if row.count >= least:
-                yield about_node("strangers", WARN, node, f"refused in the last minute a process that {meaning}")
     for name in sorted({row.subject for _, row in evidence.events(Event.RETURNED) if row.count >= FLAPS}):
         yield about_node("flapping", WARN, name, f"suspect or dead at least {FLAPS} times in ten minutes")
     for node, row in evidence.events(Event.TASK_CRASHED):
