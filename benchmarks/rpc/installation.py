@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-LAST_RELEASE = "b1597b4a"
-"""The commit of release 0.10."""
+LAST_RELEASE = "6e51d0c9"
+"""The commit of release 0.13."""
 
 
 def default_folder() -> Path:

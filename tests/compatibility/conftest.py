@@ -24,6 +24,7 @@ RELEASES = (
     "41cf08f3",
     "8c9b03a0",
     "b1597b4a",
+    "6e51d0c9",
 )
 """The commits of those releases, the oldest first."""
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compatibility.conftest import ROOT
-from tests.support.suite.tiers import all_but_first
+from tests.compatibility.conftest import RELEASES, ROOT
+from tests.support.suite.tiers import all_but_first, all_but_last
 
 
 def outcomes(source, seeds, *options):
@@ -27,7 +27,7 @@ def test_drawn_classes_are_written_read_and_refused_as_in_the_release(each_relea
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_release", all_but_first(pytest.mark.release, ["b1597b4a", "8c9b03a0"]), indirect=True)
+@pytest.mark.parametrize("each_release", all_but_last(pytest.mark.release, RELEASES[10:]), indirect=True)
 @pytest.mark.parametrize("seeds", all_but_first(pytest.mark.release, [8, 100]))
 def test_converting_classes_have_the_bytes_and_values_of_the_release_in_all_twelve_uses(each_release, seeds):
     released = outcomes(each_release, seeds, "--all-uses")
