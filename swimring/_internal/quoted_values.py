@@ -1,4 +1,4 @@
-"""Keeps the values that errors quote out of the log.
+"""Keeps the values that errors quote out of the log, and from strangers.
 
 The error for a wrong argument, result or state quotes the value, which helps the caller who has supplied it. But a log
 has other readers, and the value may be a card number. So the place that builds such an error also gives the wording
@@ -34,6 +34,11 @@ _QUOTE: Final = re.compile(
 )
 """A quote in an error of which only the text is left, since another node has sent it or a workflow has stored it."""
 _WITHOUT_VALUE: Final = r"\1\2"
+_ALLOWED: Final = ", allowed is "
+"""Stands in the text of each `ShapeError`, between the wrong value and the annotation."""
+_PARAMETER: Final = re.compile(r"\S+:\S+: \w+(?=[.\[:])")
+"""A handler and its parameter, with which the text about a wrong argument begins."""
+_END_OF_ANNOTATION: Final = re.compile(r"[:;] | \(")
 
 
 def with_quote(quote: str, instead: str, error: E) -> E:
@@ -45,6 +50,25 @@ def with_quote(quote: str, instead: str, error: E) -> E:
 def text_for_log(stored: str) -> str:
     """Return the stored text of an error without the values that it quotes."""
     return _QUOTE.sub(_WITHOUT_VALUE, stored)
+
+
+def text_for_strangers(text: str) -> str:
+    """Return the text of an error for a reader who has not supplied the value that has failed its type check.
+
+    The error may be from any release or from a stored run, so only its text is left. More than the quote can show the
+    value: its place has the keys of maps, and a validator's message may repeat it. So this keeps only what the program
+    has declared: the first clause, which names a handler or a step, then the parameter, and the annotation.
+    """
+    if text.startswith("key: found "):  # see `to_key`
+        return "the key is not valid"
+    before, separator, allowed = text.partition(_ALLOWED)
+    if not separator or "found " not in before:
+        return text
+    parameter = _PARAMETER.match(text)
+    subject = parameter[0] if parameter else before.partition(": ")[0].partition("found ")[0]
+    # If a value contains the separator too, it is unknown where the annotation begins.
+    annotation = "" if _ALLOWED in allowed else _ALLOWED + _END_OF_ANNOTATION.split(allowed)[0]
+    return f"{subject}: a value does not fit{annotation}".removeprefix(": ")
 
 
 def _without_values(error: BaseException) -> BaseException:
