@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections import deque
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, NamedTuple
 
@@ -136,6 +135,7 @@ class ChannelRoute:
 
     Attributes:
         respond: the function for FastAPI.
+        fields: where each argument comes from.
     """
 
     def __init__(
@@ -150,8 +150,8 @@ class ChannelRoute:
         """
         self._endpoint = endpoint
         self._within = within
-        self._fields = HandlerFields(endpoint, given)
-        self._query = TypeAdapter[dict[str, Any]](self._fields.as_one_type(in_url=True))
+        self.fields = HandlerFields(endpoint, given)
+        self._query = TypeAdapter[dict[str, Any]](self.fields.as_one_type(in_url=True))
         received: Any = Annotated[JsonType(endpoint.signature.receives).annotation, FirstMistakes]
         self._received = TypeAdapter[Any](received)
         self._item = JsonType(endpoint.signature.items)
@@ -162,20 +162,18 @@ class ChannelRoute:
                 await self._respond(socket, arguments)
 
         # FastAPI reads the signature, so it gets the parameters for the key and the dependencies.
-        self._fields.sign(respond, [parameter("socket", WebSocket)])
+        self.fields.sign(respond, [parameter("socket", WebSocket)])
         self.respond: Final = respond
 
     async def _respond(self, socket: WebSocket, arguments: Mapping[str, Any]) -> None:
-        key = self._fields.read_key(socket, arguments)
-        given = self._fields.read_given(arguments)
+        key = self.fields.read_key(socket, arguments)
+        given = self.fields.read_given(arguments)
         await socket.accept()
         query = socket.query_params
-        wrong = self._fields.check_query(socket, (*self._fields.key_in_url, *self._fields.of_client))
+        wrong = self.fields.check_query(socket, (*self.fields.key_in_url, *self.fields.of_client))
         fields = {}
         try:
-            fields = self._query.validate_python(
-                {name: query[name] for name in self._fields.of_client if name in query}
-            )
+            fields = self._query.validate_python({name: query[name] for name in self.fields.of_client if name in query})
         except ValidationError as error:
             wrong += mistakes(error.errors())
         if wrong:
@@ -205,7 +203,7 @@ class ChannelRoute:
             except WebSocketDisconnect:
                 race.prefer(_CLIENT_HAS_LEFT)
             except Exception as error:  # noqa: BLE001 - each error of a call is a message
-                ending = _failure(describe(error, self._endpoint))
+                ending = _failure(describe(error, self._endpoint, self.fields.of_server))
                 if is_owner_lost(error):
                     ending = _Ending(ending.text, status.WS_1012_SERVICE_RESTART)
                 race.prefer(ending)
@@ -234,8 +232,10 @@ class ChannelRoute:
                         await _send_unless_ended(call.send_eof())
                     case _:
                         raise InvalidRequest(_FORMS % (messages.max_size / _MIB))
-        except (InvalidRequest, LocalProtocolError) as error:
-            return _failure(replace(describe(error, self._endpoint), maybe_executed=True))
+        except InvalidRequest as error:
+            return _failure(invalid(error.reason, maybe_executed=True))
+        except LocalProtocolError as error:  # the item cannot be encoded
+            return _failure(invalid(str(error), maybe_executed=True))
 
     async def _check_item(self, message: Mapping[str, Any]) -> Any:
         """Return the item of a message as the type that the handler receives, or raise `InvalidRequest`."""

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from .run_state import RunState
 
 Given: TypeAlias = dict[str, Any] | None
-"""The values of ``given`` as wire values; None for nodes, clients, and routes without ``given``."""
+"""The values of ``given`` as wire values; empty for routes without ``given``, and None for nodes and clients."""
 
 _ANY: Final = Serializer[Any](Any)
 _BY_NAME: Final = Serializer(dict[str, bytes])
