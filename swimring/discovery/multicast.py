@@ -23,6 +23,7 @@ import siphash24
 import trio
 
 from swimring.codec import decode, encode
+from swimring.duties import open_duties
 from swimring.errors import ProtocolError, RemoteProtocolError
 from swimring.identity import Address, is_host, is_loopback
 
@@ -122,7 +123,7 @@ class MulticastSeeds:
 
     async def run(self) -> None:
         """Receive and answer requests until cancelled."""
-        async with trio.open_nursery() as nursery:
+        async with open_duties() as nursery:
             while True:
                 for data, source in await self._datagrams.receive():
                     self._handle(data, source, nursery)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from swimring.duties import open_duties
 from swimring.swim import Nack, Ping, PingRequest, RefusalAnswer, RefusalQuery
 
 if TYPE_CHECKING:
@@ -52,7 +53,7 @@ class IndirectProber:
     async def run(self) -> None:
         """Serve requests until cancelled."""
         limit = trio.CapacityLimiter(_RELAY_LIMIT)
-        async with trio.open_nursery() as nursery:
+        async with open_duties() as nursery:
             async for request in self._pending:
                 if limit.available_tokens:
                     nursery.start_soon(self._serve, request, limit)

@@ -1,0 +1,36 @@
+"""The nursery for *duties*: tasks that have to run for as long as their owner does.
+
+A plain nursery can end in silence. If its scope is cancelled, or a child raises a `trio.Cancelled` that belongs to no
+scope, it cancels all its tasks, and its block ends as if the work were done. A node would run on without its prober.
+"""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+import trio
+
+if TYPE_CHECKING:
+    from collections.abc import AsyncIterator
+
+
+@asynccontextmanager
+async def open_duties() -> AsyncIterator[trio.Nursery]:
+    """Open a nursery whose tasks end with the block. A cancellation from outside passes through it as usual.
+
+    Raises:
+        RuntimeError: the nursery itself was cancelled before the block had ended.
+    """
+    async with trio.open_nursery() as nursery:
+        yield nursery
+        nursery.cancel_scope.cancel()
+        return
+    raise cancelled_unasked()
+
+
+def cancelled_unasked() -> RuntimeError:
+    """Return the error for the current task, whose nursery has caught a cancellation that it did not ask for."""
+    return RuntimeError(
+        f"a nursery of the task {trio.lowlevel.current_task().name!r} was cancelled, but the task was not"
+    )
