@@ -1,14 +1,14 @@
 """Client-side load balancing: chooses the node for a call without a key, which any member of the service can take.
 
-Calls go round robin: ``rotation`` counts them, and points at the member that is *due*. But a member that is slow,
-failing or in another zone should get fewer calls. So `NodeSelection.begin_attempt` measures each attempt, and
-`NodeSelection.order` may put another member first. The rules for that are in `swimring.policies.NodeChoice`. This file
-connects them to the clock, the member list and the errors of calls.
+Calls go round robin: ``rotation`` counts those of one handler, and points at the member that is *due*. But a member
+that is slow, failing or in another zone should get fewer calls. So `NodeSelection.begin_attempt` measures each attempt,
+and `NodeSelection.order` may put another member first. The rules for that are in `swimring.policies.NodeChoice`. This
+file connects them to the clock, the member list and the errors of calls.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from swimring.errors import CallError, DeadlineExceeded, NoSuchHandler
 from swimring.instrument import Instrument
@@ -21,6 +21,31 @@ if TYPE_CHECKING:
     from swimring.identity import NodeId
     from swimring.instrument import Instruments
     from swimring.swim import Member
+
+
+_MOST_ROTATIONS: Final = 4_096
+"""Handlers whose rotation is kept; then all begin anew. A pattern can match any number of commands."""
+
+
+class Rotations(dict[tuple[str, str], int]):
+    """The rotation of each handler, by service and command.
+
+    With one count for several handlers, a loop over two of them would send each to every second member. Each new
+    handler begins one member further, so that handlers which are called together do not all meet at one.
+    """
+
+    __slots__ = ("_next_start",)
+
+    def __init__(self, start: int) -> None:
+        """The first handler begins at ``start``."""
+        self._next_start = start
+
+    def __missing__(self, handler: tuple[str, str]) -> int:
+        if len(self) >= _MOST_ROTATIONS:
+            self.clear()
+        rotation = self[handler] = self._next_start
+        self._next_start += 1
+        return rotation
 
 
 class NodeSelection:

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
     from swimring.calls.tasks.detached_tasks import DetachedTasks
 
+    from .held_end import HeldEnd
+
 
 class _Phase(enum.Enum):
     """How far the caller has ended its stream, whatever the current attempt has got. It only moves down this list."""
@@ -160,6 +162,10 @@ class CallStream(LiveStream):
         self._pass_on_end()
         self._replayed.wake()
 
+    def hold_end(self, end: HeldEnd) -> bool:
+        """See `LiveStream.hold_end`."""
+        return self._phase is _OPEN and self._current.hold_end(end)
+
     def carry_items(self, unread: Sized) -> None:
         """See `LiveStream.carry_items`."""
         self._current.carry_items(unread)
@@ -199,6 +205,9 @@ class CallStream(LiveStream):
         self._use(stream, buffer)
         # If the stream carries items, the new one has to know that, and where the items wait that are not read yet.
         stream.unread_items = last.unread_items
+        if last.held_end is not None:
+            stream.hold_end(last.held_end.handed_on())
+            last.held_end = None
         if buffer is None:  # the caller has reset it while the attempt was made
             stream.reset(ResetCode.CANCELLED, "the caller has given the stream up")
             return

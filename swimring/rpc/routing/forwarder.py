@@ -11,13 +11,13 @@ forwarded call only the routing header is read and changed. The body and the ans
 
 from __future__ import annotations
 
-import itertools
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import trio
 
 from swimring.calls import ActiveSpan, NodeSelection
+from swimring.calls.balancing.node_selection import Rotations
 from swimring.errors import ConnectionLost, Moved, NotOwner
 from swimring.instrument import Instrument, Instruments
 from swimring.mux import decode_failure
@@ -83,7 +83,7 @@ class Forwarding:
         self._instruments = instruments or Instruments()
         self._behind_dials: dict[tuple[str, str, Key | None], trio.StrictFIFOLock] = {}
         """By sender, service and key: the queue behind a cast that waits for a dial."""
-        self._rotations = itertools.count()
+        self._rotations = Rotations(0)
         self._selection = NodeSelection(clock=TRIO.now, instruments=self._instruments, by_cost=load_control)
 
     async def forward(self, incoming: IncomingCall) -> ForwardedReply | None:
@@ -172,7 +172,8 @@ class Forwarding:
             return None
         me = self._view.member(self._me)
         zone = "" if me is None else me.metadata.zone
-        rotation = next(self._rotations)
+        rotation = self._rotations[header.ns, header.cmd]
+        self._rotations[header.ns, header.cmd] = rotation + 1
         weights = self._view.snapshot.weights.get(header.ns)
         # `order` returns the members, the best first, and a remark on that choice.
         return self._selection.order(header.ns, offering, rotation=rotation, zone=zone, weights=weights)[0][0]
