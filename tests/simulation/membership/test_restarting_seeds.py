@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from swimring import ConfigError, Service
+from swimring import ConfigError, Service, open_node
 from swimring.gossip import Gossiper, seed_caller
 from swimring.node.settings import check_settings
 from swimring.recipes import KeyValue
@@ -150,6 +150,85 @@ def test_the_only_seed_is_called_from_its_first_silence_on(monkeypatch: pytest.M
 
     monkeypatch.setattr(seed_caller.SeedCaller, "_call", call)
     run_simulation(scenario, seed=1)
+
+
+class Containers:
+    """Nodes that advertise their IP addresses. The host name of each is known only while it runs."""
+
+    def __init__(self, cluster, monkeypatch):
+        self.cluster = cluster
+        self.nodes = {}
+        self.processes = {}
+        self.calls = []
+        call = seed_caller.SeedCaller._call
+        monkeypatch.setattr(seed_caller.SeedCaller, "_call", lambda *given: self.calls.append(given) or call(*given))
+
+    async def start(self, name, host, join=("seed:7979",), host_name=None):
+        network = self.cluster.network
+
+        async def program(task_status):
+            machine = {"network": network.at(host), "host": network.host(host), "listen": f"{host}:7979"}
+            async with open_node(store, name=name, join=join, profile="lan", insecure=True, **machine) as node:
+                self.nodes[name] = node
+                task_status.started()
+                await trio.sleep_forever()
+
+        network.set_name(host_name or name, host)
+        self.processes[host_name or name] = await self.cluster.run(host, program)
+
+    def crash(self, host_name):
+        self.processes[host_name].crash()
+        self.cluster.network.set_name(host_name)
+
+    async def count_calls(self):
+        await trio.sleep(10)
+        self.calls.clear()
+        await trio.sleep(10)
+        return len(self.calls)
+
+
+@pytest.mark.parametrize("story", ["two restarts", "short life", "address reused", "looked up while down", "new name"])
+async def test_a_seed_is_called_by_its_host_name_until_it_answers(cluster, monkeypatch, story):
+    containers = Containers(cluster, monkeypatch)
+    await containers.start("seed", "10.0.0.2", join=())
+    await containers.start("a", "10.0.0.3")
+    await containers.start("b", "10.0.0.4")
+    await store.put(containers.nodes["a"], "hits", 1000)
+    await trio.sleep(6)
+    containers.crash("seed")
+    if story == "looked up while down":
+        for name in "ab":
+            await containers.nodes[name]._gossiper._seed_caller._all_seeds()
+    await trio.sleep(5)
+    if story in ("two restarts", "short life"):
+        await containers.start("seed", "10.0.0.5", join=())
+        await trio.sleep(6 if story == "two restarts" else 0.05)
+        containers.crash("seed")
+    if story == "address reused":
+        await containers.start("c", "10.0.0.2", join=["a:7979"])
+    await trio.sleep(5)
+    name = "successor" if story == "new name" else "seed"
+    await containers.start(name, "10.0.0.6", join=(), host_name="seed")
+    assert await store.add(containers.nodes[name], "hits") == 1001
+    assert await containers.count_calls() == 0
+
+
+@pytest.mark.parametrize("join", [["10.0.0.2:7979", "10.0.0.4:7979"], ["all:7979"]], ids=["addresses", "one name"])
+@pytest.mark.parametrize(("name", "host"), [("c", "10.0.0.5"), ("d", "10.0.0.4")], ids=["moved", "replaced"])
+async def test_neither_the_old_address_of_a_member_nor_the_caller_itself_is_called_on(
+    cluster, monkeypatch, join, name, host
+):
+    containers = Containers(cluster, monkeypatch)
+    cluster.network.set_name("all", "10.0.0.2", "10.0.0.4")
+    await containers.start("a", "10.0.0.2", join)
+    await containers.start("c", "10.0.0.4", join)
+    await store.put(containers.nodes["a"], "hits", 1)
+    await trio.sleep(6)
+    containers.crash("c")
+    await trio.sleep(5)
+    await containers.start(name, host, join)
+    assert containers.calls
+    assert await containers.count_calls() == 0
 
 
 def test_simulated_nodes_take_the_settings_of_a_node() -> None:
