@@ -196,7 +196,7 @@ def test_the_tree_has_the_duties_of_each_part():
         assert any(failure.endswith(f"{duty} raises") for failure in all_failures())
 
 
-SHARES = 12
+SHARES = 16
 
 
 @pytest.mark.parametrize("share", [0, *marked(pytest.mark.release, range(1, SHARES))])
