@@ -316,3 +316,57 @@ def test_the_bases_of_a_declared_error_are_bounded_and_malformed_ones_are_ignore
     for malformed in 5, [5], [["Base"]], [[b"", "Base"]]:
         failed = decode_failure(encode([13, "", True, None, ["Own", "", "", None, [], ["Own", b"", False, malformed]]]))
         assert (failed.declared, failed._declared_bases) == (("Own", b""), ())
+
+
+def bad_rows(count):
+    rows = [ValueError(f"row {number} " + "x" * 400) for number in range(count)]
+    for row in rows:
+        row.__cause__ = KeyError("amount")
+    return rows
+
+
+def with_cause(error, cause):
+    error.__cause__ = cause
+    return error
+
+
+@pytest.mark.parametrize("hops", [1, 2])
+@pytest.mark.parametrize(
+    "shape",
+    [
+        lambda disk: ExceptionGroup("rows", [*bad_rows(100), disk]),
+        lambda disk: ExceptionGroup("all", [ExceptionGroup("rows", bad_rows(100)), disk]),
+        lambda disk: ExceptionGroup("all", [*bad_rows(100), ExceptionGroup("rows", [*bad_rows(100), disk])]),
+        lambda disk: ExceptionGroup("rows", [ValueError("x" * 10**5), disk]),
+        lambda disk: with_cause(ExceptionGroup("rows", [*bad_rows(9), disk]), ExceptionGroup("first", bad_rows(100))),
+        lambda disk: with_cause(RuntimeError(), ExceptionGroup("rows", [*bad_rows(100), disk])),
+    ],
+)
+def test_a_large_group_keeps_an_error_of_each_class_with_its_cause(shape, hops):
+    arrived = shape(with_cause(OSError("no space"), EOFError()))
+    for _ in range(hops):
+        arrived = travelled(arrived)
+    [disk] = [one for one in arrived.walk() if one.type_name == "OSError"]
+    assert disk.remote_cause.type_name == "EOFError"
+
+
+def test_a_large_group_keeps_its_cause_and_its_order_and_counts_what_is_left_out():
+    members = [*(ValueError(number) for number in range(99)), OSError(99)]
+    arrived = travelled(with_cause(ExceptionGroup("rows", members), ConnectionError("down")))
+    assert arrived.remote_cause.message == "down"
+    assert [int(member.message) for member in arrived.members] == [*range(61), 99]
+    assert arrived.message == "rows [38 of 100 errors left out]"
+
+
+def test_members_go_before_their_causes_and_a_whole_group_keeps_its_text():
+    arrived = travelled(with_cause(ExceptionGroup("rows", bad_rows(40)), ExceptionGroup("first", bad_rows(40))))
+    assert (arrived.message, len(arrived.members)) == ("rows", 40)
+
+
+def test_a_declared_error_keeps_its_type_in_a_record_that_is_cut_to_a_limit():
+    members = [ValueError("\N{GRINNING FACE}" * 10_000) for _ in range(100)]
+    record = encode_failure(
+        ExceptionGroup("", members), executed=True, declare=lambda _: ("Declared", bytes(50)), limit=16 << 10
+    )
+    assert len(record) <= 16 << 10
+    assert {member.declared for member in decode_failure(record).members} == {("Declared", bytes(50))}

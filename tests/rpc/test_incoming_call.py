@@ -1,6 +1,7 @@
 """What the caller and the observers get of an incoming call, and what its answer waits for."""
 
 from dataclasses import replace
+from enum import Enum
 
 import pytest
 import trio
@@ -9,7 +10,16 @@ from trio.testing import memory_stream_pair
 from swimring import Instrument, Reply
 from swimring.calls import LEFT_UNCHANGED, ForwardedReply
 from swimring.codec import decode, encode
-from swimring.errors import DeadlineExceeded, InvalidRequest, NoSuchHandler, NotOwner, Overloaded, RemoteProtocolError
+from swimring.errors import (
+    DeadlineExceeded,
+    HandlerFailed,
+    InvalidRequest,
+    Moved,
+    NoSuchHandler,
+    NotOwner,
+    Overloaded,
+    RemoteProtocolError,
+)
 from swimring.mux import (
     ITEMS,
     CallEnded,
@@ -20,6 +30,7 @@ from swimring.mux import (
     ReplyArrived,
     ResetArrived,
     ResetCode,
+    Session,
     StreamsOffered,
     decode_failure,
     encode_fields,
@@ -28,6 +39,7 @@ from swimring.mux import (
 from swimring.mux.error_records import STORED_BEFORE
 from tests.support.calls.manual_peer import open_bench
 from tests.support.calls.rpc_endpoints import PATIENT
+from tests.support.simulation.awkward_outcomes import AnyAttribute, BadAmount, stray_cancellation
 
 
 async def hang(incoming):
@@ -327,3 +339,85 @@ async def test_only_a_call_without_streams_ends_at_the_lifetime_of_calls(autojum
             await trio.sleep(6)
             peer.connection.inbound.expire_old()
         assert bench.reports.of["finished"] == [("DeadlineExceeded", 12)]
+
+
+async def failure_of_first_call(outcome, *, waits=True, limits=PATIENT):
+    """Return what the caller gets if the handler raises or returns ``outcome``. The next call has to succeed."""
+    outcomes = [1, outcome]
+
+    async def serve(incoming):
+        incoming.begin()
+        if waits:
+            await trio.lowlevel.checkpoint()
+        if isinstance(outcomes[-1], BaseException):
+            raise outcomes.pop()
+        return outcomes.pop()
+
+    async with open_bench(serve) as bench:
+        peer = await bench.accept(limits=limits)
+        for _ in range(2):
+            peer.ask()
+            await peer.talk()
+        assert [decode(event.body) for event in peer.got(ReplyArrived)] == [1]
+        assert peer.connection.is_idle
+        assert failure_of(peer).maybe_executed
+        return failure_of(peer)
+
+
+class Reason(str, Enum):  # noqa: UP042 - its `str` differs from its value
+    TOO_LOW = "too low"
+
+
+@pytest.mark.parametrize("reason", [ValueError("too low"), Reason.TOO_LOW])
+async def test_the_reason_of_a_refusal_arrives_as_its_text(autojump_clock, reason):
+    failure = await failure_of_first_call(InvalidRequest(reason))
+    assert (type(failure), failure.reason) == (InvalidRequest, "too low")
+
+
+@pytest.mark.parametrize("waits", [False, True])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: Overloaded("busy", retry_after="30"),
+        lambda: Overloaded("busy", retry_after=float("inf")),
+        lambda: BadAmount(-1),
+        AnyAttribute,
+        lambda: Moved("elsewhere", records=(bytes(20_000),)),
+    ],
+)
+async def test_an_error_that_cannot_be_encoded_fails_its_call_and_is_named(autojump_clock, make, waits):
+    failure = await failure_of_first_call(make(), waits=waits, limits=replace(PATIENT, message=16 << 10))
+    assert failure.type_name == "swimring.errors.LocalProtocolError"
+    assert failure.message.startswith(type(make()).__name__)
+    assert "in serve" in failure.frames
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_stray_cancellation_fails_its_call_with_a_hint(autojump_clock, waits):
+    failure = await failure_of_first_call(stray_cancellation(), waits=waits)
+    assert failure.type_name == "trio.Cancelled"
+    assert "not cancelled" in failure.frames
+
+
+@pytest.mark.parametrize("letter", ["x", "\N{GRINNING FACE}"])
+@pytest.mark.parametrize("kind", [RuntimeError, InvalidRequest])
+async def test_a_long_error_is_cut_to_the_limit_of_its_caller(autojump_clock, kind, letter):
+    failure = await failure_of_first_call(kind(letter * 20_000), limits=replace(PATIENT, message=16 << 10))
+    assert type(failure) is (HandlerFailed if kind is RuntimeError else kind)
+    assert letter * 200 in failure.reason
+
+
+@pytest.mark.parametrize("names", [["x" * 70], [""], ["caf\udce9"], [f"{number:036}" for number in range(400)]])
+async def test_a_reply_with_a_wrong_stream_name_fails_its_call_and_closes_its_sources(autojump_clock, names):
+    source, _ = memory_stream_pair()
+    failure = await failure_of_first_call(Reply(None, dict.fromkeys(names, source)))
+    assert failure.type_name == "swimring.errors.LocalProtocolError"
+    assert "cannot be sent" not in failure.message  # it was refused before the offer had changed the session
+    with pytest.raises(trio.ClosedResourceError):
+        await source.send_all(b"x")
+
+
+async def test_an_error_while_an_answer_is_sent_fails_only_that_call(autojump_clock, monkeypatch):
+    monkeypatch.setattr(Session, "offer", lambda *_: 1 / 0)
+    failure = await failure_of_first_call(Reply(None, {"data": b"x"}))
+    assert "ZeroDivisionError" in failure.message

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import attrs
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -332,3 +333,42 @@ def test_any_input_creates_a_declared_type_or_handler_failed(name: str, sent: by
     failed = HandlerFailed(type_name="T", message="m", declared=(name, sent))
     made = types.rebuild(failed)
     assert made is failed or type(made).__name__ == name
+
+
+@attrs.frozen
+class Frozen(Exception):
+    item: str
+
+
+@attrs.frozen
+class FrozenWithoutFields(Exception):
+    pass
+
+
+class ReadOnlyArgs(Exception):
+    def __init__(self, item: str) -> None:
+        self.item = item
+
+    @property
+    def args(self) -> tuple[()]:
+        return ()
+
+
+class Sealed(Exception):
+    def __init__(self, item: str) -> None:
+        vars(self).update(item=item)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(name)
+
+
+@pytest.mark.parametrize("error", [Frozen("tea"), FrozenWithoutFields(), ReadOnlyArgs("tea"), Sealed("tea")], ids=repr)
+def test_an_error_that_refuses_assignments_arrives_as_itself_if_it_takes_a_cause(error: Exception) -> None:
+    known = ErrorTypes(setting="service shop")
+    known.declare(type(error))
+    failed = told(error, declare=known.describe)
+    made = known.rebuild(failed)
+    if isinstance(error, Sealed):
+        assert made is failed
+    else:
+        assert (type(made), str(made), made.__cause__) == (type(error), str(error), failed)

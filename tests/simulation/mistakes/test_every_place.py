@@ -2,22 +2,29 @@
 
 Each cell asserts how far the harm reaches, what shows it, and that the work goes on after mended code is deployed.
 docs/howto/when-something-is-stuck.md has the same table in words.
+
+The last part is the law of containment: whatever the code of any place raises or returns, the node stays whole.
 """
 
 import logging
+import random
 import re
 import traceback
+from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
 import trio
 
-from swimring import CallError, Service, open_node
+from swimring import CallError, Request, Service, open_node
+from swimring._internal.nested_errors import linked_errors
 from swimring.observe.metrics import Metrics
+from swimring.testing import open_sim_cluster, run_simulation
 from tests.support.access.access_teams import logged
-from tests.support.simulation import mistaken_programs as programs
-from tests.support.simulation.mistaken_programs import BAD, GOOD, Mistake
+from tests.support.simulation.awkward_outcomes import OUTCOMES
+from tests.support.simulation.mistaken_programs import BAD, GOOD, PLACES, Mistake
 from tests.support.simulation.rare_probes import RARE_PROBES
 from tests.support.simulation.supervisor import supervise
 from tests.support.suite.tiers import all_but_first
@@ -47,16 +54,16 @@ TIMES_OUT = Cell("work", "swimring_requests_deadline_exceeded_total")
 JOB_RUNS_ON = Cell("work", 'swimring_service_gauge{gauge="running"')
 
 OF_A_KEY = {
-    "handler": (programs.InHandler, FAILS, FAILS, HOLDS_KEY, TWO_NODES, EVERY_NODE),
-    "stream": (programs.InStream, FAILS, FAILS, HOLDS_KEY, ONE_NODE, ONE_NODE),
-    "middleware": (programs.InMiddleware, FAILS, FAILS, TIMES_OUT, TWO_NODES, EVERY_NODE),
-    "`initial`": (programs.InInitial, KEY_FAILS, KEY_FAILS, Cell("key", "key.load_cancelled"), TWO_NODES, EVERY_NODE),
-    "cache load": (programs.InCacheLoad, KEY_FAILS, KEY_FAILS, Cell("key", "load.cancelled"), TWO_NODES, EVERY_NODE),
-    "upgrade": (programs.InUpgrade, KEY_FAILS, KEY_FAILS, EVERY_NODE, TWO_NODES, EVERY_NODE),
-    "reminder": (programs.InReminder, FAILS, FAILS, HOLDS_KEY, PARKED, PARKED),
-    "job": (programs.InJob, JOB_FAILS, JOB_FAILS, JOB_RUNS_ON, PARKED, PARKED),
-    "workflow": (programs.InWorkflow, Cell("work", "run.failed", "retry"), STUCK, STUCK, PARKED, PARKED),
-    "step": (programs.InStep, STUCK, STUCK, STUCK, FIVE_NODES, FIVE_NODES),
+    "handler": (FAILS, FAILS, HOLDS_KEY, TWO_NODES, EVERY_NODE),
+    "stream": (FAILS, FAILS, HOLDS_KEY, ONE_NODE, ONE_NODE),
+    "middleware": (FAILS, FAILS, TIMES_OUT, TWO_NODES, EVERY_NODE),
+    "initial": (KEY_FAILS, KEY_FAILS, Cell("key", "key.load_cancelled"), TWO_NODES, EVERY_NODE),
+    "cache load": (KEY_FAILS, KEY_FAILS, Cell("key", "load.cancelled"), TWO_NODES, EVERY_NODE),
+    "upgrade": (KEY_FAILS, KEY_FAILS, EVERY_NODE, TWO_NODES, EVERY_NODE),
+    "reminder": (FAILS, FAILS, HOLDS_KEY, PARKED, PARKED),
+    "job": (JOB_FAILS, JOB_FAILS, JOB_RUNS_ON, PARKED, PARKED),
+    "workflow": (Cell("work", "run.failed", "retry"), STUCK, STUCK, PARKED, PARKED),
+    "step": (STUCK, STUCK, STUCK, FIVE_NODES, FIVE_NODES),
 }
 
 # These two belong to no key, and harm each node that has the version. Their results are never encoded.
@@ -64,15 +71,15 @@ HARMLESS, WITHDRAWN = Cell("nothing", None), Cell("node", "service.withdrawn")
 DIES, NEVER_JOINS = Cell("node", "member.dead"), Cell("node", None)
 # A simulation has no `loop.blocked`, so tests/node/watches/test_loop_watch.py shows that sign of a stalled resource.
 OF_A_NODE = {
-    "health check": (programs.InHealthCheck, WITHDRAWN, HARMLESS, WITHDRAWN, DIES, DIES),
-    "resource": (programs.InResource, NEVER_JOINS, HARMLESS, Cell("node", "resource.slow"), NEVER_JOINS, NEVER_JOINS),
+    "health check": (WITHDRAWN, HARMLESS, WITHDRAWN, DIES, DIES),
+    "resource": (NEVER_JOINS, HARMLESS, Cell("node", "resource.slow"), NEVER_JOINS, NEVER_JOINS),
 }
 
 
 def cells(table):
     cases = {
-        f"{place.strip('`')} {kind}": (program, kind, cell)
-        for place, (program, *row) in table.items()
+        f"{place} {kind}": (PLACES[place], kind, cell)
+        for place, row in table.items()
         for kind, cell in zip(MISTAKES, row, strict=True)
     }
     return pytest.mark.parametrize(
@@ -223,6 +230,152 @@ def test_the_guarantees_name_the_signs_and_commands_of_each_place(place):
     _head, _rule, *rows = (line for line in section.splitlines() if line.startswith("|"))
     row = dict(zip(OF_A_KEY | OF_A_NODE, rows, strict=True))[place]
     text = row + "".join(line for line in section.splitlines() if not line.startswith("|"))
-    for cell in (OF_A_KEY | OF_A_NODE)[place][1:]:
+    for cell in (OF_A_KEY | OF_A_NODE)[place]:
         assert (cell.sign or "").partition("{")[0] in text
         assert cell.command in row
+
+
+# ----------------------------------------------------------------------------------------------- the law of containment
+
+ALWAYS = {("handler", "stray"), ("task", "stray"), ("route", "sys.exit"), ("handler", "refusal without fields")}
+"""The cells that CI runs beside its sample."""
+
+
+def outcomes_in(*, ends_node):
+    """Cross places with `OUTCOMES`. CI runs one cell of each place, and the release check all."""
+    outcomes = [outcome for outcome in OUTCOMES if outcome != "unsendable"]
+    sample = set(zip(PLACES, cycle(random.Random(0).sample(outcomes, len(outcomes)))))
+    cases = [
+        pytest.param(place, outcome, marks=() if (place, outcome) in sample | ALWAYS else pytest.mark.release)
+        for place, program in PLACES.items()
+        for outcome in OUTCOMES
+        if program.ends_node == ends_node and (program.sends_result or outcome != "unsendable")
+    ]
+    return pytest.mark.parametrize(("place", "outcome"), cases)
+
+
+class Log(logging.Handler):
+    """Loses a line that cannot be formatted, as the handlers of `logging` do. That of pytest would raise."""
+
+    def __init__(self):
+        super().__init__(logging.WARNING)
+        self.text = ""
+        self.events = set()
+
+    def emit(self, record):
+        with suppress(Exception):
+            self.text += self.format(record)
+            self.events.add(getattr(record, "event", None))
+
+
+def replace_log(monkeypatch):
+    """No fixture, since pytest adds its handler when the test begins."""
+    logger = logging.getLogger("swimring")
+    monkeypatch.setattr(logger, "propagate", False)
+    monkeypatch.setattr(logger, "handlers", [Log()])
+    return logger.handlers[0]
+
+
+class Bystanders:
+    """A call and a task that begin before the mistake, and end after it."""
+
+    def __init__(self):
+        self.app = Service("bystander")
+        self.released = trio.Event()
+        self.steps = []
+
+        @self.app.on("wait")
+        async def wait(request: Request) -> None:
+            await self.released.wait()
+
+        @self.app.task
+        async def task(_node):
+            self.steps.append("the task begins")
+            await self.released.wait()
+            self.steps.append("the task ends")
+
+        self._wait = wait
+
+    async def call(self, node):
+        await node.call(self._wait, "key")
+        self.steps.append("the call returns")
+
+
+async def end_of_work(program, node, key):
+    """Return the result or the error of the work. It fails the test if the caller is left waiting."""
+    with trio.fail_after(60):
+        try:
+            return await program.try_work(node, key)
+        except Exception as error:  # noqa: BLE001 - built-in errors arrive as themselves
+            return error
+
+
+async def meet_outcome(program):
+    bystanders = Bystanders()
+    async with open_sim_cluster() as cluster:
+        options = {"gradual": False, "profile": RARE_PROBES}
+        [program.server] = await cluster.start(1, program.app, bystanders.app, **options, **program.options)
+        [caller] = await cluster.start(1, Service("caller"), **options)
+        Metrics().watch(program.server.node)
+        await cluster.settled()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(bystanders.call, caller.node)
+            await trio.sleep(0.1)
+            program.mistake.hosts = {program.server.name}
+            bad = await end_of_work(program, caller.node, BAD)
+            good = await end_of_work(program, caller.node, GOOD[0])
+            bystanders.released.set()
+            nursery.cancel_scope.deadline = trio.current_time() + 5
+        assert (bad != 1) == program.fails_work, bad
+        assert good == 1
+        assert sorted(bystanders.steps) == ["the call returns", "the task begins", "the task ends"]
+        assert program.server in cluster.running
+        with trio.fail_after(60):
+            await program.server.drain()
+
+
+@pytest.mark.crashes_on_purpose
+@outcomes_in(ends_node=False)
+def test_whatever_code_raises_or_returns_stays_in_its_call_key_or_task(place, outcome, monkeypatch):
+    log = replace_log(monkeypatch)
+    program = PLACES[place](Mistake(outcome))
+    run_simulation(meet_outcome, program, seed=0)
+    assert program.mistake.times
+    cause = OUTCOMES[outcome].logged_as
+    if cause is not None and program.is_logged():
+        assert log.text
+        assert cause in log.text or (not program.logs_members and "ExceptionGroup" in log.text)
+    assert ("instrument.dropped" in log.events) == (place == "instrument")
+
+
+async def error_of_node(program):
+    """Return what `open_node` raises within a minute."""
+    errors = []
+
+    async def main():
+        try:
+            async with open_new_node(cluster, program.app):
+                await trio.sleep_forever()
+        except BaseException as error:  # noqa: BLE001 - a resource may end its program with `sys.exit`
+            errors.append(error)
+
+    async with open_sim_cluster(rules=()) as cluster:
+        await cluster.start(2, Service("old"), profile=RARE_PROBES)
+        program.mistake.hosts = {"new"}
+        await cluster.run("new", main)
+        await trio.sleep(60)
+        return errors[0] if errors else None
+
+
+@pytest.mark.crashes_on_purpose
+@outcomes_in(ends_node=True)
+def test_whatever_the_resource_of_a_node_raises_ends_that_node_with_its_cause(place, outcome, monkeypatch):
+    replace_log(monkeypatch)
+    program = PLACES[place](Mistake(outcome))
+    error = run_simulation(error_of_node, program, seed=0)
+    assert program.mistake.times
+    assert error is not None
+    assert not isinstance(error, trio.Cancelled)
+    cause = OUTCOMES[outcome].logged_as
+    if cause is not None and program.is_logged():
+        assert cause in {type(linked).__name__ for linked in linked_errors(error)}

@@ -1,15 +1,21 @@
-"""A program for each place in which code of a user runs. It makes a given mistake for the key ``bad``."""
+"""A program for each place in which code of a user runs. It makes a given mistake for the key ``bad``.
+
+`PLACES` at the end is the table of them. Give each new place a row there.
+"""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 import trio
 
-from swimring import Reminder, Request, Service, upgrade
+from swimring import Channel, Instrument, Reminder, Reply, Request, Service, upgrade
+from swimring.codec import register
 from swimring.recipes import Cache, Schedule, Step, WorkflowRun, Workflows
 from swimring.testing.runtime.task_gate import current_host
+from tests.support.simulation.awkward_outcomes import OUTCOMES
 from tests.support.simulation.supervisor import KILLED_AFTER
 
 BAD = "bad"
@@ -17,7 +23,8 @@ GOOD = [f"good {number}" for number in range(6)]
 
 
 class Mistake:
-    def __init__(self, kind, processes):
+    def __init__(self, kind, processes=None):
+        """``kind`` is one of `OUTCOMES`, or: raises, unencodable, hangs, exits, stalls."""
         self.kind = kind
         self.hosts = set()
         """The machines whose version of the program has it."""
@@ -32,6 +39,11 @@ class Mistake:
         if not self._applies(key):
             return 1
         self.times += 1
+        if self.kind in OUTCOMES:
+            made = OUTCOMES[self.kind].make()
+            if isinstance(made, BaseException):
+                raise made
+            return made
         if self.kind == "raises":
             raise RuntimeError("a mistake")
         if self.kind != "unencodable":
@@ -39,7 +51,7 @@ class Mistake:
         return object()
 
     async def make(self, key):
-        if not self._applies(key) or self.kind in {"raises", "unencodable"}:
+        if not self._applies(key) or self.kind not in {"hangs", "exits", "stalls"}:
             return self.make_now(key)
         if self.kind == "hangs":
             self.times += 1
@@ -51,9 +63,23 @@ class Mistake:
 class Place:
     """A service with durable keys. `begin` orders work once, and `result` returns 1 when that work is done."""
 
+    sends_result = True
+    """Whether swimring encodes what the code returns."""
+    fails_work = True
+    """Whether the mistake keeps the work from being done."""
+    ends_node = False
+    logs_members = True
+    """Whether the log names the errors inside an exception group."""
+
+    def is_logged(self):
+        return True
+
     def __init__(self, mistake):
         self.mistake = mistake
         self.app = Service("app")
+        self.options = {}
+        """For the node that serves it."""
+        self.server = None
         self.declare()
 
     def declare(self, **options):
@@ -81,6 +107,12 @@ class Place:
     async def look(self, node, key):
         """Make another, harmless call of the key."""
         await node.call(self.read, key)
+
+    async def try_work(self, node, key):
+        """Order the work, give it time, and return its `result`."""
+        await self.begin(node, key)
+        await trio.sleep(2)
+        return await self.result(node, key)
 
 
 class InHandler(Place):
@@ -146,6 +178,8 @@ class InReminder(Place):
 
 
 class InUpgrade(Place):
+    logs_members = False
+
     def declare(self):
         def up(old):
             return {**old, "number": self.mistake.make_now(old["key"])}
@@ -243,16 +277,38 @@ class InCacheLoad(Place):
     look = result
 
 
-class InHealthCheck(Place):
+class WithoutKey(Place):
+    """Code that runs again and again for no key. It makes the mistake until work for a good key is tried."""
+
+    sends_result = False
+    has_run = False
+
+    async def run_once(self):
+        made = await self.mistake.make(BAD)
+        self.has_run = True
+        return made
+
+    async def try_work(self, _node, key):
+        if key != BAD:
+            self.mistake.hosts = set()
+        self.has_run = False
+        await trio.sleep(20)
+        return int(self.has_run)
+
+
+class InHealthCheck(WithoutKey):
     def declare(self):
         super().declare()
 
         @self.app.health_check(every=5)
         async def check(_node):
-            return await self.mistake.make(BAD)
+            return await self.run_once()
 
 
 class InResource(Place):
+    sends_result = False
+    ends_node = True
+
     def declare(self):
         super().declare()
 
@@ -260,3 +316,370 @@ class InResource(Place):
         @asynccontextmanager
         async def connection(_node):
             yield await self.mistake.make(BAD)
+
+
+class InTask(WithoutKey):
+    def declare(self):
+        @self.app.task
+        async def loop(_node):
+            while True:
+                await trio.sleep(0.5)
+                await self.run_once()
+
+
+class InWaitingHandler(Place):
+    async def handle(self, request):
+        await trio.sleep(0.01)
+        return await self.mistake.make(request.key)
+
+
+class InHandlerWithoutState(InWaitingHandler):
+    def declare(self):
+        @self.app.on("work")
+        async def work(request: Request) -> Any:
+            return await self.handle(request)
+
+        self.work = work
+
+
+class InTransaction(InWaitingHandler):
+    def declare(self):
+        super().declare()
+
+        @self.app.on("transact", once=True)
+        async def transact(request: Request) -> Any:
+            self.keys.of(request).state += 1
+            return await self.handle(request)
+
+        self.work = transact
+
+
+class InChannel(InStream):
+    def declare(self):
+        @self.app.on("items")
+        async def items(channel: Channel[int, Any]) -> None:
+            await channel.send(0)
+            await trio.sleep(0.1)
+            await channel.send(await self.mistake.make(channel.request.key))
+
+        self.items = items
+
+
+class InCast(Place):
+    sends_result = False
+
+    def declare(self):
+        self.done = {}
+
+        @self.app.on("work")
+        async def work(request: Request) -> None:
+            self.done[request.key] = await self.mistake.make(request.key)
+
+    async def begin(self, node, key):
+        await node.cast({"ns": "app", "cmd": "work", "key": key})
+
+    async def result(self, _node, key):
+        return self.done.get(key)
+
+
+class InReplySource(Place):
+    def declare(self):
+        @self.app.on("work")
+        async def work(request: Request) -> Reply[int]:
+            return Reply(1, streams={"data": self.source(request.key)})
+
+        self.work = work
+
+    async def source(self, key):
+        yield b"first"
+        await trio.sleep(0.01)
+        made = await self.mistake.make(key)
+        yield b"last" if made == 1 else made
+
+    async def result(self, node, key):
+        async with node.open(self.work, key) as call:
+            reply = await call.result()
+            async for _ in reply.streams["data"]:
+                pass
+        return 1
+
+
+class InReplyFunction(InReplySource):
+    sends_result = False
+
+    def source(self, key):
+        return lambda _stream: self.mistake.make(key)
+
+
+class InUploadSource(InReplySource):
+    """A handler uploads to its own node."""
+
+    def declare(self):
+        @self.app.on("take")
+        async def take(request: Request) -> int:
+            async for _ in request.streams["data"]:
+                pass
+            return 1
+
+        @self.app.on("work")
+        async def work(request: Request) -> int:
+            return await request.node.call(take.with_streams(data=self.source(request.key)), "other")
+
+        self.work = work
+
+    result = Place.result
+
+
+class InRefusingCode(Place):
+    """Code that looks at a message. Its error refuses that message, and only the caller sees it."""
+
+    sends_result = False
+
+    def is_logged(self):
+        return False
+
+
+class InPredicate(InRefusingCode):
+    def declare(self):
+        @self.app.on({"cmd": "work", "word": self.mistake.make_now})
+        async def work(request: Request, word: str) -> int:
+            return 1
+
+    async def result(self, node, key):
+        return await node.request({"ns": "app", "cmd": "work", "key": key, "word": key})
+
+
+def word_class(*, dump, load):
+    """Return a new class with that serializer."""
+
+    class Word:
+        def __init__(self, text):
+            self.text = text
+
+    register(Word, dump=lambda word: dump(word.text), load=lambda text: Word(load(text)))
+    return Word
+
+
+class InSerializerLoad(InRefusingCode):
+    def declare(self):
+        word = word_class(dump=str, load=self.mistake.make_now)
+
+        @self.app.on("work")
+        async def work(request: Request, word: word) -> int:
+            return 1
+
+    result = InPredicate.result
+
+
+class InSerializerDump(Place):
+    def declare(self):
+        word = word_class(dump=self.mistake.make_now, load=str)
+
+        @self.app.on("work")
+        async def work(request: Request) -> word:
+            return word(request.key)
+
+    async def result(self, node, key):
+        return await node.request({"ns": "app", "cmd": "work", "key": key})
+
+
+class InInstrument(Place):
+    sends_result = False
+    fails_work = False
+
+    async def result(self, node, key):
+        mistake = self.mistake
+
+        class Observer(Instrument):
+            def handler_finished(self, _ns, _cmd, key, *_):
+                mistake.make_now(key)
+
+        with self.server.node.observed_by(Observer()):
+            return await super().result(node, key)
+
+
+class InIndex(Place):
+    logs_members = False
+    fails_work = False
+
+    def declare(self):
+        mistake = self.mistake
+
+        @dataclass
+        class State:
+            key: str = ""
+
+            @property
+            def rank(self) -> int:
+                return mistake.make_now(self.key)
+
+        keys = self.app.own_keys(State, durable=True, find_by=["rank"])
+
+        @self.app.on("work")
+        async def work(request: Request) -> int:
+            keys.of(request).state.key = request.key
+            await keys.of(request).checkpoint()
+            return 1
+
+        self.work = work
+
+
+class InKeyResource(Place):
+    """The mistake is made at the ``stage`` of the resource: its set-up, a task of its own, or its exit."""
+
+    sends_result = False
+    stage = "set-up"
+
+    def declare(self):
+        super().declare()
+        self.keys.resource(self.opener(lambda request: request.key))
+
+        @self.app.on("use")  # an idempotent call would be repeated for as long as its key closes
+        async def use(request: Request) -> int:
+            return await self.handle(request)
+
+        self.work = use
+
+    def opener(self, key_of):
+        async def beside(key):
+            await trio.sleep(0.5)
+            await self.mistake.make(key)
+
+        @asynccontextmanager
+        async def connection(owner):
+            key = key_of(owner)
+            if self.stage == "set-up":
+                await self.mistake.make(key)
+            if self.stage == "task":
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(beside, key)
+                    yield
+            else:
+                yield
+            if self.stage == "exit":
+                await self.mistake.make(key)
+
+        return connection
+
+    async def handle(self, _request):
+        await trio.sleep(3)  # longer than the calls of a key that closes get
+        return 1
+
+
+class InTaskOfKeyResource(InKeyResource):
+    stage = "task"
+
+    def is_logged(self):
+        return self.mistake.kind not in {"stray", "stray in a group"}  # the program's own nursery swallows these
+
+
+class InExitOfKeyResource(InKeyResource):
+    stage = "exit"
+    fails_work = False
+
+
+class InTaskOfResource(InTaskOfKeyResource):
+    ends_node = True
+
+    def declare(self):
+        Place.declare(self)
+        self.app.resource(self.opener(lambda _node: BAD))
+
+
+class InExitOfResource(InExitOfKeyResource):
+    declare = InTaskOfResource.declare
+
+
+class InRoute(Place):
+    sends_result = False
+    headers = ""
+
+    def declare(self):
+        super().declare()
+        self.options["web"] = self.web
+
+    async def web(self, scope, receive, send):
+        if scope["type"] == "lifespan":
+            await receive()
+            await send({"type": "lifespan.startup.complete"})
+            await self.during_lifespan()
+            await receive()
+            await send({"type": "lifespan.shutdown.complete"})
+            return
+        await self.during_request(scope["path"].removeprefix("/"))
+        if scope["type"] == "websocket":
+            await send({"type": "websocket.accept"})
+            await send({"type": "websocket.close"})
+        else:
+            await send({"type": "http.response.start", "status": 200, "headers": []})
+            await send({"type": "http.response.body"})
+
+    async def during_lifespan(self):
+        pass
+
+    async def during_request(self, key):
+        await trio.sleep(0.01)
+        await self.mistake.make(key)
+
+    async def result(self, _node, key):
+        host, port = self.server.web_address.split(":")
+        async with await trio.open_tcp_stream(host, int(port)) as stream:
+            await stream.send_all(f"GET /{quote(key)} HTTP/1.1\r\nHost: localhost\r\n{self.headers}\r\n".encode())
+            _version, status, *_ = (await stream.receive_some()).split()
+        return int(status in {b"200", b"101"})
+
+
+class InWebSocket(InRoute):
+    headers = (
+        f"Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {'A' * 22}==\r\n"
+    )
+
+
+class InLifespan(InRoute):
+    fails_work = False
+
+    async def during_lifespan(self):
+        while True:
+            await trio.sleep(0.5)
+            await self.mistake.make(BAD)
+
+    async def during_request(self, _key):
+        pass
+
+
+PLACES = {
+    "handler": InHandler,
+    "handler that waits": InWaitingHandler,
+    "handler without state": InHandlerWithoutState,
+    "transaction": InTransaction,
+    "cast": InCast,
+    "stream": InStream,
+    "channel": InChannel,
+    "source of a reply": InReplySource,
+    "function of a reply": InReplyFunction,
+    "source of an upload": InUploadSource,
+    "middleware": InMiddleware,
+    "predicate": InPredicate,
+    "serializer that loads": InSerializerLoad,
+    "serializer that dumps": InSerializerDump,
+    "initial": InInitial,
+    "cache load": InCacheLoad,
+    "upgrade": InUpgrade,
+    "index": InIndex,
+    "reminder": InReminder,
+    "job": InJob,
+    "workflow": InWorkflow,
+    "step": InStep,
+    "resource of a key": InKeyResource,
+    "task of a key's resource": InTaskOfKeyResource,
+    "exit of a key's resource": InExitOfKeyResource,
+    "health check": InHealthCheck,
+    "task": InTask,
+    "instrument": InInstrument,
+    "resource": InResource,
+    "task of a resource": InTaskOfResource,
+    "exit of a resource": InExitOfResource,
+    "route": InRoute,
+    "WebSocket": InWebSocket,
+    "lifespan": InLifespan,
+}
