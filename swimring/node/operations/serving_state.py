@@ -6,7 +6,8 @@ An operator's cordon or drain changes its phase. Three tasks, the ``announce_`` 
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -16,9 +17,13 @@ from swimring.errors import ConfigError, NodeClosed
 from swimring.swim import Phase
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from swimring.gossip import Gossiper
     from swimring.ownership import Ownership
     from swimring.swim import Metadata, ServingState
+
+_log = logging.getLogger("swimring.node")
 
 
 class ServingStateWriter:
@@ -71,12 +76,12 @@ class ServingStateWriter:
     async def announce_state(self, ownership: Ownership) -> None:
         """Wait until this node has state, and announce it: members that join take over their keys in steps then."""
         await ownership.stateful.wait()
-        with suppress(NodeClosed):
+        with suppress(NodeClosed), _warning_if_full("that it holds states"):
             await self.change(stateful=True)
 
     async def announce_overdue_transfers(self, ownership: Ownership) -> None:
         """Announce when copies for other members are overdue, and when they have been sent, until cancelled."""
-        with suppress(NodeClosed):
+        with suppress(NodeClosed), _warning_if_full("that its copies are overdue"):
             while True:
                 overdue = not self.current.overdue  # the opposite of what is announced
                 await ownership.wait_overdue(overdue=overdue)
@@ -92,3 +97,13 @@ class ServingStateWriter:
                 scarce = not self.current.scarce
                 await ownership.wait_scarce_memory(scarce=scarce)
                 await self.change(scarce=scarce)
+
+
+@contextmanager
+def _warning_if_full(announcement: str) -> Iterator[None]:
+    """Let the node go on if its tags leave no space for ``announcement``. Its end would lose all its states."""
+    try:
+        yield
+    except ConfigError as error:
+        text = "the metadata of this node is too full to announce %s, so states can be lost when keys move: %s"
+        _log.warning(text, announcement, error, extra={"event": "node.no_level"})
