@@ -8,6 +8,7 @@ from typing import NamedTuple
 import trio
 
 from swimring import InvalidRequest, Overloaded
+from swimring.errors import StreamReset
 from swimring.testing.runtime.killed_tasks import raise_cancelled
 
 
@@ -86,5 +87,6 @@ OUTCOMES = {
     "an error as the reason": Outcome(lambda: InvalidRequest(ValueError("no number")), None),
     "text as retry_after": Outcome(lambda: Overloaded("busy", retry_after="30"), None),
     "refusal without fields": Outcome(lambda: BadAmount(-1), None),
+    "reset with a wrong code": Outcome(lambda: StreamReset("stop", code=-1), None),
     "unsendable": Outcome(object, ""),
 }

@@ -483,6 +483,66 @@ class InSerializerDump(Place):
         return await node.request({"ns": "app", "cmd": "work", "key": key})
 
 
+class InSerializerOfState(Place):
+    """The state is encoded for its save, and decoded when the key opens again."""
+
+    def declare(self):
+        word = self.word_class()
+
+        @dataclass
+        class State:
+            last: word | None = None
+
+        keys = self.app.own_keys(State, durable=True, idle=0.1)
+
+        @self.app.on("work")
+        async def work(request: Request) -> int:
+            keys.of(request).state.last = word(request.key)
+            await keys.of(request).checkpoint()
+            return 1
+
+        self.work = work
+
+    def word_class(self):
+        return word_class(dump=self.mistake.make_now, load=str)
+
+
+class InDeserializerOfState(InSerializerOfState):
+    sends_result = False
+
+    def word_class(self):
+        return word_class(dump=str, load=self.mistake.make_now)
+
+    async def begin(self, node, key):
+        hosts, self.mistake.hosts = self.mistake.hosts, set()  # an earlier version has stored the state
+        await node.call(self.work, key)
+        await trio.sleep(1)
+        self.mistake.hosts = hosts
+
+
+class InPredicateOfKeys(InRefusingCode):
+    def declare(self):
+        super().declare(keys=self.mistake.make_now)
+
+    async def handle(self, request):
+        return self.keys.of(request).state + 1
+
+
+class InGauge(Place):
+    def declare(self):
+        super().declare()
+
+        @self.app.gauge
+        def level(_node) -> int:
+            return self.mistake.make_now(self.key)
+
+        self.key = None
+
+    async def handle(self, request):
+        self.key = request.key
+        return self.app.gauges.read(request.node).get("level")
+
+
 class InInstrument(Place):
     sends_result = False
     fails_work = False
@@ -662,6 +722,9 @@ PLACES = {
     "predicate": InPredicate,
     "serializer that loads": InSerializerLoad,
     "serializer that dumps": InSerializerDump,
+    "serializer of a state": InSerializerOfState,
+    "deserializer of a state": InDeserializerOfState,
+    "predicate of keys": InPredicateOfKeys,
     "initial": InInitial,
     "cache load": InCacheLoad,
     "upgrade": InUpgrade,
@@ -675,6 +738,7 @@ PLACES = {
     "exit of a key's resource": InExitOfKeyResource,
     "health check": InHealthCheck,
     "task": InTask,
+    "gauge": InGauge,
     "instrument": InInstrument,
     "resource": InResource,
     "task of a resource": InTaskOfResource,
