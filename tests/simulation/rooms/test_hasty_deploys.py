@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from swimring import Request, Service
+from swimring.client import connect
 
 KEYS = [f"room {number}" for number in range(12)]
 
@@ -94,7 +95,10 @@ async def test_a_room_opens_after_its_exit_at_the_old_node(cluster, options, nod
         await expect_of_all(new, say, 2, [1, 2])
 
 
-@pytest.mark.parametrize(("budget", "joining", "drains"), [(1, 1, "after"), (5, 1, "before"), (5, 4, "after")])
+@pytest.mark.parametrize(
+    ("budget", "joining", "drains"),
+    [(1, 1, "after"), (1, 1, "before"), (1, 4, "after"), (5, 1, "before"), (5, 4, "after")],
+)
 async def test_a_call_finishes_within_its_budget_at_the_old_node(cluster, budget, joining, drains):
     app, add = make_counters(budget=budget)
     old = await cluster.start(1, app)
@@ -105,6 +109,26 @@ async def test_a_call_finishes_within_its_budget_at_the_old_node(cluster, budget
         await trio.sleep(1)
         async with deploying(cluster, app, old, joining=joining, drains=drains) as new:
             await expect_of_all(new, add, 0, 2)
+
+
+async def test_a_room_that_has_just_opened_at_a_draining_node_is_not_opened_twice(cluster):
+    app, say = make_rooms(durable=True, exit_takes=0.5)
+    first, second, third, fourth, staying = await cluster.start(5, app)
+    await trio.sleep(62)  # a young node would ask all members
+    ring = staying.node.ring(app)
+    orders = ((key, ring.owners(key, 5)) for key in map(str, range(10_000)))
+    key = next(key for key, order in orders if (*order[:2], order[-1]) == (first.name, second.name, staying.name))
+    async with connect(f"{second.name}:7979") as mesh:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(first.drain)
+            await trio.sleep(0.01)
+            await mesh.call(say, key, 1)
+            for node in third, second, fourth:  # the node that stays publishes these changes as one
+                await trio.sleep(0.04)
+                nursery.start_soon(node.drain)
+            await trio.sleep(0.2)
+            await mesh.call(say, key, 2)
+        assert await mesh.call(say, key, 3) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("has_row", [True, False])

@@ -25,6 +25,14 @@ rooms = {
     kind: app.own_keys(list[int], keys=re.compile(f"^{kind}"), budget=20, **options).resource(open_room)
     for kind, options in {"durable": {"durable": True}, "memory": {"replicas": 1}}.items()
 }
+app.own_keys(int, keys=re.compile("^counter"), durable=True)  # plain keys, with the default budget
+
+
+@app.on("count")
+async def count(request: Request, seconds: float) -> int:
+    await trio.sleep(seconds)
+    request.own.state += 1
+    return request.own.state
 
 
 def lines_of(request: Request) -> list[int]:
