@@ -15,6 +15,7 @@ from swimring.errors import MissingExtra
 from swimring.identity import Address
 from swimring.net import SocketNetwork, SystemHost
 from swimring.testing import SimulatedNetwork, open_simulated_network, run_simulation
+from tests.support.simulation.awkward_outcomes import OUTCOMES
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
@@ -75,6 +76,16 @@ def test_the_last_result_of_a_source_stays_valid_while_it_fails(caplog: pytest.L
     simulated(scenario)()
     complaints = [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
     assert [line.rpartition(": ")[2] for line in complaints] == ["no route", "again"]  # one line for one failure
+
+
+@pytest.mark.parametrize("outcome", ["broken text", "refusal without fields", "stray", "stray and a bug"])
+def test_an_awkward_error_of_a_source_is_a_failure_like_any_other(outcome, caplog: pytest.LogCaptureFixture) -> None:
+    async def scenario(network: SimulatedNetwork) -> None:
+        finder = Finder([Changing([B], OUTCOMES[outcome].make())], network=network.at("a"), own=[])
+        assert [await finder.addresses() for _ in range(2)] == [(B,), (B,)]
+
+    simulated(scenario)()
+    assert "<Changing> fails" in caplog.text
 
 
 def test_host_names_are_looked_up_again_each_time_and_addresses_come_once() -> None:

@@ -421,3 +421,18 @@ async def test_an_error_while_an_answer_is_sent_fails_only_that_call(autojump_cl
     monkeypatch.setattr(Session, "offer", lambda *_: 1 / 0)
     failure = await failure_of_first_call(Reply(None, {"data": b"x"}))
     assert "ZeroDivisionError" in failure.message
+
+
+async def test_a_connection_that_can_send_no_answer_is_closed(autojump_clock, monkeypatch):
+    async def serve(incoming):
+        await trio.sleep(1)
+        raise KeyError
+
+    monkeypatch.setattr(Session, "fail", lambda *_: 1 / 0)
+    async with open_bench(serve) as bench:
+        peer = await bench.accept()
+        peer.ask()
+        await peer.talk()
+        await trio.sleep(2)
+        assert peer.connection.ended.is_set()
+        assert "ZeroDivisionError" in peer.connection.reason

@@ -341,10 +341,9 @@ def test_whatever_code_raises_or_returns_stays_in_its_call_key_or_task(place, ou
     program = PLACES[place](Mistake(outcome))
     run_simulation(meet_outcome, program, seed=0)
     assert program.mistake.times
-    cause = OUTCOMES[outcome].logged_as
-    if cause is not None and program.is_logged():
+    if (cause := program.shown_cause()) is not None:
         assert log.text
-        assert cause in log.text or (not program.logs_members and "ExceptionGroup" in log.text)
+        assert cause in log.text
     assert ("instrument.dropped" in log.events) == (place == "instrument")
 
 
@@ -376,6 +375,5 @@ def test_whatever_the_resource_of_a_node_raises_ends_that_node_with_its_cause(pl
     assert program.mistake.times
     assert error is not None
     assert not isinstance(error, trio.Cancelled)
-    cause = OUTCOMES[outcome].logged_as
-    if cause is not None and program.is_logged():
+    if (cause := program.shown_cause()) is not None:
         assert cause in {type(linked).__name__ for linked in linked_errors(error)}

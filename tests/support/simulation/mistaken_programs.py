@@ -68,11 +68,6 @@ class Place:
     fails_work = True
     """Whether the mistake keeps the work from being done."""
     ends_node = False
-    logs_members = True
-    """Whether the log names the errors inside an exception group."""
-
-    def is_logged(self):
-        return True
 
     def __init__(self, mistake):
         self.mistake = mistake
@@ -107,6 +102,10 @@ class Place:
     async def look(self, node, key):
         """Make another, harmless call of the key."""
         await node.call(self.read, key)
+
+    def shown_cause(self):
+        """Return what the log has to name after one of `OUTCOMES`; None if no line is due."""
+        return OUTCOMES[self.mistake.kind].logged_as
 
     async def try_work(self, node, key):
         """Order the work, give it time, and return its `result`."""
@@ -177,9 +176,15 @@ class InReminder(Place):
         return await node.call(self.read, key)
 
 
-class InUpgrade(Place):
-    logs_members = False
+class WithoutTraceback(Place):
+    """The log has only the type of the error, also for a group."""
 
+    def shown_cause(self):
+        is_group = self.mistake.kind in {"stray in a group", "stray and a bug"}
+        return "ExceptionGroup" if is_group else super().shown_cause()
+
+
+class InUpgrade(WithoutTraceback):
     def declare(self):
         def up(old):
             return {**old, "number": self.mistake.make_now(old["key"])}
@@ -435,8 +440,8 @@ class InRefusingCode(Place):
 
     sends_result = False
 
-    def is_logged(self):
-        return False
+    def shown_cause(self):
+        return None
 
 
 class InPredicate(InRefusingCode):
@@ -513,6 +518,9 @@ class InDeserializerOfState(InSerializerOfState):
     def word_class(self):
         return word_class(dump=str, load=self.mistake.make_now)
 
+    def shown_cause(self):
+        return ""  # the line is about the stored state, and need not name the type of the error
+
     async def begin(self, node, key):
         hosts, self.mistake.hosts = self.mistake.hosts, set()  # an earlier version has stored the state
         await node.call(self.work, key)
@@ -558,8 +566,7 @@ class InInstrument(Place):
             return await super().result(node, key)
 
 
-class InIndex(Place):
-    logs_members = False
+class InIndex(WithoutTraceback):
     fails_work = False
 
     def declare(self):
@@ -629,8 +636,9 @@ class InKeyResource(Place):
 class InTaskOfKeyResource(InKeyResource):
     stage = "task"
 
-    def is_logged(self):
-        return self.mistake.kind not in {"stray", "stray in a group"}  # the program's own nursery swallows these
+    def shown_cause(self):
+        is_swallowed = self.mistake.kind in {"stray", "stray in a group"}  # by the program's own nursery
+        return None if is_swallowed else super().shown_cause()
 
 
 class InExitOfKeyResource(InKeyResource):
