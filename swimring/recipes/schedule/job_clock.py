@@ -303,3 +303,12 @@ class JobRecord:
         if self.running is not None:
             self.last = replace(self.running, saved=None, ended=now, error=error)
             self.running = None
+
+    def drop_runs(self, *, now: datetime) -> bool:
+        """Give up the current run, and count the due ones as missed; return whether there were any."""
+        self.look(now=now)
+        had_runs = self.running is not None or bool(self.waiting)
+        self.end(error="dropped by an operator", now=now)
+        while self.waiting:
+            self._drop_first()
+        return had_runs

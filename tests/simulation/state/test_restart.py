@@ -293,7 +293,7 @@ def test_a_mistyped_key_or_reminder_cancels_nothing_and_a_hung_reminder_can_be_d
 
 @both
 @pytest.mark.parametrize("removed", ["the workflow", "started_by"])
-def test_the_requested_run_of_a_deleted_key_is_dropped_only_after_its_workflow_was_removed(durable, removed, seed):
+def test_the_requested_run_of_a_deleted_key_is_dropped_after_its_workflow_was_removed(durable, removed, seed):
     first, later = Shop(durable=durable), Shop(durable=durable)
     letters = Workflows("letters")  # no node offers it, so the run cannot begin
     letters.started_by(first.keys)
@@ -311,8 +311,6 @@ def test_the_requested_run_of_a_deleted_key_is_dropped_only_after_its_workflow_w
     async def scenario(shop):
         await shop.node.call(leave, "k")
         (start,) = await shop.reminders()
-        with pytest.raises(InvalidRequest, match="belongs to a recipe"):
-            await shop.restart(drop=(start.name, start.id))
         for one in shop.cluster.running[:2]:
             await restart_with(one, later.app)
             await shop.cluster.settled()

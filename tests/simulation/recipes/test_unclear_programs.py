@@ -1,0 +1,174 @@
+"""Four programs can double or lose work, and their meaning cannot be known. Each gets a warning; a safe form none."""
+
+import pytest
+import trio
+
+from swimring import Reminder, Request, Service
+from swimring.net import Host
+from swimring.recipes import KeyValue, Locks, Schedule, Step, WorkflowRun, Workflows
+from tests.support.suite.tiers import marked
+
+pytestmark = pytest.mark.loses_data_on_purpose
+
+
+def forms(warned, quiet, *, rare):
+    """Parametrise a test with forms of a program. Only the release check runs the ``rare`` ones, which are quiet."""
+    cases = [*((form, True) for form in warned), *((form, False) for form in quiet)]
+    cases += marked(pytest.mark.release, [(form, False) for form in rare])
+    return pytest.mark.parametrize(("form", "is_warned"), cases)
+
+
+def logged(caplog, event):
+    return [record.getMessage() for record in caplog.records if getattr(record, "event", "") == event]
+
+
+async def two_nodes(cluster, key, *services):
+    """Return the machine that owns ``key`` of the first service, and the node of the other one."""
+    machines = await cluster.start(2, *services)
+    await cluster.settled()
+    owner = cluster.owner_of(key, services[0])
+    return owner, next(machine for machine in machines if machine is not owner).node
+
+
+@forms(["unnamed"], ["named, under a lock"], rare=["unnamed, and never moved"])
+async def test_a_resumed_job_is_warned_of_its_unnamed_calls(cluster, caplog, form, is_warned):
+    jobs, coins, locks = Schedule("jobs"), KeyValue("coins", int), Locks("locks")
+    midway, done = trio.Event(), trio.Event()
+
+    @jobs.run("bonus", every=300 * 86_400)
+    async def bonus(run):
+        async with locks.hold(run.node, "table"):
+            for user in range(run.saved or 0, 4):
+                await coins.add(run.node if "unnamed" in form else run.node.repeated_as(f"{run.due} {user}"), user)
+                if user == 1:
+                    midway.set()
+                await trio.sleep(5)
+                await run.save(user + 1)
+        done.set()
+
+    owner, node = await two_nodes(cluster, "bonus", jobs, coins, locks)
+    await jobs.start(node, "bonus")
+    await midway.wait()
+    if "never moved" not in form:
+        await owner.drain()
+    await done.wait()
+    assert await coins.get(node, 1) == 1 + is_warned
+    assert ["coins:add" in line for line in logged(caplog, "job.unnamed_call")] == [True] * is_warned
+
+
+@forms(["first"], ["last"], rare=["first, in a transaction", "first, for at once", "first, and raises"])
+async def test_a_cancelled_reminder_is_warned_if_its_round_is_lost(cluster, caplog, form, is_warned):
+    app = Service("accounts")
+    accounts = app.own_keys(int, durable=True)
+    charges = []
+
+    @app.on("subscribe", once=True)
+    async def subscribe(request: Request) -> None:
+        await accounts.of(request).remind("charge", after=0)
+
+    @accounts.on_reminder("charge", once="transaction" in form)
+    async def charge(request: Request, reminder: Reminder) -> None:
+        own = accounts.of(request)
+        if "first" in form and not charges:
+            await own.remind("charge", after=0 if "at once" in form else 86_400)
+        if "raises" in form:
+            charges.append("refused")
+            raise ConnectionError
+        await trio.sleep(8)
+        charges.append(reminder.call_id)
+        await own.remind("charge", after=86_400)
+
+    owner, node = await two_nodes(cluster, "ada", app)
+    await node.call(subscribe, "ada")
+    await trio.sleep(0.5)
+    await owner.drain()
+    await trio.sleep(90)
+    assert len(logged(caplog, "reminder.unfinished")) == is_warned
+    assert len(charges) == (not is_warned)
+
+
+def batch_program(form):
+    """Return services, and a workflow that passes a list, while another of its tasks adds to it."""
+    books, meters = Service("books"), Workflows("meters")
+    tries = []
+
+    @books.on("book", idempotent=True)
+    async def book(request: Request, items: list[int]) -> None:
+        tries.append(items)
+        if len(tries) == 1:
+            raise TimeoutError
+
+    async def send(step: Step, items: list[int]) -> None:
+        items.append(step.attempt)
+        if step.attempt == 1:
+            raise ConnectionError
+
+    @meters.workflow("meter")
+    async def meter(run: WorkflowRun) -> None:
+        batch = [1]
+
+        async def collect():
+            await run.sleep(0.2)
+            batch.append(2)
+
+        async def pass_on():
+            if "call" in form:
+                await run.call(book, "ada", list(batch) if "copy" in form else batch)
+            else:
+                await run.step(send, batch)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(collect)
+            nursery.start_soon(pass_on)
+            if "before its first try" in form:
+                nursery.start_soon(append, batch)
+
+    async def append(batch):
+        batch.append(3)
+
+    return (books, meters), meter
+
+
+@forms(["call", "step before its first try"], ["call with a copy"], rare=["step that changes its own argument"])
+async def test_a_workflow_is_warned_of_an_argument_that_changes(cluster, caplog, form, is_warned):
+    services, meter = batch_program(form)
+    node = (await cluster.start(1, *services))[0].node
+    await meter.start(node, "m")
+    await meter.result(node, "m")
+    assert len(logged(caplog, "run.argument_changed")) == is_warned
+
+
+def spending_store(form):
+    store = KeyValue("kv", dict[str, set[int]])
+
+    @store.on("spend", once="transaction" in form)
+    async def spend(request: Request, coin: int) -> None:
+        entry = store.of(request)
+        if "only reads" not in form:
+            entry.value["coins"].remove(coin)
+        await (entry.put(entry.value) if "put" in form else entry.keep())
+
+    async def spend_twice(node):
+        await store.put(node, "ada", {"coins": {16, 8, 0}})
+        for coin in 16, 8:
+            await node.call(spend, "ada", coin)
+
+    return store, spend_twice
+
+
+@forms(["transaction", "checkpoint"], ["transaction with put"], rare=["put", "transaction that only reads"])
+async def test_an_edit_of_an_entry_in_place_is_warned_of_once(cluster, caplog, form, is_warned):
+    store, spend_twice = spending_store(form)
+    await spend_twice((await cluster.start(1, store))[0].node)
+    assert len(logged(caplog, "entry.not_put")) == is_warned
+
+
+async def test_production_compares_neither_entries_nor_arguments(cluster, caplog, monkeypatch):
+    monkeypatch.setattr(Host, "_finds_mistakes", False)
+    store, spend_twice = spending_store("transaction")
+    services, meter = batch_program("call")
+    node = (await cluster.start(1, store, *services))[0].node
+    await spend_twice(node)
+    await meter.start(node, "m")
+    await meter.result(node, "m")
+    assert logged(caplog, "entry.not_put") == logged(caplog, "run.argument_changed") == []
