@@ -181,3 +181,16 @@ def test_a_file_of_version_1_is_read_and_written_alike():
 def test_a_damaged_line_is_refused_with_its_cause(text, cause):
     with pytest.raises(DamagedLine, match=cause):
         read_line(text)
+
+
+@pytest.mark.parametrize(
+    ("line", "reason"),
+    [
+        ('{"format": "swimring states ", "version": 1, "service": "a"}', "a header must have"),
+        ('{"version": 1, "service": "a"}', "a header must have"),
+        ('{"exported": 3.0}', "with a whole number"),
+    ],
+)
+def test_a_damaged_first_or_last_line_is_not_taken_for_that_of_a_key(line, reason):
+    with pytest.raises(DamagedLine, match=reason):
+        read_line(line)
