@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.compatibility.conftest import RELEASES
-from tests.support.suite.tiers import ROOT
+from tests.support.suite.tiers import ROOT, has_no_quick_test
 
 CONFTEST = f"""
 import sys
@@ -83,10 +83,13 @@ def test_a_failing_test_either_fails_the_run_or_is_counted_as_left_out(tmp_path,
     for folder in ("ring", "simulation"):
         (tmp_path / "tests" / folder).mkdir(parents=True)
         (tmp_path / "tests" / folder / f"test_{folder}.py").write_text(OF_EACH_MARK)
-    command = [sys.executable, "-m", "pytest", *options]
+    (tmp_path / "tests/simulation/test_only_slow.py").write_text("print('has been imported')")
+    command = [sys.executable, "-m", "pytest", "-s", *options]
     printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False).stdout
     assert set(map(" ".join, re.findall(r"FAILED tests/(\w+)/.*::test_(\w+)", printed))) == failing
     assert re.findall(r"(\d+ \w+) tests are left out", printed) == left_out
+    assert ("1 further files" in printed) == ("not slow" in options)
+    assert ("has been imported" in printed) == ("not slow" not in options)
 
 
 @pytest.fixture(scope="module")
@@ -109,6 +112,13 @@ def names_of(tests):
 def test_ci_runs_a_case_of_every_test_function(tiers):
     never_in_ci = functions_of(tiers["release"]) - functions_of(tiers["quick"] + tiers["slow"])
     assert [function for function in never_in_ci if not function.startswith(MAY_WAIT_FOR_A_RELEASE)] == []
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("tiers")
+def test_the_quick_run_imports_each_file_with_a_quick_test(tiers):
+    files = {test.partition("::")[0] for test in tiers["quick"]}
+    assert [file for file in files if has_no_quick_test(ROOT / file, file)] == []
 
 
 @pytest.mark.slow

@@ -6,11 +6,13 @@
     release    the release check       those marked ``release``
 
 Each run has the tiers above its own too. A test for the release check also counts as slow, so ``-m "not slow"`` chooses
-the quick tests. Every file is imported, and a run ends with the number of tests that it has left out.
+the quick tests. A run ends with the number of tests that it has left out. The quick run does not import a file whose text
+shows that it has no quick test, and counts such files.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from pathlib import Path
 
@@ -19,6 +21,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 SLOW_FOLDERS = ("tests/compatibility/", "tests/dashboard/", "tests/integration/", "tests/simulation/")
 COMMANDS = {"slow": ".ci/run, or nox -s tests -- -m slow", "release": "nox -s release_check"}
+_MARKS_ALL_SLOW = re.compile(r"(?m)^pytestmark = \[?pytest\.mark\.(slow|release)\b")
 
 
 def marked(mark, cases):
@@ -55,9 +58,26 @@ def tier_of(item: pytest.Item) -> str:
     return "quick"
 
 
+def has_no_quick_test(path: Path, name: str) -> bool:
+    """Return whether the text of a test file shows that. ``name`` is its path from the root."""
+    source = path.read_text(encoding="utf-8")
+    if name.startswith(SLOW_FOLDERS) and "mark.quick" not in source:
+        return True
+    return _MARKS_ALL_SLOW.search(source) is not None
+
+
 class Tiers:
     def __init__(self) -> None:
         self._left_out = Counter()
+
+    def pytest_ignore_collect(self, collection_path, config):
+        is_test_file = collection_path.match("test_*.py") and collection_path.is_relative_to(config.rootpath)
+        if config.getoption("markexpr") != "not slow" or not is_test_file:
+            return None
+        if not has_no_quick_test(collection_path, collection_path.relative_to(config.rootpath).as_posix()):
+            return None
+        self._left_out["files"] += 1
+        return True
 
     def pytest_itemcollected(self, item):
         if tier_of(item) != "quick":
@@ -78,3 +98,5 @@ class Tiers:
         for tier, command in COMMANDS.items():
             if count := self._left_out[tier]:
                 terminalreporter.write_line(f"{count} {tier} tests are left out. To run them: {command}")
+        if count := self._left_out["files"]:
+            terminalreporter.write_line(f"{count} further files have only such tests, and were not imported")
