@@ -67,6 +67,7 @@ async def test_the_keys_of_dev_kill_drain_freeze_heal_and_add_nodes(cluster: str
             _, first = await serving(dev, "n1")
             address, second = await serving(dev, "n2")
             assert "dashboard at http://127.0.0.1:" in dev.said
+            assert not [word for word in ("joined", "alive", "runs on") if word in dev.said]
             await dev.wait_said("keys: 1-9 choose a node")
             await dev.press("k")
             await dev.wait_said("n1 is killed: kill -9")
@@ -88,6 +89,7 @@ async def test_the_keys_of_dev_kill_drain_freeze_heal_and_add_nodes(cluster: str
             await dev.wait_said("n2 has ended, status 0")
             await dev.press("q")
             assert await dev.wait_ended() == 0
+            assert (dev.said.count("leaves"), dev.said.count(" left")) == (1, 0)
             assert not [pid for pid in (first, second, third) if lives(pid)]
             assert "Traceback" not in dev.said
 

@@ -6,8 +6,8 @@
     release    the release check       those marked ``release``
 
 Each run has the tiers above its own too. A test for the release check also counts as slow, so ``-m "not slow"`` chooses
-the quick tests. A run ends with the number of tests that it has left out. The quick run does not import a file whose text
-shows that it has no quick test, and counts such files.
+the quick tests. A run ends with the number of tests that it has left out. The quick run does not import a file whose
+text shows that it has no quick test, and counts such files.
 """
 
 from __future__ import annotations
