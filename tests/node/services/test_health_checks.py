@@ -176,6 +176,8 @@ async def test_the_mark_of_an_unwell_service_survives_other_tags_and_cannot_be_s
         await trio.sleep(5 * CheckedShop.every)
         await a.update(tags={"role": "db"})
         assert a.me.metadata.tags == {"role": "db", UNWELL_TAG: "shop"}
+        await a.update(tags={**a.me.metadata.tags, "load": "2"})
+        assert a.me.metadata.tags == {"role": "db", "load": "2", UNWELL_TAG: "shop"}
         with pytest.raises(ConfigError, match="reserved"):
             await a.update(tags={UNWELL_TAG: "books"})
     with pytest.raises(ConfigError, match="reserved"):

@@ -1,0 +1,72 @@
+"""No retry stores a cut file, with the sources that a simulation lacks: pipes, and generators read by a thread."""
+
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+import trio
+
+from swimring import CallError, ConnectionLost, LocalProtocolError, Request, Service, open_node
+from swimring.client import connect_blocking
+
+SIZE = 2_000_000
+
+
+def archive():
+    """Return a service whose handler fails its first call after one chunk, in a way that swimring may retry."""
+    app = Service("archive")
+    calls = []
+
+    @app.on("replace", idempotent=True)
+    async def replace(request: Request) -> int:
+        calls.append(request.key)
+        size = 0
+        async for chunk in request.streams["dump"]:
+            size += len(chunk)
+            if len(calls) == 1:
+                raise ConnectionLost("the database is gone")
+        return size
+
+    return open_node(app, listen="127.0.0.1:0", join=["127.0.0.1:1"]), replace
+
+
+async def test_a_regular_file_is_read_again(tmp_path):
+    opening, replace = archive()
+    await trio.Path(tmp_path, "dump").write_bytes(bytes(SIZE))
+    async with opening as node:
+        assert await node.call(replace.with_streams(dump=tmp_path / "dump"), "k") == SIZE
+
+
+@pytest.mark.skipif(not Path("/dev/fd").is_dir(), reason="pipes have no path here")
+async def test_a_pipe_is_not_read_again():
+    def write():
+        with suppress(OSError), os.fdopen(writing, "wb") as pipe:
+            pipe.write(bytes(SIZE))
+
+    opening, replace = archive()
+    reading, writing = os.pipe()
+    writer = threading.Thread(target=write)
+    writer.start()
+    try:
+        async with opening as node:
+            with pytest.raises(ConnectionLost):
+                await node.call(replace.with_streams(dump=Path(f"/dev/fd/{reading}")), "k")
+    finally:
+        os.close(reading)
+        writer.join()
+
+
+async def test_the_blocking_client_refuses_the_rest_of_a_generator_of_bytes():
+    def upload_twice(address):
+        upload = replace.with_streams(dump=(bytes(100_000) for _ in range(1_000)))
+        with connect_blocking(address) as mesh:
+            with pytest.raises(CallError):
+                mesh.call(upload, "k")
+            with pytest.raises(LocalProtocolError, match="make a new one"):
+                mesh.call(upload, "k")
+
+    opening, replace = archive()
+    async with opening as node:
+        await trio.to_thread.run_sync(upload_twice, node.me.address)

@@ -1,0 +1,244 @@
+"""A view that an error leaves sends no clean end, unless its program goes on."""
+
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+import pytest
+import trio
+
+from swimring import CallError, Channel, Reply, Request, Service, as_trio
+from swimring.client import connect
+from tests.support.calls.stream_pairs import logged
+from tests.support.suite.tiers import marked
+
+WRITERS = "caller", "caller of objects", "handler", "handler of a key", "handler of objects", "reply", "client"
+
+
+class DiskError(Exception):
+    pass
+
+
+async def clean_up(seconds=2.5):
+    with trio.CancelScope(shield=True):
+        await trio.sleep(seconds)
+
+
+async def write_and(end, then):
+    async with as_trio(end) as view:
+        await view.send(7)
+        await trio.sleep(0.1)
+        await then()
+
+
+async def fail():
+    await trio.sleep(0.2)
+    raise DiskError
+
+
+# ------------------------------------------------------------------------------------------------ programs that fail
+
+
+async def fails(end):
+    await write_and(end, fail)
+
+
+async def fails_with_a_clean_up(end):
+    try:
+        await write_and(end, fail)
+    finally:
+        await clean_up()
+
+
+async def times_out_within_a_resource(end):
+    @asynccontextmanager
+    async def resource():
+        try:
+            yield
+        finally:
+            await clean_up()
+
+    async with resource():
+        with trio.fail_after(0.3):
+            await write_and(end, trio.sleep_forever)
+
+
+async def is_cancelled_by_a_sibling(end):
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_and, end, trio.sleep_forever)
+            nursery.start_soon(fail)
+    finally:
+        await clean_up()
+
+
+async def fails_beside_a_slow_sibling(end):
+    async def sibling():
+        try:
+            await trio.sleep_forever()
+        finally:
+            await clean_up()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write_and, end, fail)
+        nursery.start_soon(sibling)
+
+
+# ----------------------------------------------------------------------------------------------- programs that go on
+
+
+async def handles_and_ends(end):
+    with suppress(DiskError):
+        await write_and(end, fail)
+
+
+async def handles_and_waits(end):
+    with trio.move_on_after(0.3):
+        await write_and(end, trio.sleep_forever)
+    await trio.sleep(10)
+
+
+async def handles_in_a_task(end):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(handles_and_ends, end)
+    await trio.sleep(10)
+
+
+async def reads_to_the_end_of_its_input(end):
+    async def end_of_input():
+        raise trio.EndOfChannel
+
+    with suppress(trio.EndOfChannel):
+        await write_and(end, end_of_input)
+    await trio.sleep(10)
+
+
+async def read_while(cluster, writer, program):
+    """Run ``program`` at ``writer``. Return the items of the other side and the time of their end, if that is clean."""
+    app = Service("rows")
+    if writer == "handler of a key":
+        app.own_keys(int)
+    seen = []
+
+    async def read(end):
+        began = trio.current_time()
+        with suppress(CallError, DiskError, ExceptionGroup):
+            rows = [row async for row in end]
+            seen.append((rows, trio.current_time() - began))
+
+    caller_writes = writer.startswith(("caller", "client"))
+    at_caller, at_handler = (program, read) if caller_writes else (read, program)
+
+    @app.on("channel")
+    async def channel(channel: Channel[Any, Any]) -> None:
+        await at_handler(channel)
+
+    @app.on("named")
+    async def named(request: Request) -> None:
+        await at_handler(request.streams["rows"].objects())
+
+    @app.on("reply")
+    async def reply(request: Request) -> Reply[None]:
+        return Reply(None, {"rows": lambda stream: at_handler(stream.objects())})
+
+    async def call_from(caller):
+        with suppress(DiskError, trio.TooSlowError, ExceptionGroup):
+            if writer == "reply":
+                async with caller.open(reply, "k") as call:
+                    await at_caller((await call.result()).streams["rows"].objects())
+            elif writer.endswith("objects"):
+                async with caller.open(named.with_streams(rows=None), "k") as call:
+                    await at_caller(call.streams["rows"].objects())
+            else:
+                async with caller.open(channel, "k") as call:
+                    await at_caller(call)
+
+    async def as_client():
+        async with connect(host.node.me.address) as mesh:
+            await call_from(mesh)
+
+    [host] = await cluster.start(1, app)
+    if writer == "client":
+        await (await cluster.run("script", as_client)).wait()
+    else:
+        await call_from(host.node)
+    await trio.sleep(11)
+    await cluster.nothing_left()
+    return seen
+
+
+def crossed(*programs):
+    """CI gives each program two of the writers, in rotation. The release check has all."""
+    chosen = [(WRITERS[(3 * at + step) % len(WRITERS)], each) for at, each in enumerate(programs) for step in (0, 2)]
+    others = [(writer, each) for writer in WRITERS for each in programs if (writer, each) not in chosen]
+    return [*chosen, *marked(pytest.mark.release, others)]
+
+
+FAILING = (
+    fails,
+    fails_with_a_clean_up,
+    times_out_within_a_resource,
+    is_cancelled_by_a_sibling,
+    fails_beside_a_slow_sibling,
+)
+
+
+@pytest.mark.parametrize(("writer", "program"), crossed(*FAILING))
+async def test_the_items_of_a_program_that_fails_never_look_complete(cluster, writer, program):
+    assert await read_while(cluster, writer, program) == []
+
+
+@pytest.mark.parametrize(("writer", "program"), crossed(handles_and_ends, handles_and_waits, handles_in_a_task))
+async def test_the_end_follows_within_a_second_if_the_program_goes_on(cluster, writer, program):
+    [(rows, took)] = await read_while(cluster, writer, program)
+    assert rows == [7]
+    assert took < 1.5
+
+
+async def test_the_end_of_an_input_is_no_failure(cluster):
+    [(_, took)] = await read_while(cluster, "handler", reads_to_the_end_of_its_input)
+    assert took < 0.5
+
+
+async def test_a_program_may_wait_for_its_call_while_it_handles_the_error(cluster):
+    app = Service("rows")
+
+    @app.on("total")
+    async def total(request: Request) -> int:
+        return sum([row async for row in request.streams["rows"].objects(int)])
+
+    [host] = await cluster.start(1, app)
+    async with host.node.within(2).open(total.with_streams(rows=None), "k") as call:
+        try:
+            await fails(call.streams["rows"].objects(int))
+        except DiskError:
+            result = await call.result()
+    assert result == 7
+
+
+async def test_an_error_that_is_handled_without_end_lets_the_items_end_with_a_warning(cluster, caplog):
+    async def program(end):
+        try:
+            await fails(end)
+        except DiskError:
+            await trio.sleep(40)
+
+    [(_, took)] = await read_while(cluster, "handler", program)
+    assert 30 < took < 32
+    assert len(logged(caplog, "items.ended")) == 1
+
+
+async def test_a_view_that_a_drain_cuts_does_not_look_complete(cluster):
+    app = Service("rows")
+
+    @app.on("export")
+    async def export(channel: Channel[int, int]) -> None:
+        await write_and(channel, trio.sleep_forever)
+
+    [server] = await cluster.start(1, app)
+    [caller] = await cluster.start(1)
+    await cluster.settled()
+    async with trio.open_nursery() as nursery, caller.node.open(export, "k") as call:
+        assert await call.receive() == 7
+        nursery.start_soon(server.drain)
+        with pytest.raises(CallError):
+            await call.receive()
