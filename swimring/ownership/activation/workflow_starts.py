@@ -28,9 +28,9 @@ def is_start(activation: Activation, name: str) -> bool:
     return activation.owned._is_start(name.removeprefix(REMINDER_COMMAND))  # noqa: SLF001 - no program needs it
 
 
-def commit_starts_after(activation: Activation, handling: Awaitable[T], *, returns_copy: bool) -> Awaitable[T]:
+def commit_starts_after(activation: Activation, handling: Awaitable[T]) -> Awaitable[T]:
     """Await a plain handler, and then commit the starts for which it has made no write."""
-    return activation.reminder_runs.starts.commit_after(handling, returns_copy=returns_copy)
+    return activation.reminder_runs.starts.commit_after(handling)
 
 
 async def wait_for_runs(activation: Activation, turn: int, name: str, call: IncomingCall | None) -> None:

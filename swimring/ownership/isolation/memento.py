@@ -36,8 +36,8 @@ from swimring.errors import ConfigError
 if TYPE_CHECKING:
     from collections.abc import Collection
 
-_SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-_IMMUTABLE: Final = _SCALARS | {
+SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+_IMMUTABLE: Final = SCALARS | {
     decimal.Decimal, uuid.UUID, datetime.date, datetime.datetime, datetime.time, datetime.timedelta,
 }  # fmt: skip
 _CONTAINERS: Final = dict, list, deque, set
@@ -52,7 +52,7 @@ class Memento:
 
     def __init__(self, state: object) -> None:
         self.state: Final = state
-        self._attributes: list[tuple[object, _Layout, dict[str, Any]]] = []
+        self._attributes: list[tuple[object, Layout, dict[str, Any]]] = []
         """Each object with fields, and the values that they had."""
         self._items: list[tuple[Any, Any]] = []
         """Each container, and a copy of it."""
@@ -63,7 +63,7 @@ class Memento:
                 continue
             seen.add(id(target))
             parts: list[object] = []
-            layout = _layout_of(target.__class__)
+            layout = layout_of(target.__class__)
             if layout is not None:
                 attributes = layout.read(target)
                 if layout.leads_outside(attributes):
@@ -80,8 +80,8 @@ class Memento:
                 parts += target
             elif isinstance(target, tuple):
                 parts += target
-            if not _SCALARS.issuperset(map(type, parts)):  # a long list of numbers needs no loop in Python
-                queue += [part for part in parts if type(part) not in _SCALARS]
+            if not SCALARS.issuperset(map(type, parts)):  # a long list of numbers needs no loop in Python
+                queue += [part for part in parts if type(part) not in SCALARS]
 
     def put_back(self) -> None:
         """Give each object the contents that it had."""
@@ -92,7 +92,7 @@ class Memento:
             layout.write(target, attributes)
 
 
-class _Layout(NamedTuple):
+class Layout(NamedTuple):
     """The attributes of a class. They are read and written without its code, which may validate, refuse or compute."""
 
     fields: frozenset[str]
@@ -100,6 +100,7 @@ class _Layout(NamedTuple):
     slots: dict[str, MemberDescriptorType]
 
     def read(self, target: object) -> dict[str, Any]:
+        """Return all attributes that are set."""
         attributes = dict(getattr(target, "__dict__", ()))
         for name, slot in self.slots.items():
             try:
@@ -118,6 +119,7 @@ class _Layout(NamedTuple):
         return not all(is_immutable(value) for value in others)
 
     def write(self, target: object, attributes: dict[str, Any]) -> None:
+        """Give ``target`` these attributes, and no others."""
         in_dict = {name: value for name, value in attributes.items() if name not in self.slots}
         # With pydantic's `validate_assignment`, this is another dict than the one that was read.
         _refill(getattr(target, "__dict__", {}), in_dict)
@@ -130,16 +132,16 @@ class _Layout(NamedTuple):
 
 
 @lru_cache(maxsize=1024)
-def _layout_of(kind: type) -> _Layout | None:
+def layout_of(kind: type) -> Layout | None:
     """Describe a class with fields, or a subclass of a container; return None for any other."""
     described = None
     with suppress(ConfigError):
         described = struct_type(kind, "a state")
     if isinstance(described, ClassType):
         names = [field.name for field in described.fields if not field.hidden]
-        return _Layout(frozenset([*names, *_PYDANTIC_PARTS]), _slots_of(kind))
+        return Layout(frozenset([*names, *_PYDANTIC_PARTS]), _slots_of(kind))
     if issubclass(kind, _CONTAINERS) and kind not in _CONTAINERS:
-        return _Layout(frozenset(), _slots_of(kind))
+        return Layout(frozenset(), _slots_of(kind))
     return None
 
 
