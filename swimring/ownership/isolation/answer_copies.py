@@ -46,7 +46,7 @@ def copy_arguments(error: BaseException, errors: ErrorTypes) -> None:
         for member in error.exceptions:
             copy_arguments(member, errors)
         return
-    declared = [kind for kind in errors.declared if isinstance(error, kind)]
+    declared: list[type] = [kind for kind in errors.declared if isinstance(error, kind)]
     copier = _Copier(copies_objects=bool(declared))
     with suppress(Exception):  # the error of the handler has to leave, whatever its class does here
         # Not ``error.args = ...``: a frozen class would refuse that.
@@ -109,13 +109,15 @@ class _Copier:
         return made
 
     def _copy_object(self, value: Any) -> Any:
-        layout = layout_of(type(value))
+        kind: type = type(value)
+        layout = layout_of(kind)
         if layout is None:
             return value
         made = self._note(value, copy.copy(value))
         attributes = layout.read(value)
         fields = {name: self.copy(part) for name, part in attributes.items() if name in layout.fields}
-        is_frozen = type(value).__hash__ not in {None, object.__hash__}  # only such a class is hashed by its fields
+        hash_method: object = kind.__hash__
+        is_frozen = hash_method not in {None, object.__hash__}  # only such a class is hashed by its fields
         if is_frozen and all(part is attributes[name] for name, part in fields.items()):
             return self._note(value, value)  # a constant
         layout.write(made, attributes | fields)

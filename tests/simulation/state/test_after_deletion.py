@@ -1,6 +1,6 @@
 """Cases beside the law of deletion, in which a second call, a receipt or a resource takes part."""
 
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 import trio
@@ -109,6 +109,7 @@ async def test_a_key_with_a_resource_starts_over_only_with_a_new_state(cluster, 
     games = Games(durable=durable)
 
     @games.keys.resource
+    @asynccontextmanager
     async def board(request: Request):
         yield object()
 
@@ -132,6 +133,7 @@ class Accounts:
 
     def __init__(self, **options):
         self.table = {"ada": 100}
+        self.loads = 0
         self.app = Service("accounts")
         self.keys = self.app.own_keys(int, initial=self.load, **options)
 
@@ -149,6 +151,7 @@ class Accounts:
         self.close, self.show = close, show
 
     async def load(self, key):
+        self.loads += 1
         return self.table[key]
 
 
@@ -161,9 +164,10 @@ async def test_a_repetition_gets_its_receipt_without_a_load(cluster):
     assert await only.node.call(accounts.close, "ada") == 5  # moves the first answer to a receipt
     only.crash()
     node = await only.restart()
-    assert await node.repeated_as("first", age=200).call(accounts.close, "ada") == 100
+    assert await node.within(60).repeated_as("first", age=200).call(accounts.close, "ada") == 100
+    assert accounts.loads == 2
     with pytest.raises(KeyError):
-        await node.repeated_as("other", age=200).call(accounts.close, "ada")
+        await node.within(60).repeated_as("other", age=200).call(accounts.close, "ada")
 
 
 @BOTH
@@ -192,6 +196,7 @@ async def test_a_repetition_in_a_deleted_key_sets_up_no_resource(cluster, durabl
     setups = []
 
     @accounts.keys.resource
+    @asynccontextmanager
     async def session(request: Request):
         setups.append(request.key)
         yield object()

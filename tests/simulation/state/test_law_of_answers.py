@@ -235,6 +235,7 @@ async def broken_cells(cluster, theatre, cells):
     return broken
 
 
+@pytest.mark.loses_data_on_purpose  # a shared handler puts the container into its view
 @pytest.mark.parametrize("size", ["sample", pytest.param("all", marks=pytest.mark.release)])
 @pytest.mark.parametrize("middleware", [None, "waits", "edits"])
 @pytest.mark.parametrize("one_at_a_time", [True, False])

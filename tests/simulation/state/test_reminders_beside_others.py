@@ -124,7 +124,9 @@ async def test_a_stream_that_keeps_the_turn_does_not_hold_up_the_end_of_a_remind
 
 
 @BOTH
-async def test_the_next_reminder_of_an_outbox_waits_for_the_turn_that_the_first_gave_back(cluster, monkeypatch, durable):
+async def test_the_next_reminder_of_an_outbox_waits_for_the_turn_that_the_first_gave_back(
+    cluster, monkeypatch, durable
+):
     monkeypatch.setattr("swimring.ownership.reminders.key_reminders.TURN_FOR", 10)
     bank = Bank(durable=durable)
     node = await bank.start(cluster, watches=2)
