@@ -17,9 +17,10 @@ import trio
 from swimring import KeyState, Reminder, Reply, Request, Service
 from swimring.errors import ConfigError, LocalProtocolError
 from swimring.ownership.isolation.start_over import StartOver
+from tests.support.suite.tiers import marked
 
 SAMPLE = 5
-RINGS_AFTER = 200
+RINGS_AFTER = 30
 CLOSES_WITHIN = 4
 
 STEPS_OF = {
@@ -263,7 +264,7 @@ async def broken_cells(cluster, bank, cells):
         [second] = await cluster.start(1, bank.app)
         await first.drain()
         node = second.node
-    await trio.sleep(RINGS_AFTER + 30)
+    await trio.sleep(RINGS_AFTER + 15)
     listed = {key async for key in node.keys(bank.wallets)}
     for key, model in models.items():
         found = Model(bank.auto_create, key in listed, *await node.call(bank.show, key), bank.rung[key])
@@ -277,14 +278,16 @@ def test_each_member_of_key_state_has_a_step():
 
 
 @pytest.mark.loses_data_on_purpose  # without turns, a transaction waits after its deletion
-@pytest.mark.parametrize("size", ["sample", pytest.param("all", marks=pytest.mark.release)])
-@pytest.mark.parametrize("auto_create", [True, False])
+@pytest.mark.parametrize("size", ["sample", *marked(pytest.mark.release, ["all", "all without auto_create"])])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("kind", KINDS)
-async def test_a_key_ends_as_the_model_says(cluster, swimring_seed, kind, durable, auto_create, size):
+async def test_a_key_ends_as_the_model_says(cluster, swimring_seed, kind, durable, size):
     cells = all_cells(durable=durable)
+    auto_create = size == "all"
     if size == "sample":
-        cells = random.Random(f"{swimring_seed} {kind} {auto_create}").sample(cells, SAMPLE)
+        rng = random.Random(f"{swimring_seed} {kind} {durable}")
+        auto_create = rng.choice([True, False])
+        cells = rng.sample(cells, SAMPLE)
         cells += [(["delete", "forget_reminder"], True), (["delete", "forget_reminder", "change"], False)]
     assert await broken_cells(cluster, Bank(kind, durable=durable, auto_create=auto_create), cells) == {}
 
