@@ -20,7 +20,7 @@ from swimring.asgi.generated_routes import call_route, dependency_plan, handler_
 from swimring.testing import open_simulated_network
 from tests.support.simulation.simulated_nodes import node_at
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock"), pytest.mark.loses_data_on_purpose]
 app = swimring.Service("shop")
 ran = []
 

@@ -17,7 +17,7 @@ from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
 from tests.support.web.web_shop import offered, program_of, shop, signed_in
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # some routes are open on purpose
 
 notes = Service("notes")
 pages = notes.own_keys(list[str])

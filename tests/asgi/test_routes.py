@@ -36,7 +36,7 @@ from tests.support.web import web_shop
 from tests.support.web.asgi_program import Event, running_program
 from tests.support.web.web_shop import news, offered, people, prices, program_of, ran, shop, signed_in
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # some routes are open on purpose
 
 RECEIPT = {
     "id": str(UUID(int=7)), "item": "té\n", "price": "1.50", "at": "2020-01-01T00:00:00+01:00", "colour": "blue",

@@ -15,7 +15,7 @@ from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import Event, running_program
 from tests.support.web.web_shop import program_of, signed_in
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # some routes are open on purpose
 
 
 class Board:
