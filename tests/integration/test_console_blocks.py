@@ -59,6 +59,8 @@ class Reader:
         self._first_terminal = None
         self._processes = {}
         """By the number of a process on the page, the real one."""
+        self._jobs = []
+        """The nodes in the background."""
         self._nodes = 0
         """How many nodes `swimring dev` runs."""
         self.compared = 0
@@ -79,6 +81,10 @@ class Reader:
                 case ["kill", "-9", number]:
                     os.kill(self._processes[number], signal.SIGKILL)
                     self._nodes -= 1
+                case ["kill", *jobs] if jobs == [f"%{number + 1}" for number in range(len(self._jobs))]:
+                    while self._jobs:
+                        await self._stop(self._jobs.pop())
+                        self._nodes -= 1
                 case ["swimring", "lookup", *_]:
                     await self._wait_until_keys_have_moved()  # it shows what any one node knows
                     await self._run(command, shown)
@@ -90,7 +96,8 @@ class Reader:
                     await self._read_first_terminal(shown)
                 case ["swimring", "run", *arguments, "2>", _, "&"]:
                     node = started("run", *arguments, cwd=self.folder, environ=self._environment)
-                    await (await self._stack.enter_async_context(node)).wait_address()
+                    self._jobs.append(await self._stack.enter_async_context(node))
+                    await self._jobs[-1].wait_address()
                     self._nodes += 1
                     await self._wait_until_keys_have_moved()
                 case _:
