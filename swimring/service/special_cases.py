@@ -23,6 +23,12 @@ if TYPE_CHECKING:
     from .service import Service
 
 
+def service_of(endpoint: BaseEndpoint[...]) -> Service | None:
+    """Return the service that has registered a handler with `Service.on`."""
+    service: Service | None = endpoint._declared_in  # noqa: SLF001 - a member would be public
+    return service
+
+
 def special_cases(service: Service, handler: BaseEndpoint[...], fixed: Mapping[str, object]) -> list[BaseEndpoint[...]]:
     """Return the handlers that may take a message with the fields ``fixed`` from ``handler``, the strongest first."""
     ranked = list(service.endpoints)
