@@ -7,7 +7,9 @@ import trio
 from fastapi import FastAPI
 
 from swimring import asgi
+from swimring.admin.embedded import read_settings
 from swimring.builtin import NAMESPACE
+from swimring.certificates import TlsSettings
 from tests.support.simulation.simulated_nodes import Shop, node_at, simulated
 from tests.support.web.asgi_program import ProgramFailed, running_program
 
@@ -78,3 +80,16 @@ async def test_the_calls_of_a_node_without_an_admin_port_are_reported_to_top(net
         await trio.sleep(2)
         report = await node.request({"ns": NAMESPACE, "cmd": "statistics", "about": ["traffic"]})
     assert "where" in str(report["traffic"])
+
+
+@pytest.mark.parametrize(
+    ("value", "has_tls", "has_rules"), [("", True, False), ("", True, True), ("", False, False), (None, True, False)]
+)
+def test_an_empty_variable_is_a_warning_only_if_it_leaves_tls_without_rules(
+    monkeypatch, caplog, value, has_tls, has_rules
+):
+    if value is not None:
+        monkeypatch.setenv("SWIMRING_TLS_ACCESS", value)
+    tls = TlsSettings(cert="node.crt", key="node.key", ca="ca.crt", access="access.toml" if has_rules else None)
+    read_settings([], {"tls": tls} if has_tls else {"secret": SECRET}, config=True, workers=None, admin=False)
+    assert ("SWIMRING_TLS_ACCESS is empty" in caplog.text) == (value == "" and has_tls and not has_rules)

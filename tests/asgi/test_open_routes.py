@@ -1,14 +1,19 @@
-"""The warning about routes that a sign-in in ``given`` does not reach."""
+"""The warnings about routes that only look guarded, and the refusal of several keys."""
+
+from collections.abc import AsyncIterator
+from typing import Annotated
 
 import httpx
 import pytest
-from fastapi import APIRouter, Depends, FastAPI, HTTPException
+from fastapi import APIRouter, Depends, FastAPI, HTTPException, Query
+from pydantic import BaseModel, Field
 
-from swimring import Channel, Service, asgi
+from swimring import Channel, Request, Service, asgi
+from swimring.asgi.program_state import publish
 from swimring.recipes import Presence
-from tests.support.web.asgi_program import running_program
+from tests.support.web.asgi_program import RunningProgram, running_program
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]
 
 room = Presence("room", str)
 app = Service("app")
@@ -61,3 +66,103 @@ async def test_routes_that_are_guarded_or_have_no_sign_in_are_not_named(caplog, 
     web.include_router(outer)
     async with running_program(web):
         assert not warnings_in(caplog)
+
+
+@app.on("invoices")
+async def invoices(request: Request, org: str = "") -> None: ...
+
+
+@app.on("feed")
+async def feed(request: Request, org: str = "") -> AsyncIterator[str]:
+    yield org
+
+
+@app.on("chat")
+async def chat(channel: Channel[str, str], org: str = "") -> None: ...
+
+
+class Place(BaseModel):
+    name: str = Field(validation_alias="org")
+
+
+async def reads_nothing() -> None: ...
+
+
+async def reads_org(org: str) -> str:
+    raise HTTPException(403)
+
+
+async def reads_key(key: str) -> str:
+    return key
+
+
+async def reads_all_keys(key: Annotated[list[str], Query()]) -> None: ...
+
+
+async def reads_alias(name: Annotated[str, Query(validation_alias="org")]) -> None: ...
+
+
+async def reads_model(place: Annotated[Place, Query()]) -> None: ...
+
+
+async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("prefix", "dependency", "given", "warned"),
+    [
+        ("/{org}", reads_org, "", ["invoices", "feed", "chat"]),
+        ("/{key}", reads_key, "", ["invoices", "feed", "chat"]),
+        ("/{org}", reads_org, "key", ["invoices", "feed", "chat"]),
+        ("", reads_org, "", ["invoices"]),  # the others take it from the query, too
+        ("", reads_alias, "", ["invoices"]),
+        ("", reads_model, "", ["invoices"]),
+        ("", reads_through_another, "", ["invoices"]),
+        ("/{org}", reads_org, "org", []),
+        ("/{key}", reads_key, "key", []),
+        ("", reads_org, "org", []),
+        ("", reads_key, "", []),
+        ("/{tenant}", reads_nothing, "", []),
+    ],
+)
+@pytest.mark.parametrize("is_override", [False, True])
+async def test_the_start_names_each_route_whose_dependency_gets_another_value(
+    caplog, prefix, dependency, given, warned, is_override
+):
+    web = FastAPI()
+    if is_override:
+        web.dependency_overrides[signed_in] = dependency
+    routes = asgi.routes(invoices, feed, chat, given=dict.fromkeys(given.split(), dependency))
+    web.include_router(routes, prefix=prefix, dependencies=GUARD if is_override else [Depends(dependency)])
+    async with running_program(web):
+        lines = warnings_in(caplog)
+    assert [line.partition(": ")[0] for line in lines] == [f"{prefix}/app/{name}" for name in warned]
+    assert all("given={" in line and "rename one" in line for line in lines)
+
+
+async def test_the_first_request_of_each_route_warns_of_the_path_of_a_mount(caplog):
+    web, inner = FastAPI(), FastAPI()
+    inner.include_router(asgi.routes(invoices, feed, chat), dependencies=GUARD)
+    web.mount("/orgs/{org}", inner)
+    async with running_program(web) as program:
+        for _ in range(2):
+            await program.post("/orgs/a/app/invoices", {})
+            await program.fetch("GET", "/orgs/a/app/feed")
+    assert [line.partition(": ")[0] for line in warnings_in(caplog)] == ["/app/invoices", "/app/feed"]
+
+
+async def reads_key_by_alias(name: Annotated[str, Query(validation_alias="key")]) -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("declared", "override", "status"),
+    [(reads_key_by_alias, None, 422), (reads_nothing, reads_key, 422), (reads_key, reads_all_keys, 200)],
+)
+async def test_several_keys_are_refused_if_the_dependency_that_runs_sees_only_one(cluster, declared, override, status):
+    (one,) = await cluster.start(1, app)
+    web = FastAPI()
+    web.include_router(asgi.routes(feed), dependencies=[Depends(declared)])
+    if override:
+        web.dependency_overrides[declared] = override
+    async with publish(None, one.node) as state:
+        assert (await RunningProgram(web, state).fetch("GET", "/app/feed?key=a&key=b")).status == status

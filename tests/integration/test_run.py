@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import signal
+import socket
 from contextlib import AsyncExitStack
 from typing import TYPE_CHECKING, Any, cast
 
+import httpx
 import pytest
 import trio
 
@@ -228,3 +230,39 @@ async def test_sighup_reloads_a_valid_secret_file_only(cluster: str, tmp_path: P
             await node.wait_said(f"{key_id(new).hex()}, {key_id(old).hex()}")
             assert await swimring_json("members", "--join", address, "--secret-file", str(clients))
             assert not [word for word in ("Traceback", old.hex(), new.hex()) if word in node.said]
+
+
+async def test_sighup_replaces_the_admin_token_by_a_valid_one_only(cluster: str, tmp_path: Path) -> None:
+    old, new = "old-0123456789abcdef", "new-0123456789abcdef"
+    file = tmp_path / "admin.token"
+    file.touch(mode=0o600)
+    file.write_text(old)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        admin = f"127.0.0.1:{free.getsockname()[1]}"
+    options = ("--listen", "127.0.0.1:0", "--cluster", cluster, "--join", "127.0.0.1:1", "--admin", admin)
+    options += ("--admin-inspect", "--admin-write", "--admin-token-file", str(file))
+
+    async def admitted(token: str) -> list[bool]:
+        headers = {"Authorization": f"Bearer {token}"}
+        answers = (
+            await client.get("/api/inspect", headers=headers),
+            await client.post("/api/orders/x", headers=headers, json={}),
+        )
+        return [answer.status_code != 401 for answer in answers]
+
+    with trio.fail_after(HANGS):
+        async with (
+            started("run", HELLO, *options, prefix=("setsid",)) as node,  # so it has no terminal
+            httpx.AsyncClient(base_url=f"http://{admin}", trust_env=False, timeout=None) as client,
+        ):
+            await node.wait_address()
+            file.write_text("short")
+            node.signal(signal.SIGHUP)
+            await node.wait_said("a file was not taken")
+            file.write_text(new)
+            assert await admitted(old) == [True, True]
+            node.signal(signal.SIGHUP)
+            await node.wait_said("the admin token has changed")
+            assert await admitted(old) + await admitted(new) == [False, False, True, True]
+            node.signal(signal.SIGTERM)
+            assert await node.wait_ended() == 0

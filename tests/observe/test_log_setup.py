@@ -339,3 +339,10 @@ def test_a_program_may_move_the_handler_of_swimring_behind_its_own(capsys, throu
     logging.getLogger("shop").info("open")
     listener.stop()
     assert [json.loads(written)["msg"] for written in capsys.readouterr().err.splitlines()] == ["opening", "open"]
+
+
+def test_a_json_line_has_the_stack_but_no_traceback_that_a_filter_has_removed():
+    record = logging.makeLogRecord({"msg": "odd", "stack_info": "Stack: here", "exc_text": "card 4111"})
+    line = JsonFormatter().format(record)
+    assert json.loads(line)["stack_info"] == "Stack: here"
+    assert "4111" not in line

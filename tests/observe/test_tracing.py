@@ -445,3 +445,19 @@ async def test_a_traced_call_keeps_its_time_limit_and_only_a_followed_one_has_a_
         assert (deadlines[0] < trio.current_effective_deadline()) == is_followed
         with pytest.raises(trio.TooSlowError):
             await a.within(1).call(wait, key_of(a, "b"), 2)
+
+
+@simulated
+@pytest.mark.parametrize("options", [{}, {"sampler": ALWAYS_OFF}])
+async def test_the_span_of_a_block_is_no_parent_of_later_work(network: SimulatedNetwork, options: Any) -> None:
+    with collecting(**options) as collector:
+        async with node_at(network, "a", instruments=[collector.tracing]) as node:
+            traces = set()
+            for _ in range(3):
+                with node.span("shop", "poll"):
+                    outer = trace.get_current_span()
+                    with node.span("shop", "read"):
+                        assert trace.get_current_span().get_span_context().trace_id == outer.get_span_context().trace_id
+                    assert trace.get_current_span() is outer
+                traces.add(outer.get_span_context().trace_id)
+    assert len(traces) == 3

@@ -106,3 +106,20 @@ def test_an_open_enum_is_declared_and_matches_where_warnings_are_errors():
     with warnings.catch_warnings(action="error"):
         endpoint = app.on({"cmd": "pour", "size": Size | str})(handler)
     assert Dispatcher([app]).find({"ns": "shop", "cmd": "pour", "size": "small"}) is endpoint
+
+
+@pytest.mark.parametrize(
+    ("pattern", "is_logged"),
+    [
+        ("user:delete", True),
+        *(
+            (text, False)
+            for text in ("cmd:greet", "cmd:greet,role:admin", "version:2", "order:...", "user:{role:admin}")
+        ),
+        ({"cmd": "user:delete"}, False),
+        ({"user": "delete"}, False),
+    ],
+)
+def test_a_command_with_a_colon_is_logged(pattern, is_logged, caplog):
+    Service("shop").on(pattern)(handler)
+    assert [record.event for record in caplog.records] == ["pattern.mistaken"] * is_logged

@@ -23,7 +23,7 @@ from swimring import ConfigError, Request, Service, recipes, upgrade
 from swimring.codec import TypeSource, register
 from swimring.codec.schemas import type_source
 from swimring.service import breaks, contract_source, description, question_about, requested_description
-from tests.support.values import contract_types
+from tests.support.values import contract_types, written_contracts
 from tests.support.values.written_contracts import imported, program
 
 pytestmark = pytest.mark.slow
@@ -339,3 +339,32 @@ def test_a_name_that_is_written_unchecked_is_found(monkeypatch):
     assert "\n    x: int = print('ran') #" in contract_source(taking(TypedDict("Keyed", {AWKWARD[0]: int})))
     with pytest.raises((AssertionError, SyntaxError)):
         check_text(AWKWARD[0])
+
+
+@pytest.mark.slow
+async def test_an_error_of_a_contract_has_the_fields_of_its_base_which_is_made_only_for_that(cluster):
+    module = written_contracts.program("""
+    made = []
+
+    @app.error
+    class ShopError(Exception):
+        def __init__(self, status: int) -> None:
+            self.status = status
+            made.append(type(self).__name__)
+
+    @app.error
+    class SoldOut(ShopError):
+        def __init__(self, item: str) -> None:
+            super().__init__(409)
+            self.item = item
+
+    @app.on("buy")
+    async def buy(request: Request) -> None:
+        raise SoldOut("tea")
+    """)
+    (one,) = await cluster.start(1, module.app)
+    for caller in module, written_contracts.contract_of(module):
+        with pytest.raises(caller.SoldOut) as raised:
+            await one.node.call(caller.buy)
+        assert (raised.value.item, raised.value.status) == ("tea", 409)
+    assert set(module.made) == {"SoldOut"}

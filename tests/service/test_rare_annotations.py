@@ -8,7 +8,7 @@ import pytest
 from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator, compiler, decode
 from swimring.service import contract_source, description
-from tests.support.values.written_contracts import check, contract_of, program
+from tests.support.values.written_contracts import check, contract_of, imported, program
 
 GET = "@app.on('get')\nasync def get(request: Request) -> Value: ..."
 
@@ -105,3 +105,44 @@ def test_only_the_annotations_of_values_need_a_value():
     assert check(contract_of(own), own) == ([], [])
     with pytest.raises(ConfigError, match=r"Value.*TYPE_CHECKING"):
         program(GET)
+
+
+def service_module(source, *, as_text):
+    head = "import sys\nfrom dataclasses import dataclass\nfrom typing import Optional\n"
+    head += "from swimring import Channel, Service"
+    return imported(f"{'from __future__ import annotations' * as_text}\n{head}\napp = Service('s')\n{source}")
+
+
+def handler_with(annotation):
+    return f"@app.on('get')\nasync def get(request, tag: {annotation}) -> None: ..."
+
+
+TAG = "@dataclass\nclass Tag: name: str\n"
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+def test_a_quoted_class_is_that_of_its_own_module_unless_an_imported_alias_names_it(as_text):
+    def tag_of(source):
+        module = service_module(source, as_text=as_text)
+        return module, module.get.signature.fields["tag"].__args__[0]
+
+    # A class evaluates its references anew, whatever earlier tests have left in the cache of `typing`.
+    models = service_module(f"{TAG}Maybe = Optional['Tag']\n@dataclass\nclass Post: tag: Maybe", as_text=as_text)
+    compile_validator(models.Post)
+    own, found = tag_of(TAG + handler_with("Optional['Tag']"))
+    assert found is own.Tag
+    if sys.version_info < (3, 14):  # later versions keep no value, and so resolve an alias where it is used
+        name = models.__name__
+        assert tag_of(f"from {name} import Maybe\n{TAG}" + handler_with("Maybe"))[1] is models.Tag
+        assert tag_of(f"import {name}\n{TAG}" + handler_with(f"{name}.Maybe"))[1] is models.Tag
+        assert tag_of(f"from {name} import Maybe\n" + handler_with("Maybe"))[1] is models.Tag
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+@pytest.mark.parametrize("annotation", ["Chat", "'Chat'", "here.Chat"])
+def test_an_alias_of_a_channel_is_a_channel(as_text, annotation):
+    source = "Chat = Channel[str, int]\nhere = sys.modules[__name__]\n"
+    module = service_module(
+        f"{source}@app.on('talk')\nasync def talk(chat: {annotation}) -> None: ...", as_text=as_text
+    )
+    assert (module.talk.signature.receives, module.talk.signature.items) == (str, int)
