@@ -2,6 +2,7 @@
 
 - **Open.** `LeaseAcquirer` claims a key from all nodes that may hold it, which yields a fence and the latest copy.
   `FurtherSearch` keeps these nodes few in a large cluster. `Reclaimer` repairs keys after abandoned claims.
+  `MissingReplicas` opens the idle keys whose ``replicas`` a deploy has raised.
 - **Commit.** `Replication` sends each checkpoint to the nodes that `Context.keepers` names.
 - **Confirm.** After a pause or a partition, the folder `recovery` asks whether other nodes have opened the keys.
 - **Close.** The folder `rebalancing` moves copies to where the ring wants them, and `expiry` drops those that have
