@@ -7,13 +7,14 @@ The network and the database are slow, so that each of their messages is a step.
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, groupby
 
 import pytest
 import trio
 
 from swimring import Missed, Request, Service
 from swimring.recipes import KeyValue, Presence, Topics
+from swimring.recipes._shared.topic_filters import partition_of
 from tests.support.suite.tiers import all_but_first, marked
 
 HOP = 0.01
@@ -119,6 +120,48 @@ async def test_a_watch_ends_with_the_stored_value(cluster, seed, follower, write
         cluster, lambda name: call(f"{name}/"), read, prepare=prepare, is_durable=durable, step=step
     )
     assert not wrong(readings, lambda value: value == (None if write == "delete" else 2))
+
+
+@pytest.mark.release
+@STORAGES
+@pytest.mark.parametrize("follower", ["watch", "watch_prefix", "subscribe"])
+async def test_a_reader_whose_key_moves_during_a_write_gets_that_write_once(cluster, seed, follower, durable):
+    is_topic = follower == "subscribe"
+    service = Topics("news", int, durable=durable) if is_topic else KeyValue("kv", int, durable=durable)
+    writer, reader = await writer_and_reader(cluster, service, seed)
+
+    async def collect(name, task_status):
+        found = []
+        async with getattr(service, follower)(reader, name) as items:
+            if not is_topic:
+                await anext(items)
+            task_status.started(found)
+            async for item in items:
+                found.append(item)
+
+    async def move(name, ended, found):
+        key = str(partition_of(f"{name}/", levels=2)) if is_topic else f"{name}/"
+        owner = cluster.owner_of(key, service).node
+        await owner.cordon()
+        await ended.wait()
+        await trio.sleep(QUIET)
+        await owner.uncordon()
+        await cluster.settled()
+        if follower == "watch":  # it yields the present value again after each move
+            return [value for value, _ in groupby(found) if value is not None]
+        return payloads(found) if is_topic else [values.get(key) for values in found]
+
+    write = service.publish if is_topic else service.put
+    async with trio.open_nursery() as readers:
+        readings = await at_each_step(
+            cluster,
+            lambda name: write(writer, f"{name}/", 2),
+            move,
+            prepare=lambda name: readers.start(collect, f"{name}/"),
+            is_durable=durable,
+        )
+        readers.cancel_scope.cancel()
+    assert not wrong(readings, lambda found: found == [2])
 
 
 def payloads(items):
