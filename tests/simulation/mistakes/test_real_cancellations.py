@@ -10,9 +10,10 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 
 class Program(Instrument):
-    """A handler and a task that wait for ever, and clean up behind a shield. It observes their failures."""
+    """A handler and a task that wait for ever, and may clean up behind a shield. It observes their failures."""
 
-    def __init__(self):
+    def __init__(self, *, cleans_up):
+        self._cleans_up = cleans_up
         self.app = Service("app")
         self.waits = 0
         self.failures = []
@@ -33,8 +34,9 @@ class Program(Instrument):
             try:
                 await trio.sleep_forever()
             finally:
-                clean_up.shield = True
-                await trio.sleep(0.01)
+                if self._cleans_up:
+                    clean_up.shield = True
+                    await trio.sleep(0.01)
 
     def handler_failed(self, _ns, _cmd, _key, error, **_):
         self.failures.append(error)
@@ -44,7 +46,7 @@ class Program(Instrument):
 
 
 async def test_a_time_limit_and_a_drain_are_no_failures(cluster, caplog):
-    program = Program()
+    program = Program(cleans_up=True)
     [server] = await cluster.start(1, program.app)
     with server.node.observed_by(program):
         with trio.move_on_after(1):
@@ -54,9 +56,9 @@ async def test_a_time_limit_and_a_drain_are_no_failures(cluster, caplog):
     assert all(record.levelno < logging.ERROR for record in caplog.records)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(8))
 def test_the_end_of_a_simulation_is_no_failure_of_a_process_that_still_runs(seed):
-    program = Program()
+    program = Program(cleans_up=False)  # or the end of their nurseries would cancel them meanwhile
 
     async def process(network):
         async with open_node(
