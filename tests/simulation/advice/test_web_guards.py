@@ -64,6 +64,7 @@ async def test_a_stream_with_a_given_key_refuses_several(cluster):
 
 
 @pytest.mark.parametrize(("checks_each", "event"), [(False, "message"), (True, "problem")])
+@pytest.mark.loses_data_on_purpose
 async def test_a_stream_has_to_check_the_guest_of_each_state(cluster, checks_each, event):
     tabs = program_of("guide/state.md", "# tabs.py")
 
