@@ -242,3 +242,27 @@ async def test_a_view_that_a_drain_cuts_does_not_look_complete(cluster):
         nursery.start_soon(server.drain)
         with pytest.raises(CallError):
             await call.receive()
+
+
+@pytest.mark.parametrize("ends", ["crash", "drain"])
+async def test_views_are_left_without_a_further_error_when_their_node_ends(cluster, ends, caplog):
+    app = Service("rows")
+
+    @app.on("export")
+    async def export(channel: Channel[int, int]) -> None:
+        await write_and(channel, trio.sleep_forever)
+
+    @app.task
+    async def write(node) -> None:
+        async with node.open(export, "k") as call:
+            await write_and(call, trio.sleep_forever)
+
+    [host] = await cluster.start(1, app)
+    await trio.sleep(1)
+    if ends == "crash":
+        host.crash()
+    else:
+        await host.drain()
+    await trio.sleep(2)
+    assert "RuntimeError" not in caplog.text
+    await cluster.nothing_left()
