@@ -1,4 +1,6 @@
-"""The nursery for *duties*: tasks that have to run for as long as their owner does.
+"""*Duties*: tasks that have to run for as long as their owner does.
+
+Invariant: a duty that ends unasked raises, whether it has failed, has returned, or its nursery was cancelled.
 
 A plain nursery can end in silence. If its scope is cancelled, or a child raises a `trio.Cancelled` that belongs to no
 scope, it cancels all its tasks, and its block ends as if the work were done. A node would run on without its prober.
@@ -7,12 +9,12 @@ scope, it cancels all its tasks, and its block ends as if the work were done. A 
 from __future__ import annotations
 
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NoReturn
 
 import trio
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator
+    from collections.abc import AsyncIterator, Awaitable, Callable
 
 
 @asynccontextmanager
@@ -27,6 +29,16 @@ async def open_duties() -> AsyncIterator[trio.Nursery]:
         nursery.cancel_scope.cancel()
         return
     raise cancelled_unasked()
+
+
+async def run_duty(function: Callable[..., Awaitable[object]], *args: object) -> NoReturn:
+    """Run a function that only a cancellation may end.
+
+    Raises:
+        RuntimeError: it has returned.
+    """
+    await function(*args)
+    raise RuntimeError(f"the task {trio.lowlevel.current_task().name!r} has ended, although it was not cancelled")
 
 
 def cancelled_unasked() -> RuntimeError:

@@ -36,7 +36,6 @@ class DetachedTasks:
                     self._has_ended = True
         finally:
             self._has_ended = True
-        raise RuntimeError("the task that ends calls at their time limits has ended, although it was not cancelled")
 
     def start(self, function: Callable[[], Awaitable[object]], *, name: str) -> None:
         """Run ``function`` in a task; raises `NodeClosed` when the node or client ends."""

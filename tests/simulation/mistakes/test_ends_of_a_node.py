@@ -10,6 +10,9 @@ import trio.testing
 
 from swimring import CallError, Evicted, Request, Service, open_node
 from swimring.client import connect
+from swimring.gossip.suspicion_timers import SuspicionTimers
+from swimring.ownership.activation.idle_keys import IdleKeys
+from swimring.placement import Rebalancer
 from swimring.swim import Status
 from swimring.testing import SimulatedDatabase, open_sim_cluster, open_simulated_network, run_simulation
 
@@ -111,6 +114,24 @@ def test_a_broken_node_leaves_at_once_although_its_block_and_a_task_take_long_to
     run_simulation(main, seed=0)
     events = [getattr(record, "event", None) for record in caplog.records]
     assert (events.count("node.broken"), events.count("handoff.cut")) == (1, 1)
+
+
+@pytest.mark.parametrize("owner", [Rebalancer, SuspicionTimers, IdleKeys])
+def test_a_duty_that_keeps_returning_ends_its_node(owner, monkeypatch):
+    async def run(_self):
+        await trio.sleep(1)
+
+    async def serve(network):
+        async with node_at(network, "near", counters()[0]):
+            await trio.sleep(600)
+
+    async def main():
+        async with open_simulated_network() as network:
+            with pytest.raises(RuntimeError, match="has ended"):
+                await serve(network)
+
+    monkeypatch.setattr(owner, "run", run)
+    run_simulation(main, seed=0)
 
 
 def test_a_part_that_dies_during_the_stop_ends_the_wait_for_it():

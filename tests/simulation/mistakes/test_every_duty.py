@@ -20,6 +20,8 @@ from swimring._internal.nested_errors import linked_errors
 from swimring.testing import SimulatedDatabase, open_simulated_network, run_simulation
 from tests.support.suite.tiers import marked
 
+pytestmark = pytest.mark.crashes_on_purpose
+
 WITHIN = 10
 KEYS = range(8)
 
