@@ -251,6 +251,35 @@ async def test_no_answer_shares_a_container_with_the_state(
     assert await broken_cells(cluster, theatre, list(dict.fromkeys(cells))) == {}
 
 
+async def test_an_answer_that_waits_after_a_pause_does_not_show_the_change_of_an_overlapping_call(cluster):
+    app = Service("queues")
+    queues = app.own_keys(list[int], one_at_a_time=False, replicas=1)
+
+    @app.on("enter")
+    async def enter(request: Request):
+        await trio.sleep(1)
+        queues.of(request).state.append(1)
+        return queues.of(request).state
+
+    machines = await cluster.start(3, app)
+    await cluster.settled()
+    name = cluster.owners_of("key", app)[machines[0].name]
+    owner, other, _ = sorted(machines, key=lambda machine: machine.name != name)
+    places = []
+
+    async def ask():
+        places.append(len(await other.node.call(enter, "key")))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(ask)
+        nursery.start_soon(ask)
+        await trio.sleep(0.7)
+        owner.pause()
+        await trio.sleep(3)
+        owner.resume()
+    assert sorted(places) == [1, 2]
+
+
 async def test_the_law_finds_a_copy_that_is_only_shallow(cluster, monkeypatch):
     monkeypatch.setattr(answer_copies._Copier, "_copy_container", lambda _copier, value: value.copy())
     theatre = Theatre(durable=False, one_at_a_time=True, middleware="edits")
