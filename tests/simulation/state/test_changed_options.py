@@ -362,7 +362,7 @@ def test_each_option_has_a_case_and_a_row_in_the_manual():
 @pytest.mark.release
 def test_the_law_fails_if_idle_keys_get_no_replicas(monkeypatch):
     monkeypatch.setattr("swimring.ownership.replication.missing_replicas.DELAY", math.inf)
-    with pytest.raises(AssertionError, match="key idle"):
+    with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match="key idle"), flatten_subgroups=True):
         run_simulation(change_and_roll_back, *CELLS["replicas-0-memory"], seed=0)
 
 
