@@ -63,8 +63,8 @@ def test_an_import_and_a_node_change_only_what_the_manual_lists():
     done = subprocess.run([sys.executable, __file__], capture_output=True, text=True, check=False)
     expected = [
         "imported []",
-        "open ['generators']",
-        "with a level for all ['root logger', 'generators']",
+        "open ['signals', 'generators']",
+        "with a level for all ['signals', 'root logger', 'generators']",
         "closed []",
         "after the run []",
     ]
@@ -74,6 +74,7 @@ def test_an_import_and_a_node_change_only_what_the_manual_lists():
 if __name__ == "__main__":
     resource.setrlimit(resource.RLIMIT_NOFILE, (512, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
     importlib.import_module("fastapi")  # what other packages do at their import is not swimring's doing
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell starts background jobs without it
     at_first = settings_of_process()
     trio.run(compare)
     report("after the run", at_first)
