@@ -14,7 +14,9 @@ from typing import TYPE_CHECKING, Final
 from swimring._internal.log_throttle import LogThrottle
 
 if TYPE_CHECKING:
-    from .call_connection import CallConnection
+    from swimring.calls.streams.byte_stream import CreditQueue
+    from swimring.calls.tasks.fair_queue import FairQueue
+    from swimring.mux import Session
 
 _log = logging.getLogger("swimring.calls")
 
@@ -30,32 +32,33 @@ _NO_WINDOW: Final = "unread streams from %s stall all others: open fewer at once
 class StallWarnings:
     """The waits of one connection at its last check."""
 
-    __slots__ = ("_checked_at", "_connection", "_throttle", "_waits")
+    __slots__ = ("_calls", "_checked_at", "_session", "_throttle", "_waits", "_writers")
 
-    def __init__(self, connection: CallConnection) -> None:
-        self._connection = connection
+    def __init__(self, session: Session, calls: FairQueue, writers: CreditQueue) -> None:
+        """``calls`` wait for places of ``session``, and ``writers`` for its credit."""
+        self._session = session
+        self._calls = calls
+        self._writers = writers
         self._checked_at = -math.inf
         self._waits: set[tuple[str, object]] = set()
         self._throttle = LogThrottle(60.0)
 
-    def check(self) -> None:
+    def check(self, peer: str, *, now: float) -> None:
         """Warn of the waits that the last check has found, too."""
-        now = self._connection.now()
         if now < self._checked_at + _CHECK_INTERVAL:
             return
         self._checked_at = now
         before = self._waits
         self._waits = self._current_waits()
-        peer = self._connection.peer_name
         for text in sorted(text for text, _ in before & self._waits):
             if self._throttle.admit(now, text):
                 _log.warning(text, peer, extra={"event": "streams.full", "peer": peer})
 
     def _current_waits(self) -> set[tuple[str, object]]:
         """Return the warning for each limit that is used up, with a value that changes if there is progress."""
-        session = self._connection.session
-        calls = self._connection.outbound.capacity.queue
-        writers = self._connection.streams.credit.queue
+        session = self._session
+        calls = self._calls.queue
+        writers = self._writers.queue
         waits: set[tuple[str, object]] = set()
         if calls and not session.has_places(0):
             waits.add((_NO_PLACES, next(iter(calls))))
