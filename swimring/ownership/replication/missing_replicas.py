@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from swimring._internal.upkeep import Upkeep
 from swimring.errors import StateMemoryFull
 from swimring.ownership.leases.lease import Lease
 from swimring.ownership.peers.batcher import portions
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
 DELAY: Final = 60.0
 """Seconds between the arrival of short copies and a pass over them. In a deploy, most would move again meanwhile."""
 RETRY_AFTER: Final = 600.0
-"""Seconds after which a pass is repeated, since memory may have become free."""
+"""Seconds after which a pass is repeated that has lacked memory."""
 _AT_ONCE: Final = 256
 
 _log = logging.getLogger("swimring.ownership")
@@ -110,15 +109,16 @@ class MissingReplicas:
 
     async def run(self) -> None:
         """Make a pass whenever this node may own short copies, until cancelled."""
+        had_room = True
         while True:
-            # `Upkeep` matters only in simulations: if one skips time beyond this wait, a single pass follows.
-            with Upkeep(catches_up=True), trio.move_on_after(RETRY_AFTER if self._short else math.inf):
+            with trio.move_on_after(math.inf if had_room else RETRY_AFTER):
                 await self._wakeup.wait()
             await trio.sleep(DELAY)
             self._wakeup.clear()
-            await self._add_replicas()
+            had_room = await self._add_replicas()
 
-    async def _add_replicas(self) -> None:
+    async def _add_replicas(self) -> bool:
+        """Open the closed keys of this node whose copies are short; return whether there was room for all."""
         load = None
         without_room = Counter[str]()
         for state_keys in portions(list(self._short), lambda _state_key: 0, at_once=_AT_ONCE):
@@ -139,6 +139,7 @@ class MissingReplicas:
         for name, count in without_room.items():
             text = "%d keys of %s lack some of their replicas, since memory is short: raise its limit, or add a node"
             _log.warning(text, count, name, extra={"event": "key.under_replicated"})
+        return not without_room
 
     async def _measure_load(self) -> Counter[KeyLimits | None]:
         """Return the load of this node under the limits of each declaration, and under None that of all."""
