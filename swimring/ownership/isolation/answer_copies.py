@@ -15,6 +15,7 @@ from __future__ import annotations
 import copy
 from contextlib import suppress
 from functools import lru_cache
+from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
 from swimring.errors import ProtocolError
@@ -95,7 +96,13 @@ class _Copier:
     def _copy_tuple(self, value: tuple[Any, ...]) -> tuple[Any, ...]:
         if SCALARS.issuperset(map(type, value)):
             return value
-        made: tuple[Any, ...] = tuple.__new__(type(value), map(self.copy, value))  # as a named tuple's ``_make`` does
+        items = tuple(map(self.copy, value))
+        if all(map(is_, items, value)):  # a constant
+            return value
+        made = items
+        with suppress(TypeError):  # a subclass that is written in C may refuse
+            made = tuple.__new__(type(value), items)  # as the ``_make`` of a named tuple does
+            vars(made).update(vars(value))  # most have no attributes, and raise
         self._note(value, made)
         return made
 

@@ -344,6 +344,11 @@ async def test_middleware_gets_the_classes_and_objects_of_a_result(cluster):
     assert new_cycle[0] is new_cycle is not cycle
 
 
+async def test_a_tuple_without_a_mutable_container_keeps_its_identity(cluster):
+    constant = Row(Plan("free"))
+    assert await seen_by_middleware(cluster, constant) is constant
+
+
 async def test_middleware_gets_the_result_of_a_durable_key_as_its_caller_would(cluster):
     assert await seen_by_middleware(cluster, ("made", (1, 2)), durable=True) == ["made", [1, 2]]
 
