@@ -219,3 +219,40 @@ async def test_damaged_queries_get_a_short_answer_or_none(network):
 )
 def test_only_loopback_and_the_allowed_networks_are_answered(host, is_answered):
     assert _Server(None, [ip_network("10.0.0.0/8")])._allows(host) is is_answered
+
+
+@simulated
+async def test_any_gets_one_type_of_records_and_the_zone_has_a_name_server_with_an_address(network):
+    async with zone_of(network) as (zone, *_):
+        assert texts((await ask(zone, "shop.prod.internal", "ANY")).answer) == ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+        assert (await ask(zone, "prod.internal", "ANY")).answer
+        [server] = texts((await ask(zone, "prod.internal", "NS")).answer)
+        assert texts((await ask(zone, server)).answer) == ["10.0.0.1"]
+
+
+@simulated
+async def test_the_target_of_an_srv_record_is_not_compressed(network):
+    async with zone_of(network) as (zone, *_):
+        query = message.make_query("_http._tcp.shop.prod.internal", "SRV")
+        wire = await zone.respond(query.to_wire(), is_datagram=True)
+        assert b"\x1f\x40\x080a000002\x04addr\x04prod\x08internal\x00" in wire  # the port 8000, and the whole name
+
+
+@simulated
+async def test_a_member_that_advertises_a_name_has_its_address_unless_that_is_loopback(network):
+    network.set_name("one", "10.0.0.1")
+    network.set_name("two", "10.0.0.2")
+    with allow("dnspython draws the ids of queries"):
+        async with (
+            node_at(network, "10.0.0.1", SHOP, advertise="one:7979") as first,
+            node_at(network, "10.0.0.2", SHOP, advertise="two:7979", join=["one:7979"]),
+        ):
+            await first.wait_ring(SHOP, nodes=2)
+            zone = DnsZone(first, [], http_tag="http")
+            assert texts((await ask(zone, "shop.test.internal")).answer) == ["10.0.0.1", "10.0.0.2"]
+            assert texts((await ask(zone, "shop.test.internal", "SRV")).answer) == ["1 1 7979 one.", "1 1 7979 two."]
+        network.set_name("box", "127.0.0.1")
+        async with node_at(network, "10.0.0.3", SHOP, advertise="box:7979") as alone:
+            zone = DnsZone(alone, [], http_tag="http")
+            assert texts((await ask(zone, "shop.test.internal")).answer) == []
+            assert texts((await ask(zone, "shop.test.internal", "ANY")).answer) == ["1 1 7979 box."]
