@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import gc
 import json
+import math
 import tracemalloc
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 import pytest
 import trio
 import trio.testing
 
+from swimring import Request, Service
+from swimring._internal.key_lines import shell_words
 from swimring.admin.http import AdminRoutes, HttpRequest
 from swimring.admin.http.routes import MOST_PAGES
 from swimring.admin.http.server import SENT_WITHIN, HttpServer
@@ -302,3 +306,54 @@ async def test_the_time_line_can_be_downloaded_as_json(network: SimulatedNetwork
         data = json.loads(answer.body)
         assert data["node"] == "a"
         assert [entry["number"] for entry in data["entries"]] == list(range(1, site.timeline.last + 1))
+
+
+@simulated
+async def test_members_and_time_line_precede_the_first_report_also_beside_another_page(network):
+    async with shown(network, "ab", Shop()) as (_, site), opened(site) as other:
+        await other.until("cluster", bool)
+        for _ in range(5):
+            async with opened(site) as page:
+                await page.until("cluster", bool)
+            names = [name for name, _ in page.events]
+            assert {"members", "timeline"} <= set(names[: names.index("cluster")])
+
+
+@simulated
+async def test_a_page_that_has_counted_the_entries_of_another_process_gets_all(network):
+    async with shown(network, "ab", Shop()) as ((a, _), site):
+        for process, first in (f"a {a.me.generation}", 2), (f"a {a.me.generation - 1}", 1):
+            async with opened(site, since="1", of=process) as page:
+                assert (await page.until("timeline", bool))[0]["number"] == first
+
+
+@simulated
+async def test_unlimited_memory_is_valid_json_and_a_binary_key_can_be_looked_up_as_it_is_listed(network):
+    shop = SimpleNamespace(service=Service("shop"))
+    carts = shop.service.own_keys(list[str], memory=math.inf)
+    key = b"\x9f\xf0"
+
+    @shop.service.on("add")
+    async def add(request: Request) -> None:
+        carts.of(request).state.append("tea")
+        await carts.of(request).checkpoint()
+
+    async def get(path, **query):
+        response = await site.respond(HttpRequest(method="GET", path=path, query=query))
+        return json.loads(response.body, parse_constant=pytest.fail)
+
+    async with shown(network, "a", shop) as ([a], site):
+        await a.call(add, key)
+        [[_, listed]] = (await get("/api/cluster"))["nodes"][0]["ownership"]["open"]
+        assert (await get("/api/lookup", key=listed))["position"] == str(a.ring().position(key))
+        assert (await get("/api/key", service="shop", key=listed))["words"] == shell_words("shop", key)
+
+
+@simulated
+async def test_a_ring_with_too_many_ranges_says_that_it_is_cut(network):
+    async with shown(network, "a", Shop()) as ([a], site):
+        for weight, is_cut in (1, False), (48, True):
+            await a.update(weight=weight)
+            await trio.sleep(5)
+            ring = json.loads((await site.respond(HttpRequest(method="GET", path="/api/ring", query={}))).body)
+            assert ring["truncated"] == is_cut == (int(ring["arcs"][-1][1]) < 2**64 - 1)

@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Final, TypeAlias
 
+from swimring._internal.key_lines import key_to_json, to_key
+
 HTML: Final = "text/html; charset=utf-8"
 JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
@@ -57,9 +59,8 @@ Respond: TypeAlias = Callable[[HttpRequest], Awaitable[HttpResponse]]
 
 
 def json_response(value: object, *, status: int = 200) -> HttpResponse:
-    """Return `value` as JSON. Bytes become text, with escapes for what is not UTF-8."""
-    text = json.dumps(value, default=_to_text, separators=(",", ":"))
-    return HttpResponse(status=status, body=text.encode(), content_type=JSON)
+    """Return `value` as JSON."""
+    return HttpResponse(status=status, body=_to_json(value).encode(), content_type=JSON)
 
 
 def error_response(status: int, text: str, headers: Mapping[str, str] | None = None) -> HttpResponse:
@@ -70,10 +71,19 @@ def error_response(status: int, text: str, headers: Mapping[str, str] | None = N
 
 def sse_event(name: str, value: object) -> bytes:
     """Encode a server-sent event (https://html.spec.whatwg.org/multipage/server-sent-events.html)."""
-    return f"event: {name}\ndata: {json.dumps(value, default=_to_text, separators=(',', ':'))}\n\n".encode()
+    return f"event: {name}\ndata: {_to_json(value)}\n\n".encode()
+
+
+def _to_json(value: object) -> str:
+    """Encode `value`. JSON has no infinity and no NaN, so they become null: a browser would refuse the whole text."""
+    try:
+        return json.dumps(value, default=_to_text, separators=(",", ":"), allow_nan=False)
+    except ValueError:
+        finite = json.loads(json.dumps(value, default=_to_text), parse_constant=lambda _name: None)
+        return json.dumps(finite, separators=(",", ":"))
 
 
 def _to_text(value: object) -> object:
-    if isinstance(value, bytes):
-        return value.decode(errors="backslashreplace")
+    if isinstance(value, bytes):  # a key, which the routes that take one have to read back
+        return key_to_json(to_key(value))
     return str(value)

@@ -54,6 +54,15 @@ class Browser:
     async def go(self, url: str) -> None:
         await self._do("url", {"url": url})
 
+    async def new_tab(self) -> str:
+        """Open a tab in front of the others, and return its handle."""
+        handle = (await self._do("window/new", {"type": "tab"}))["handle"]
+        await self.switch_to(handle)
+        return handle
+
+    async def switch_to(self, handle: str) -> None:
+        await self._do("window", {"handle": handle})
+
     async def reload(self) -> None:
         """Return when the page has loaded again. After ``location.reload()``, a script may still run in the old one."""
         await self._do("refresh", {})

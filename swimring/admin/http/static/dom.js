@@ -66,6 +66,7 @@ export function seconds(value) {
 }
 
 export function number(value) {
+  if (value === null) return "–"; // infinite, or not a number
   if (value >= 1e6) return `${(value / 1e6).toPrecision(3)} M`;
   if (value >= 1e4) return `${(value / 1e3).toPrecision(3)} k`;
   return Number.isInteger(value) || value >= 100 ? String(Math.round(value)) : value.toFixed(1);
