@@ -23,6 +23,13 @@ async def in_a_generator():
     await anext(items())
 
 
+async def in_a_generator_with_a_default():
+    async def items():
+        yield await in_finally()
+
+    await anext(items(), None)
+
+
 async def without_an_error():
     await trio.sleep_forever()
 
@@ -42,11 +49,14 @@ async def with_a_kept_error():
     return kept
 
 
-@pytest.mark.parametrize("program", [in_finally, in_a_generator, without_an_error, past_an_error, with_a_kept_error])
+HANDLING = in_finally, in_a_generator, in_a_generator_with_a_default
+
+
+@pytest.mark.parametrize("program", [*HANDLING, without_an_error, past_an_error, with_a_kept_error])
 async def test_a_task_handles_an_error_only_inside_its_clause(program):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(program)
         await wait_all_tasks_blocked()
         [task] = nursery.child_tasks
-        assert is_handling_error(task) is (program in {in_finally, in_a_generator})
+        assert is_handling_error(task) is (program in HANDLING)
         nursery.cancel_scope.cancel()

@@ -162,6 +162,11 @@ class CallStream(LiveStream):
         self._pass_on_end()
         self._replayed.wake()
 
+    @property
+    def call(self) -> object:
+        """See `LiveStream.call`."""
+        return self._current.call
+
     def hold_end(self, end: HeldEnd) -> bool:
         """See `LiveStream.hold_end`."""
         return self._phase is _OPEN and self._current.hold_end(end)

@@ -83,6 +83,19 @@ async def fails_beside_a_slow_sibling(end):
         nursery.start_soon(sibling)
 
 
+async def fails_beside_a_busy_sibling(end):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(write_and, end, fail)
+        nursery.start_soon(clean_up)  # like work in a thread, it gets no error before it ends
+
+
+async def fails_in_a_generator(end):
+    async def steps():
+        yield await fails_with_a_clean_up(end)
+
+    await anext(steps(), None)
+
+
 # ----------------------------------------------------------------------------------------------- programs that go on
 
 
@@ -101,6 +114,18 @@ async def handles_in_a_task(end):
     async with trio.open_nursery() as nursery:
         nursery.start_soon(handles_and_ends, end)
     await trio.sleep(10)
+
+
+async def handles_beside_a_sibling_that_backs_off(end):
+    async def sibling():
+        try:
+            await fail()
+        except DiskError:
+            await trio.sleep(10)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(handles_and_ends, end)
+        nursery.start_soon(sibling)
 
 
 async def reads_to_the_end_of_its_input(end):
@@ -179,7 +204,10 @@ FAILING = (
     times_out_within_a_resource,
     is_cancelled_by_a_sibling,
     fails_beside_a_slow_sibling,
+    fails_beside_a_busy_sibling,
+    fails_in_a_generator,
 )
+GOING_ON = handles_and_ends, handles_and_waits, handles_in_a_task, handles_beside_a_sibling_that_backs_off
 
 
 @pytest.mark.parametrize(("writer", "program"), crossed(*FAILING))
@@ -187,7 +215,7 @@ async def test_the_items_of_a_program_that_fails_never_look_complete(cluster, wr
     assert await read_while(cluster, writer, program) == []
 
 
-@pytest.mark.parametrize(("writer", "program"), crossed(handles_and_ends, handles_and_waits, handles_in_a_task))
+@pytest.mark.parametrize(("writer", "program"), crossed(*GOING_ON))
 async def test_the_end_follows_within_a_second_if_the_program_goes_on(cluster, writer, program):
     [(rows, took)] = await read_while(cluster, writer, program)
     assert rows == [7]
@@ -199,7 +227,69 @@ async def test_the_end_of_an_input_is_no_failure(cluster):
     assert took < 0.5
 
 
-async def test_a_program_may_wait_for_its_call_while_it_handles_the_error(cluster):
+@pytest.mark.parametrize("waits_for", ["result", "stream"])
+async def test_a_clean_up_that_waits_for_another_call_sends_no_end(cluster, waits_for):
+    app = Service("rows")
+    stored = []
+
+    @app.on("store")
+    async def store(channel: Channel[int, int]) -> None:
+        stored.append([row async for row in channel])
+
+    @app.on("report")
+    async def report(channel: Channel[int, int]) -> None:
+        await trio.sleep(2.5)
+        await channel.send(1)
+
+    async def store_and_report(node):
+        async with node.open(store, "k") as call:
+            try:
+                await fails(call)
+            finally:
+                async with node.open(report, "k") as other:
+                    await (other.result() if waits_for == "result" else other.receive())
+
+    [host] = await cluster.start(1, app)
+    with pytest.raises(DiskError):
+        await store_and_report(host.node)
+    await trio.sleep(1)
+    assert stored == []
+
+
+@pytest.mark.parametrize("writer", ["caller", "handler"])
+async def test_a_program_may_wait_for_another_stream_of_its_call_while_it_handles_the_error(cluster, writer):
+    app = Service("rows")
+    totals = []
+
+    async def write(streams):
+        try:
+            await fails(streams["rows"].objects(int))
+        except DiskError:
+            totals.append(await streams["total"].receive())
+
+    async def read(streams):
+        await streams["total"].send(bytes([row async for row in streams["rows"].objects(int)]))
+
+    at_caller, at_handler = (write, read) if writer == "caller" else (read, write)
+
+    @app.on("total")
+    async def total(request: Request) -> None:
+        await at_handler(request.streams)
+
+    [host] = await cluster.start(1, app)
+    async with host.node.within(2).open(total.with_streams(rows=None, total=None), "k") as call:
+        await at_caller(call.streams)
+        await call.result()
+    assert totals == [b"\7"]
+
+
+async def fails_in_a_task(end):
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(fails, end)
+
+
+@pytest.mark.parametrize("program", [fails, fails_in_a_task])
+async def test_a_program_may_wait_for_its_call_while_it_handles_the_error(cluster, program):
     app = Service("rows")
 
     @app.on("total")
@@ -209,8 +299,8 @@ async def test_a_program_may_wait_for_its_call_while_it_handles_the_error(cluste
     [host] = await cluster.start(1, app)
     async with host.node.within(2).open(total.with_streams(rows=None), "k") as call:
         try:
-            await fails(call.streams["rows"].objects(int))
-        except DiskError:
+            await program(call.streams["rows"].objects(int))
+        except* DiskError:
             result = await call.result()
     assert result == 7
 
