@@ -15,6 +15,7 @@ from swimring.ownership.activation.idle_keys import IdleKeys
 from swimring.placement import Rebalancer
 from swimring.swim import Status
 from swimring.testing import SimulatedDatabase, open_sim_cluster, open_simulated_network, run_simulation
+from swimring.testing.storage.database import StorageTrouble
 
 pytestmark = pytest.mark.crashes_on_purpose
 
@@ -83,6 +84,35 @@ def test_the_states_are_handed_off_after_the_end_of_a_part_that_this_does_not_ne
             assert {await near.call(add, key) for key in KEYS} == {2}
 
     run_simulation(main, seed=0)
+
+
+@pytest.mark.loses_data_on_purpose
+@pytest.mark.parametrize("has_died", [True, False])
+def test_a_stop_waits_for_a_failing_storage_only_if_that_part_lives(has_died):
+    app, add = counters(durable=True)
+
+    async def fail_for_a_while(database, task_status):
+        with database.inject(StorageTrouble(away=True)):
+            task_status.started()
+            await trio.sleep(3)
+
+    async def main():
+        database = SimulatedDatabase(0)
+        async with open_simulated_network() as network, trio.open_nursery() as nursery:
+            with suppress(BugError):
+                async with node_at(network, "near", app, storage=database.connect("near")) as node:
+                    await node.call(add, "key")
+                    await nursery.start(fail_for_a_while, database)
+                    with trio.move_on_after(0.1), suppress(CallError):
+                        await node.call(add, "key")  # its save is repeated
+                    began = trio.current_time()
+                    if has_died:
+                        nursery_of("storage").start_soon(bug)
+                        await trio.sleep_forever()
+            return trio.current_time() - began
+
+    has_waited = run_simulation(main, seed=0) > 2
+    assert has_waited is not has_died
 
 
 @pytest.mark.parametrize("part", ["calls", "keys"])
