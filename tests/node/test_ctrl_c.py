@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import queue
 import signal
 
 import pytest
 import trio
 
 from swimring import Request, Service, open_node
+from tests.support.suite.hanging import HANGS
 
 KEYS = range(20)
 
@@ -54,13 +56,30 @@ async def block(request: Request) -> int:
     return 0
 
 
+@app.on("press_twice")
+async def press_twice(request: Request) -> None:
+    await press()
+    await press()
+
+
+def run_as_guest(main):
+    callbacks = queue.SimpleQueue()
+    outcomes = []
+    trio.lowlevel.start_guest_run(main, run_sync_soon_threadsafe=callbacks.put, done_callback=outcomes.append)
+    while not outcomes:
+        callbacks.get()()
+    return outcomes[0].unwrap()
+
+
 def lone_node(**settings):
     return open_node(app, **{"listen": "127.0.0.1:0", "join": [], "gradual": False, **settings})
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", ["press", "press_in_child"])
-def test_a_node_hands_off_its_states_after_a_ctrl_c_in_a_handler(command):
+@pytest.mark.parametrize(
+    ("command", "run"), [("press", trio.run), ("press_in_child", trio.run), ("press", run_as_guest)]
+)
+def test_a_node_hands_off_its_states_after_a_ctrl_c_in_a_handler(command, run):
     async def serve_other(task_status):
         async with lone_node() as other:
             task_status.started(other)
@@ -82,7 +101,7 @@ def test_a_node_hands_off_its_states_after_a_ctrl_c_in_a_handler(command):
             assert {await other.call(add, key) for key in KEYS} == {2}
             nursery.cancel_scope.cancel()
 
-    trio.run(main)
+    run(main)
 
 
 def test_the_programs_own_code_gets_a_ctrl_c_in_place():
@@ -101,6 +120,17 @@ def test_a_handler_that_blocks_the_loop_gets_the_second_ctrl_c_and_the_main_task
             return await node.call(block, "key")
 
     assert trio.run(main) == 2
+
+
+@pytest.mark.crashes_on_purpose
+def test_a_second_ctrl_c_that_a_handler_does_not_catch_ends_the_node():
+    async def main():
+        with trio.fail_after(HANGS):
+            async with lone_node() as node:
+                await node.call(press_twice, "key")
+
+    with pytest.raises(KeyboardInterrupt):
+        trio.run(main)
 
 
 def test_the_programs_own_handler_is_left_alone():
