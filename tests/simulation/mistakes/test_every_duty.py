@@ -2,6 +2,7 @@
 
 Each lasting task of a running node is made to raise, and each of its nurseries is cancelled. Within 10 s the node has
 all its tasks again and serves, or `open_node` has raised. The tasks come from Trio's tree, so a new one is covered too.
+A simulated database has no tasks: tests/storage/test_storage_duties.py breaks those of the real ones.
 """
 
 from __future__ import annotations
@@ -9,15 +10,16 @@ from __future__ import annotations
 import random
 import re
 from contextlib import asynccontextmanager
-from functools import cache, partial
 
 import pytest
 import trio
-import trio.testing
 
 from swimring import Request, Service, open_node
 from swimring._internal.nested_errors import linked_errors
+from swimring.duties import run_duty
 from swimring.testing import SimulatedDatabase, open_simulated_network, run_simulation
+from tests.support.access.access_teams import Teams
+from tests.support.simulation.task_failures import BugError, Victim, failures_of, tasks_below
 from tests.support.suite.tiers import marked
 
 pytestmark = pytest.mark.crashes_on_purpose
@@ -63,89 +65,20 @@ async def resource(node):
     yield
 
 
-class BugError(Exception):
-    pass
-
-
-async def make_task_raise(task, error):
-    """Deliver ``error`` as Trio delivers a Ctrl-C: where the task waits."""
-
-    def throw():
-        raise error
-
-    await trio.testing.wait_all_tasks_blocked()
-    task._attempt_abort(throw)
-
-
-async def raise_bug(task):
-    await make_task_raise(task, BugError())
-
-
-async def raise_stray_cancelled(task):
-    with trio.move_on_after(0):
-        try:
-            await trio.sleep_forever()
-        except trio.Cancelled as cancelled:
-            stray = cancelled
-    await make_task_raise(task, stray)
-
-
-async def cancel_nursery(number, task):
-    task.child_nurseries[number].cancel_scope.cancel()
-
-
-def tasks_below(task, path=""):
-    """Yield the tasks by their paths, in which connections and workers are all alike."""
-    for nursery in task.child_nurseries:
-        for child in sorted(nursery.child_tasks, key=lambda child: child.name):
-            below = f"{path}/{re.sub(r'^swimring | (of|to) near$', '', child.name)}"
-            if not below.endswith("idle worker"):  # they come and go with the load
-                yield below, child
-                yield from tasks_below(child, below)
-
-
-def failures_of(root):
-    """Return each way to break the tree, by its description."""
-    found = {}
-    for path, task in [("", root), *tasks_below(root)]:
-        if task is not root:
-            found[f"{path} raises"] = partial(raise_bug, task)
-            found[f"{path} raises Cancelled"] = partial(raise_stray_cancelled, task)
-        for number in range(len(task.child_nurseries)):
-            found[f"nursery {number} of {path or '/'} is cancelled"] = partial(cancel_nursery, number, task)
-    return found
-
-
-class Victim:
-    """A node in a task of its own."""
-
-    def __init__(self):
-        self.ended = trio.Event()
-        self.error = None
-
-    async def run(self, opening, task_status):
-        try:
-            async with opening as self.node:
-                self.root = trio.lowlevel.current_task()
-                task_status.started()
-                await trio.sleep_forever()
-        except Exception as error:  # noqa: BLE001 - the law judges it
-            self.error = error
-        self.ended.set()
-
-    def duties(self):
-        return {(path, len(task.child_nurseries)) for path, task in tasks_below(self.root)}
+@pytest.fixture(scope="module")
+def tls(tmp_path_factory):
+    return Teams(tmp_path_factory.mktemp("certificates")).unchecked("inventory")
 
 
 @asynccontextmanager
-async def open_two_nodes(*services):
+async def open_two_nodes(tls):
     database = SimulatedDatabase(0)
     async with open_simulated_network() as network:
 
         def node_at(name):
             place = {"listen": f"{name}:7979", "network": network.at(name), "host": network.host(name)}
-            settings = {"storage": database.connect(name), "join": ["near:7979"], "insecure": True, "gradual": False}
-            return open_node(*services, name=name, **place, **settings)
+            settings = {"storage": database.connect(name), "join": ["near:7979", "multicast"], "gradual": False}
+            return open_node(memory, durable, name=name, tls=tls, insecure=True, **place, **settings)
 
         async with node_at("near") as near, trio.open_nursery() as nursery:
             victim = Victim()
@@ -163,15 +96,15 @@ async def add_to_all(node, expected):
             assert [await node.call(handler, key) for key in KEYS] == [expected] * len(KEYS)
 
 
-async def list_failures():
-    async with open_two_nodes(memory, durable) as (near, victim):
+async def list_failures(tls):
+    async with open_two_nodes(tls) as (near, victim):
         await add_to_all(near, 1)
         await trio.sleep(3)
         return sorted(failures_of(victim.root))
 
 
-async def survive(failure):
-    async with open_two_nodes(memory, durable) as (near, victim):
+async def survive(failure, tls):
+    async with open_two_nodes(tls) as (near, victim):
         await add_to_all(near, 1)
         await trio.sleep(3)
         duties = victim.duties()
@@ -188,27 +121,53 @@ async def survive(failure):
         await add_to_all(near, 2)
 
 
-@cache
-def all_failures():
-    return run_simulation(list_failures, seed=0)
+@pytest.fixture(scope="module")
+def all_failures(tls):
+    return run_simulation(list_failures, tls, seed=0)
 
 
-def test_the_tree_has_the_duties_of_each_part():
-    for duty in ("/prober/lateness", "/suspicions", "/calls/rebalancer", "/copies/parcels", "/storage/storage"):
-        assert any(failure.endswith(f"{duty} raises") for failure in all_failures())
+def test_the_tree_has_the_duties_of_each_part(all_failures):
+    duties = ("/prober/lateness", "/suspicions", "/calls/rebalancer", "/copies/parcels", "/storage/storage")
+    for duty in (*duties, "/certificate files", "/multicast"):
+        assert any(failure.endswith(f"{duty} raises") for failure in all_failures)
+
+
+NO_DUTIES = {
+    "holds something open for the node": r"/(storage|storage/storage|membership|membership/gossip|calls|keys)",
+    "is, or supervises, code of the program": r"/resource .*|/calls/(health|tasks) of .*",
+    "ends with its connection or member": r"/calls/(connection|supervisor|watch/neighbour)\b.*",
+    "has one thing to do": r".*/(name check|name watch|settling|state|equal settings)",
+    "ends when the node leaves": r".*/(seed watch|ring follower|copies due|state memory|move into the storage)",
+    "ends with its service": r"/keys/key expiry",
+}
+"""The paths of the tasks that do not need `run_duty`, by the reason."""
+
+
+def test_each_task_is_a_duty_or_has_a_reason_to_return(tls):
+    def is_duty(task):
+        return any(frame.f_code is run_duty.__code__ for frame, _ in task.iter_await_frames())
+
+    async def list_other_tasks():
+        async with open_two_nodes(tls) as (near, victim):
+            await add_to_all(near, 1)
+            await trio.sleep(3)
+            return [path for path, task in tasks_below(victim.root) if not is_duty(task)]
+
+    paths = run_simulation(list_other_tasks, seed=0)
+    assert [path for path in paths if not re.fullmatch("|".join(NO_DUTIES.values()), path)] == []
 
 
 SHARES = 16
 
 
 @pytest.mark.parametrize("share", [0, *marked(pytest.mark.release, range(1, SHARES))])
-def test_a_duty_that_fails_works_again_or_ends_its_node(share):
-    failures = list(all_failures())
+def test_a_duty_that_fails_works_again_or_ends_its_node(share, all_failures, tls):
+    failures = list(all_failures)
     random.Random(0).shuffle(failures)
     broken = {}
     for failure in failures[share::SHARES]:
         try:
-            run_simulation(survive, failure, seed=0)
+            run_simulation(survive, failure, tls, seed=0)
         except* Exception as errors:  # noqa: BLE001 - one report has all failures
             broken[failure] = [repr(error) for error in linked_errors(errors) if not isinstance(error, ExceptionGroup)]
     assert broken == {}
