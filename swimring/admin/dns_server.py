@@ -54,7 +54,8 @@ class _Server:
     async def serve_datagrams(self, bound: trio.socket.SocketType) -> None:
         async def answer(query: bytes, sender: Any, received: list[tuple[int, int, bytes]]) -> None:
             if (response := await self._respond(query, is_datagram=True)) is not None:
-                with suppress(OSError):
+                # Trio lets only one task wait for a full send buffer. The answers of the others are dropped.
+                with suppress(OSError, trio.BusyResourceError):
                     await bound.sendmsg([response], [*map(_as_source, received)], 0, sender)
             self._queries -= 1
 

@@ -3,11 +3,12 @@
 import random
 import socket
 import time
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from ipaddress import ip_network
 
 import pytest
 import trio
+import trio.testing
 from dns import flags, message, opcode, rcode
 
 from swimring import Request, Service
@@ -198,6 +199,28 @@ async def test_an_answer_comes_from_the_address_that_was_asked(family, host):
             with trio.socket.socket(type=socket.SOCK_DGRAM) as client, trio.fail_after(60):
                 await client.sendto(b"query", asked)
                 assert await client.recvfrom(100) == (b"query", asked)
+
+
+async def test_answers_beyond_a_full_send_buffer_are_dropped(monkeypatch):
+    # Unlike UDP on loopback, a pair of sockets fills its send buffer while the other end does not read.
+    near, far = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    near.setblocking(False)
+    with suppress(BlockingIOError):
+        while True:
+            near.send(bytes(1000))
+    udp, tcp = _bind_for_dns(Address("127.0.0.1", 0))
+    asked = udp.getsockname()
+    with far, trio.socket.from_stdlib_socket(near) as full, udp, tcp, trio.fail_after(60):
+        send = type(full).sendmsg
+        async with open_dns_server(Echo(), udp, tcp, []):
+            with trio.socket.socket(type=socket.SOCK_DGRAM) as client:
+                with monkeypatch.context() as stalled:
+                    stalled.setattr(type(full), "sendmsg", lambda _socket, buffers, *_: send(full, buffers))
+                    for _ in range(3):
+                        await client.sendto(b"dropped", asked)
+                    await trio.testing.wait_all_tasks_blocked()
+                await client.sendto(b"answered", asked)
+                assert await client.recv(100) == b"answered"
 
 
 @simulated
