@@ -14,6 +14,7 @@ from swimring.testing import (
     DiskTrouble,
     DiskVerdict,
     FaultStep,
+    KeyValueModel,
     Verdict,
     acknowledged_survive,
     check_linearizable,
@@ -362,6 +363,15 @@ async def history_with_results(cluster, nodes):
     with record_operations() as history, operation("add", "a", 1) as call:
         call.result = await add_one(nodes[0].node, 0)
     check_linearizable(history, CounterModel)
+
+
+@program(QUIET)
+async def history_whose_read_finds_nothing(cluster, nodes):
+    with record_operations() as history:
+        for name, arguments in ("put", [1]), ("delete", []), ("get", []):
+            with operation(name, "a", *arguments) as call:
+                call.result = None
+    check_linearizable(history, KeyValueModel)
 
 
 @pytest.mark.parametrize("run", PROGRAMS.values())
