@@ -1,6 +1,6 @@
 """The law of what is followed: a reader that begins or resumes at any step of a write ends with the right content.
 
-A write is repeated with a reader that begins a little later each time, until the reader begins after the write's end.
+A write is repeated with a reader that begins a little later each time: first before the write, and last after its end.
 The network and the database are slow, so that each of their messages is a step. The seed chooses the reader's place.
 """
 
@@ -19,6 +19,8 @@ from tests.support.suite.tiers import all_but_first, marked
 
 HOP = 0.01
 """Seconds that each message takes."""
+HEAD_STARTS = (9.5, 3.5, 1.5, 0.5)
+"""Hops by which a reader begins before the write, which then overtakes its remaining messages."""
 QUIET = 2.0
 """Seconds without an item after which a reader has all."""
 
@@ -32,33 +34,59 @@ async def rest_of(items):
             return found
 
 
-async def last_of(items, *, after):
-    await after.wait()
-    return (await rest_of(items))[-1]
+async def all_of(items, *, until):
+    """Read until a while after the event. The reading begins at once, since only that opens a `watch`."""
+    found = []
+
+    async def read():
+        async for item in items:
+            found.append(item)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(read)
+        await until.wait()
+        await trio.sleep(QUIET)
+        nursery.cancel_scope.cancel()
+    return found
 
 
 async def at_each_step(cluster, write, read, *, prepare=None, is_durable, step=HOP):
     """Return the readings by their delay. Each gets a new name, and an event that is set when its write has ended."""
     readings = {}
 
-    async def write_slowly(name, ended):
+    async def begin():
+        name = f"k{len(readings)}"
+        return name, trio.Event(), None if prepare is None else await prepare(name)
+
+    async def write_and_end(name, ended):
         await write(name)
         ended.set()
 
-    is_last = False
-    while not is_last:
-        number = len(readings)
-        name, ended = f"k{number}", trio.Event()
-        prepared = None if prepare is None else await prepare(name)
+    async def read_at(delay, *arguments):
+        readings[delay] = await read(*arguments)
+
+    for hops in HEAD_STARTS:
+        name, ended, prepared = await begin()
+        async with trio.open_nursery() as nursery:
+            with cluster.latency(HOP, HOP):
+                nursery.start_soon(read_at, -hops * HOP, name, ended, prepared)
+                await trio.sleep(hops * HOP)
+            await write_and_end(name, ended)
+
+    for number in count():
+        name, ended, prepared = await begin()
+        delay = (number + 0.5) * step
         async with trio.open_nursery() as nursery:
             with cluster.latency(HOP, HOP):
                 # Only the write finds the database slow, so the reader's queries overtake it.
                 with cluster.slow_storage(3 * HOP, 3 * HOP) if is_durable else nullcontext():
-                    nursery.start_soon(write_slowly, name, ended)
-                    await trio.sleep((number + 0.5) * step)
+                    nursery.start_soon(write_and_end, name, ended)
+                    await trio.sleep(delay)
                 is_last = ended.is_set()
-            readings[number] = await read(name, ended, prepared)
-    assert len(readings) > 2
+            await read_at(delay, name, ended, prepared)
+        if is_last:
+            break
+    assert number >= 2
     return readings
 
 
@@ -111,7 +139,7 @@ async def test_a_watch_ends_with_the_stored_value(cluster, seed, follower, write
 
     async def read(name, ended, _):
         async with getattr(store, follower)(reader, f"{name}/") as items:
-            last = await last_of(items, after=ended)
+            *_, last = await all_of(items, until=ended)
         return last if follower == "watch" else last.get(f"{name}/")
 
     call = writes.get(write, lambda key: writer.within(100).call(slow, key))
@@ -185,8 +213,7 @@ async def test_a_subscriber_gets_each_message_once(cluster, seed, handled, durab
     async def read(topic, ended, prepared):
         earlier, position = prepared
         async with news.subscribe(reader, topic, last=5, after=position) as messages:
-            await ended.wait()
-            return payloads([*earlier, *await rest_of(messages)])
+            return payloads([*earlier, *await all_of(messages, until=ended)])
 
     readings = await at_each_step(
         cluster, lambda topic: news.publish(writer, topic, 2), read, prepare=prepare, is_durable=durable
@@ -265,7 +292,7 @@ async def test_a_watch_of_a_place_ends_with_the_people_who_are_there(cluster, se
 
         async def read(place, ended, _):
             async with room.watch(reader, place) as changes:
-                return (await last_of(changes, after=ended)).present
+                return (await all_of(changes, until=ended))[-1].present
 
         readings = await at_each_step(cluster, change, read, prepare=prepare, is_durable=False)
         guests.cancel_scope.cancel()
