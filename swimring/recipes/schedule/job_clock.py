@@ -306,8 +306,9 @@ class JobRecord:
 
     def drop_runs(self, *, now: datetime) -> bool:
         """Give up the current run, and count the due ones as missed; return whether there were any."""
+        is_due = self.times is not None and self.next <= now  # `state due` lists it even if its run would be too late
+        had_runs = is_due or self.running is not None or bool(self.waiting)
         self.look(now=now)
-        had_runs = self.running is not None or bool(self.waiting)
         self.end(error="dropped by an operator", now=now)
         while self.waiting:
             self._drop_first()

@@ -83,12 +83,12 @@ async def drop(node, service, key, name, reminder_id=""):
 
 
 @STORAGES
-@pytest.mark.parametrize("reason", ["its time", "start", "it has begun"])
+@pytest.mark.parametrize("reason", ["its time", "its time, too late", "start", "it has begun"])
 async def test_the_due_runs_of_a_job_are_dropped_and_its_later_ones_stay(cluster, reason, durable):
     jobs = Schedule("jobs", durable=durable)
     begun = []
 
-    @jobs.run("bill", every=3600, missed="all")
+    @jobs.run("bill", every=3600, missed="skip" if "too late" in reason else "all")
     async def bill(run):
         begun.append(run.due)
         await trio.sleep(60)
@@ -101,8 +101,8 @@ async def test_the_due_runs_of_a_job_are_dropped_and_its_later_ones_stay(cluster
         await drop(node, "jobs", "bill", "clock")
     if reason != "it has begun":
         await node.set_for_all("reminders", "paused")
-    if reason == "its time":
-        await trio.sleep(2 * 3600)
+    if "its time" in reason:
+        await trio.sleep((await jobs.status(node, "bill")).next.timestamp() - node.host.wall_ms() / 1000 + 3600 + 600)
     else:
         await jobs.start(node, "bill")
         await trio.sleep(1)
