@@ -33,20 +33,26 @@ async def two_nodes(cluster, key, *services):
 @forms(["unnamed"], ["named, under a lock"], rare=["unnamed, and never moved"])
 async def test_a_resumed_job_is_warned_of_its_unnamed_calls(cluster, caplog, form, is_warned):
     jobs, coins, locks = Schedule("jobs"), KeyValue("coins", int), Locks("locks")
+    letters = Workflows("letters")
     midway, done = trio.Event(), trio.Event()
+
+    @letters.workflow("thank")
+    async def thank(run: WorkflowRun) -> None:
+        pass
 
     @jobs.run("bonus", every=300 * 86_400)
     async def bonus(run):
         async with locks.hold(run.node, "table"):
             for user in range(run.saved or 0, 4):
                 await coins.add(run.node if "unnamed" in form else run.node.repeated_as(f"{run.due} {user}"), user)
+                await thank.start(run.node, f"{run.due} {user}")  # its id is its name
                 if user == 1:
                     midway.set()
                 await trio.sleep(5)
                 await run.save(user + 1)
         done.set()
 
-    owner, node = await two_nodes(cluster, "bonus", jobs, coins, locks)
+    owner, node = await two_nodes(cluster, "bonus", jobs, coins, locks, letters)
     await jobs.start(node, "bonus")
     await midway.wait()
     if "never moved" not in form:
