@@ -21,7 +21,7 @@ from swimring.errors import CallError
 from .nested_errors import linked_errors
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Container
 
 E = TypeVar("E", bound=BaseException)
 
@@ -38,6 +38,10 @@ _ALLOWED: Final = ", allowed is "
 """Stands in the text of each `ShapeError`, between the wrong value and the annotation."""
 _PARAMETER: Final = re.compile(r"\S+:\S+: \w+(?=[.\[:])")
 """A handler and its parameter, with which the text about a wrong argument begins."""
+_KEY: Final = re.compile(r"key: found ['\"].*; (.*)", re.DOTALL)
+"""The text about a wrong key, which ends with the rule that the key breaks: see `to_key`."""
+_HANDLER: Final = re.compile(r"[^\s:]+:\S.*?: ")
+"""``service:command``, with which the text about a wrong argument or item begins."""
 _END_OF_ANNOTATION: Final = re.compile(r"[:;] | \(")
 
 
@@ -52,23 +56,38 @@ def text_for_log(stored: str) -> str:
     return _QUOTE.sub(_WITHOUT_VALUE, stored)
 
 
-def text_for_strangers(text: str) -> str:
-    """Return the text of an error for a reader who has not supplied the value that has failed its type check.
+def is_worded_by_swimring(reason: str) -> bool:
+    """Return whether the reason of an `InvalidRequest` may be about a type check, and is no handler's own refusal.
+
+    Only the text can tell, since nodes of earlier releases send no code for a type check.
+    """
+    return bool(_HANDLER.match(reason) or _KEY.match(reason))
+
+
+def text_for_strangers(text: str, known: Container[str] = ()) -> str:
+    """Return the text of an error for a reader who may not have supplied the value that has failed its type check.
 
     The error may be from any release or from a stored run, so only its text is left. More than the quote can show the
     value: its place has the keys of maps, and a validator's message may repeat it. So this keeps only what the program
     has declared: the first clause, which names a handler or a step, then the parameter, and the annotation.
+
+    ``known`` are the quotes of the reader's own values, such as ``'xl'``. For one of them the message stays too.
     """
-    if text.startswith("key: found "):  # see `to_key`
-        return "the key is not valid"
+    if (key := _KEY.match(text)) is not None:
+        return f"the key is not valid: {key[1]}"
     before, separator, allowed = text.partition(_ALLOWED)
     if not separator or "found " not in before:
         return text
     parameter = _PARAMETER.match(text)
     subject = parameter[0] if parameter else before.partition(": ")[0].partition("found ")[0]
-    # If a value contains the separator too, it is unknown where the annotation begins.
-    annotation = "" if _ALLOWED in allowed else _ALLOWED + _END_OF_ANNOTATION.split(allowed)[0]
-    return f"{subject}: a value does not fit{annotation}".removeprefix(": ")
+    kind, _, quote = before.partition(": found ")[2].partition(" ")
+    if _ALLOWED in allowed:  # a value contains the separator too, so it is unknown where the annotation begins
+        fault = "a value does not fit"
+    elif quote in known:
+        fault = f"found {kind} {quote}{_ALLOWED}{allowed}"
+    else:
+        fault = f"a value does not fit{_ALLOWED}{_END_OF_ANNOTATION.split(allowed)[0]}"
+    return f"{subject}: {fault}".removeprefix(": ")
 
 
 def _without_values(error: BaseException) -> BaseException:

@@ -204,7 +204,7 @@ async def test_no_error_shows_a_value_of_the_server(network, way, nodes):
 
 @simulated
 async def test_the_law_fails_if_routes_pass_the_text_on(network, monkeypatch):
-    monkeypatch.setattr(problems, "text_for_strangers", str)
+    monkeypatch.setattr(problems, "is_worded_by_swimring", lambda _reason: False)
     found = await cells_with_mark(network, "bytes")
     assert {(place, kind) for place in ("call", "item", "given") for kind in KINDS} <= set(found)
 
@@ -261,25 +261,82 @@ async def test_a_visitor_still_reads_what_is_wrong_and_the_log_has_a_line(networ
 
     @app.on("front")
     async def front(request: Request, number: int) -> None:
-        await request.node.call(page, None, number)
-
-    @app.on("pay")
-    async def pay(request: Request, card: str) -> None:
-        raise InvalidRequest(f"{card} has expired, allowed is 2030")
+        await request.node.call(page, None, number - 1)
 
     web = FastAPI()
     web.include_router(asgi.routes(app))
     caplog.set_level(logging.INFO, "swimring.asgi")
     async with serving(network, app, web) as (program, _admin):
         own = await program.post("/shop/page", {"size": 77})
-        refused = await program.post("/shop/pay", {"card": "visa"})
         assert not [record for record in caplog.records if record.name == "swimring.asgi"]
         passed_on = await program.post("/shop/front", {"number": -1})
-    assert (own.status, refused.status, passed_on.status) == (400, 400, 400)
+    assert (own.status, passed_on.status) == (400, 400)
     assert "77" in own.json["detail"]
-    assert refused.json["detail"] == "visa has expired, allowed is 2030"
     assert passed_on.json["detail"].startswith("shop:page: number: a value does not fit, allowed is int")
     assert [record.event for record in caplog.records if record.name == "swimring.asgi"] == ["asgi.call_failed"]
+
+
+@simulated
+async def test_a_handlers_own_refusal_stays_whatever_its_words(network, caplog):
+    app = Service("shop")
+    refusals = ["visa has expired", "size: found 12, allowed is 1 to 9 (see the menu)", "key: found in no list"]
+
+    @app.on("pay")
+    async def pay(request: Request, case: int) -> None:
+        raise InvalidRequest(refusals[case])
+
+    web = FastAPI()
+    web.include_router(asgi.routes(app))
+    caplog.set_level(logging.INFO, "swimring.asgi")
+    async with serving(network, app, web) as (program, _admin):
+        answers = [await program.post("/shop/pay", {"case": case}) for case in range(len(refusals))]
+    assert [answer.json["detail"] for answer in answers] == refusals
+    assert not [record for record in caplog.records if record.name == "swimring.asgi"]
+
+
+def with_at_sign(text):
+    if "@" not in text:
+        raise ValueError("an address needs an @")
+    return text
+
+
+@simulated
+async def test_a_visitor_reads_why_another_handler_has_refused_its_own_value(network):
+    app = Service("shop")
+    address = Annotated[str, pydantic.AfterValidator(with_at_sign)]
+
+    @app.on("mail")
+    async def mail(request: Request, to: address = "a@b", copies: dict[str, address] | None = None) -> None: ...
+
+    @app.on("invite")
+    async def invite(request: Request, account: Account) -> None:
+        await request.node.call(mail, None, account.number)
+
+    @app.on("copy")
+    async def copy(request: Request, to: str) -> None:
+        await request.node.call(mail, None, copies={MARK: to})
+
+    @app.on("follow")
+    async def follow(request: Request, to: str) -> AsyncIterator[None]:
+        yield await request.node.call(mail, None, to)
+
+    @app.on("talk")
+    async def talk(channel: Channel[None, None], to: str) -> None:
+        await channel.request.node.call(mail, None, to)
+
+    web = FastAPI()
+    web.include_router(asgi.routes(app))
+    async with serving(network, app, web) as (program, _admin):
+        answers = [
+            (await program.post("/shop/invite", {"account": {"number": "ada"}})).json["detail"],
+            (await program.post("/shop/copy", {"to": "ada"})).json["detail"],
+            await all_sent(program, "events", "/shop/follow?to=ada"),
+            await all_sent(program, "socket", "/shop/talk?to=ada"),
+        ]
+    for answer in answers:
+        assert "ada" in answer
+        assert "an address needs an @" in answer
+        assert MARK not in answer
 
 
 @simulated

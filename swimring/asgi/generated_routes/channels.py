@@ -203,7 +203,7 @@ class ChannelRoute:
             except WebSocketDisconnect:
                 race.prefer(_CLIENT_HAS_LEFT)
             except Exception as error:  # noqa: BLE001 - each error of a call is a message
-                ending = _failure(describe(error, self._endpoint, self.fields.sent_by_client(fields)))
+                ending = _failure(describe(error, self._endpoint, self.fields.sent_by_client(key, fields)))
                 if is_owner_lost(error):
                     ending = _Ending(ending.text, status.WS_1012_SERVICE_RESTART)
                 race.prefer(ending)
