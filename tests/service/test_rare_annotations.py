@@ -146,3 +146,17 @@ def test_an_alias_of_a_channel_is_a_channel(as_text, annotation):
         f"{source}@app.on('talk')\nasync def talk(chat: {annotation}) -> None: ...", as_text=as_text
     )
     assert (module.talk.signature.receives, module.talk.signature.items) == (str, int)
+
+
+FLOW = """
+from swimring.recipes.workflows.operations.signatures import signature_of
+async def ship(step, tag: Optional['Tag']) -> None: ...
+found = signature_of(ship).hints['tag'].__args__[0]
+"""
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+def test_a_quoted_class_of_a_step_is_that_of_its_own_module(as_text):
+    for _ in range(2):
+        module = service_module(TAG + FLOW, as_text=as_text)
+        assert module.found is module.Tag
