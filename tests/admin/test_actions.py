@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from swimring.admin.http import AdminActions, AdminRoutes, HttpRequest, create_routes, read_token
+from swimring.admin.http import AdminActions, AdminRoutes, HttpRequest, create_routes, read_token, reload_token
 from swimring.errors import ConfigError
 from tests.support.simulation.simulated_nodes import Shop, nodes_at, simulated
 
@@ -218,3 +218,15 @@ def test_admin_write_without_a_token_file_is_an_error_with_a_remedy() -> None:
     with pytest.raises(ConfigError, match="no such file"):
         create_routes(write=True, token_file="/nonexistent")
     assert not create_routes(token_file="/nonexistent").actions.writable  # without --admin-write the file is not read
+
+
+def test_a_token_file_that_cannot_be_looked_at_is_refused_and_the_old_token_stays(tmp_path):
+    file = tmp_path / "admin.token"
+    file.write_text("t" * 32)
+    file.chmod(0o600)
+    routes = create_routes(write=True, token_file=str(file))
+    file.unlink()
+    file.symlink_to("x" * 300)  # `stat` fails, as in a folder without permission, but also for root
+    with pytest.raises(ConfigError):
+        reload_token(routes, str(file), ())
+    assert routes.actions.token == b"t" * 32
