@@ -163,6 +163,21 @@ def test_a_special_case_may_move_into_a_general_handler_that_takes_its_literal(l
     assert (problems == []) == fits
 
 
+@pytest.mark.parametrize(
+    ("literal", "hint"), [("3", "Days"), ("1", "Decimal"), ("0", "timedelta"), ("float('inf')", "float")]
+)
+def test_an_unchanged_special_case_passes_if_no_schema_shows_that_its_literal_fits(literal, hint):
+    shop = program(f"""
+        from datetime import timedelta
+        class Days(Flag): SATURDAY = 1; SUNDAY = 2
+        @app.on("price")
+        async def price(request: Request, of: {hint}) -> int: ...
+        @app.on({{"cmd": "price", "of": {literal}}})
+        async def special(request: Request, of: {hint}) -> int: ...
+    """)
+    assert check(contract_of(shop), shop) == ([], [])
+
+
 def test_a_contract_says_why_it_leaves_a_handler_out():
     patterns = "{'cmd': 'add', 'count': int}", "{'kind': 'order'}"
     source = contract_source(program(*(f"@app.on({one})\nasync def f(request) -> None: ..." for one in patterns)).app)
