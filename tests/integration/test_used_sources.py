@@ -1,5 +1,6 @@
 """No retry stores a cut file, with the sources that a simulation lacks: pipes, and generators read by a thread."""
 
+import io
 import os
 import threading
 from contextlib import suppress
@@ -10,6 +11,7 @@ import trio
 
 from swimring import CallError, ConnectionLost, LocalProtocolError, Request, Service, open_node
 from swimring.client import connect_blocking
+from tests.support.calls.stream_pairs import logged
 
 SIZE = 2_000_000
 
@@ -70,3 +72,20 @@ async def test_the_blocking_client_refuses_the_rest_of_a_generator_of_bytes():
     opening, replace = archive()
     async with opening as node:
         await trio.to_thread.run_sync(upload_twice, node.me.address)
+
+
+@pytest.mark.parametrize("rewinds", [False, True])
+async def test_the_blocking_client_warns_of_the_rest_of_a_file_unless_it_was_rewound(rewinds, caplog):
+    def upload_twice(address):
+        file = io.BytesIO(b"a single line")
+        with connect_blocking(address) as mesh:
+            with pytest.raises(CallError):
+                mesh.call(replace.with_streams(dump=file), "k")
+            if rewinds:
+                file.seek(0)
+            return mesh.call(replace.with_streams(dump=file), "k")
+
+    opening, replace = archive()
+    async with opening as node:
+        size = await trio.to_thread.run_sync(upload_twice, node.me.address)
+    assert (size, len(logged(caplog, "source.resumed"))) == ((13, 0) if rewinds else (0, 1))

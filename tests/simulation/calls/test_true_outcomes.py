@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from dataclasses import dataclass
 
 import pytest
 import trio
@@ -152,6 +153,33 @@ async def test_an_ordinary_generator_of_objects_goes_on_with_a_warning_unless_it
         await node.call(finished, "k")
     assert await node.call(longer, "k") > 0
     assert len(logged(caplog, "source.resumed")) == 1
+
+
+async def test_an_iterator_of_the_programs_own_class_goes_on_with_a_warning(node, caplog):
+    @dataclass
+    class Pages:  # such a class has no hash
+        left: int
+
+        def __aiter__(self):
+            return self
+
+        async def __anext__(self):
+            await trio.sleep(0.1)
+            if not self.left:
+                raise StopAsyncIteration
+            self.left -= 1
+            return bytes(10)
+
+    upload = store.with_streams(file=Pages(4))
+    with pytest.raises(ValueError, match="disk"):
+        await node.call(upload, "k", fails_after=10)
+    assert await node.call(upload, "k") == 30
+    assert len(logged(caplog, "source.resumed")) == 1
+
+
+async def test_a_built_in_iterator_does_not_hide_the_error_of_its_call(node):
+    with pytest.raises(ValueError, match="disk"):
+        await node.call(store.with_streams(file=Objects(map(str, range(3)))), "k", fails_after=1)
 
 
 async def test_a_node_refuses_an_ordinary_iterator_with_the_remedy(node):
