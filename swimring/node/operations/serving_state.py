@@ -101,7 +101,10 @@ class ServingStateWriter:
 
 @contextmanager
 def _warning_if_full(announcement: str) -> Iterator[None]:
-    """Let the node go on if its tags leave no space for ``announcement``. Its end would lose all its states."""
+    """Let the node go on if its tags leave no space for ``announcement``. Its end would lose all its states.
+
+    Such tags are refused wherever the program gives the node state. But other members can also send it copies.
+    """
     try:
         yield
     except ConfigError as error:
