@@ -82,7 +82,8 @@ class Bank:
         async def hold(request: Request) -> AsyncIterator[int]:
             request.own.state["ada"] -= 5
             yield 0
-            await trio.sleep_forever()
+            await trio.sleep(30)
+            request.own.state["bob"] += 5
 
         @self.app.on("show", idempotent=True, shared=True)
         async def show(request: Request) -> dict[str, int]:
@@ -97,7 +98,8 @@ class Bank:
         return only.node
 
 
-@pytest.mark.parametrize(("durable", "seconds"), [(False, 2), (True, 2), (True, 12)])
+@BOTH
+@pytest.mark.parametrize("seconds", [2, 12])
 async def test_a_reminder_that_has_followed_its_key_saves_no_half_of_a_change(cluster, durable, seconds):
     bank = Bank(durable=durable)
     node = await bank.start(cluster)
@@ -110,16 +112,37 @@ async def test_a_reminder_that_has_followed_its_key_saves_no_half_of_a_change(cl
     assert len(bank.sums_at_beginning) == 1
 
 
+@BOTH
+async def test_a_reminder_that_has_followed_a_busy_key_gets_to_save(cluster, caplog, durable):
+    bank = Bank(durable=durable)
+    node = await bank.start(cluster)
+
+    async def transfer_all_day():
+        while True:
+            await node.within(60).call(bank.transfer, "bank", 2)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(transfer_all_day)
+        await trio.sleep(40)
+        assert bank.rung == ["bank"]  # it runs only after the other reminder has ended
+        assert (await node.call(bank.show, "bank"))["fees"] == 1
+        nursery.cancel_scope.cancel()
+    assert "state.unsaved" not in events(caplog)
+
+
 @pytest.mark.loses_data_on_purpose
 @BOTH
-async def test_a_stream_that_keeps_the_turn_does_not_hold_up_the_end_of_a_reminder(cluster, durable):
+async def test_a_reminder_ends_beside_a_stream_that_keeps_the_turn_and_is_saved_after_it(cluster, caplog, durable):
     bank = Bank(durable=durable)
     node = await bank.start(cluster)
     async with node.open(bank.hold, "bank") as items:
-        await anext(aiter(items))
         await trio.sleep(20)
         assert await node.call(bank.show, "bank") == {"ada": 10, "bob": 0, "fees": 0}
-    await trio.sleep(20)
+        assert "has ended while a stream keeps the turn" in caplog.text
+        assert [item async for item in items] == [0]
+    await trio.sleep(1)
+    assert await node.call(bank.show, "bank") == {"ada": 5, "bob": 5, "fees": 1}
     assert (len(bank.sums_at_beginning), bank.rung) == (1, ["bank"])
 
 
