@@ -13,6 +13,7 @@ a declared error, which travels by its annotation. Items need no copy: they are 
 from __future__ import annotations
 
 import copy
+from collections import OrderedDict, defaultdict
 from contextlib import suppress
 from functools import lru_cache
 from operator import is_
@@ -28,10 +29,14 @@ if TYPE_CHECKING:
     from swimring.service import ErrorTypes
 
 PLAIN_CONTAINERS: Final = dict, list, tuple, set, bytearray
+_BASES: Final = OrderedDict, dict, list, set, bytearray
+"""The classes that store the items of a mutable container. An `OrderedDict` keeps its order beside the dict."""
 
 
 def copy_result(result: Any, *, as_received: bool) -> Any:
     """Return a copy of a result. With ``as_received`` it has the types that a caller gets, if it can be encoded."""
+    if type(result) in SCALARS:
+        return result
     if as_received:
         with suppress(ProtocolError):  # middleware may yet convert it. If not, it fails again when it is sent
             return decode(encode(result))
@@ -76,10 +81,22 @@ class _Copier:
 
     def copy(self, value: Any) -> Any:
         """Return the copy of ``value``, or ``value`` itself if it needs none."""
-        if type(value) in SCALARS:
+        kind = type(value)
+        if kind in SCALARS:
             return value
-        if id(value) in self.copies:
-            return self.copies[id(value)]
+        identity = id(value)
+        if identity in self.copies:
+            return self.copies[identity]
+        if kind is dict or kind is list:  # as `_copy_container`, but quick enough for a long table
+            self._originals.append(value)
+            made = self.copies[identity] = value.copy()
+            if kind is dict:
+                for name, item in value.items():
+                    if type(item) not in SCALARS:
+                        made[name] = self.copy(item)
+            elif not SCALARS.issuperset(map(type, value)):
+                made[:] = map(self.copy, value)
+            return made
         if isinstance(value, tuple):
             return self._copy_tuple(value)
         if isinstance(value, PLAIN_CONTAINERS):
@@ -107,12 +124,35 @@ class _Copier:
         return made
 
     def _copy_container(self, value: Any) -> Any:
-        made = self._note(value, _shallow_copy(value))
-        # The methods of the base store the items, because those of a subclass may refuse or convert them.
-        if isinstance(made, dict) and not SCALARS.issuperset(map(type, dict.values(made))):
-            dict.update(made, {name: self.copy(item) for name, item in dict.items(made)})
-        elif isinstance(made, list) and not SCALARS.issuperset(map(type, made)):
-            list.__setitem__(made, slice(None), [self.copy(item) for item in made])
+        base: Any = next(base for base in _BASES if isinstance(value, base))
+        made = _copy_by_own_method(value)
+        if made is None:
+            made = self._copy_without_items(value, base)
+        self._note(value, made)
+        # The methods of the base store the items, because those of a subclass may refuse, convert or count them.
+        if isinstance(value, dict):
+            for name, item in base.items(value):
+                base.__setitem__(made, name, self.copy(item))
+        elif base is list:
+            list.__init__(made, map(self.copy, list.copy(value)))
+        else:
+            base.__init__(made, value)
+        return made
+
+    def _copy_without_items(self, value: Any, base: Any) -> Any:
+        """Return an empty container with the class and the attributes of ``value``. No code of that class runs."""
+        kind: type = type(value)
+        try:
+            made = self._note(value, base.__new__(kind))
+        except TypeError:  # a subclass that is written in C may refuse
+            return base()
+        if isinstance(value, defaultdict):
+            made.default_factory = value.default_factory
+        layout = layout_of(kind)
+        if getattr(value, "__dict__", None) is value:  # a common way to offer the items as attributes
+            object.__setattr__(made, "__dict__", made)
+        elif layout is not None:
+            layout.write(made, self.copy(layout.read(value)))
         return made
 
     def _copy_object(self, value: Any) -> Any:
@@ -123,21 +163,24 @@ class _Copier:
         made = self._note(value, copy.copy(value))
         attributes = layout.read(value)
         fields = {name: self.copy(part) for name, part in attributes.items() if name in layout.fields}
-        hash_method: object = kind.__hash__
-        is_frozen = hash_method not in {None, object.__hash__}  # only such a class is hashed by its fields
-        if is_frozen and all(part is attributes[name] for name, part in fields.items()):
+        changed = {name for name, part in fields.items() if part is not attributes[name]}
+        if _is_frozen(kind) and changed <= {"__pydantic_fields_set__"}:
             return self._note(value, value)  # a constant
         layout.write(made, attributes | fields)
         return made
 
 
-def _shallow_copy(container: Any) -> Any:
-    """Return a new container with the same items; a plain one if its subclass is read-only and cannot be copied."""
-    if type(container) in PLAIN_CONTAINERS:
-        return container.copy()
+def _copy_by_own_method(container: Any) -> Any:
+    """Return the new object of its ``__copy__``, or None. Only its class knows what an index beside the items needs."""
     with suppress(Exception):
-        made = copy.copy(container)
+        made = type(container).__copy__(container)
         if made is not container:
             return made
-    base: Any = next(kind for kind in PLAIN_CONTAINERS if isinstance(container, kind))
-    return base(container)
+    return None
+
+
+def _is_frozen(kind: Any) -> bool:
+    """Return whether a class with fields is hashed by them, or else by identity while it guards its attributes."""
+    if kind.__hash__ is object.__hash__:
+        return kind.__setattr__ is not object.__setattr__
+    return kind.__hash__ is not None

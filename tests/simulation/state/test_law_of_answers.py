@@ -15,8 +15,10 @@ from typing import Any, NamedTuple
 from zoneinfo import ZoneInfo
 
 import attrs
+import pydantic
 import pytest
 import trio
+from sortedcontainers import SortedDict
 
 from swimring import CallNext, Reply, Request, Service
 from swimring.codec import decode, encode
@@ -281,7 +283,7 @@ async def test_an_answer_that_waits_after_a_pause_does_not_show_the_change_of_an
 
 
 async def test_the_law_finds_a_copy_that_is_only_shallow(cluster, monkeypatch):
-    monkeypatch.setattr(answer_copies._Copier, "_copy_container", lambda _copier, value: value.copy())
+    monkeypatch.setattr(answer_copies._Copier, "copy", lambda _copier, value: value.copy())
     theatre = Theatre(durable=False, one_at_a_time=True, middleware="edits")
     assert await broken_cells(cluster, theatre, [("plain", "untyped", "nested")])
 
@@ -302,6 +304,35 @@ class OverQuota(Exception):
 class ReadOnly(dict):
     def __setitem__(self, name, value):
         raise TypeError("read-only")
+
+
+class Logged(dict):
+    def __init__(self):
+        self.log = []
+
+    def __setitem__(self, name, value):
+        self.log.append(name)
+        super().__setitem__(f"#{name}", value)
+
+
+class Tree(defaultdict):
+    def __init__(self):
+        super().__init__(Tree)
+
+
+class WithAttributes(dict):
+    def __init__(self, **items):
+        super().__init__(items)
+        self.__dict__ = self
+
+
+@dataclass(frozen=True, eq=False)
+class Tier:
+    name: str
+
+
+class Model(pydantic.BaseModel, frozen=True):
+    name: str
 
 
 async def seen_by_middleware(cluster, answer, *, durable=False):
@@ -344,6 +375,24 @@ async def test_middleware_gets_the_classes_and_objects_of_a_result(cluster):
     assert new_cycle[0] is new_cycle is not cycle
 
 
+async def test_the_copy_of_a_subclass_has_its_items_and_its_behaviour(cluster):
+    tags = Logged()
+    tags["tea"] = 1
+    ordered = OrderedDict(a=1, b=2)
+    ordered.move_to_end("a")
+    parts = [tags, ordered, Tree(), WithAttributes(a=1), SortedDict(a=1)]
+    copies = await seen_by_middleware(cluster, parts)
+    assert copies == parts
+    copies[0]["milk"] = 2
+    assert (tags.log, copies[0].log) == (["tea"], ["tea", "milk"])
+    assert list(copies[1]) == ["b", "a"]
+    assert copies[2]["new"] == {}
+    copies[3].a = 2
+    assert (copies[3], parts[3]) == ({"a": 2}, {"a": 1})
+    del copies[4]["a"]
+    assert list(parts[4]) == ["a"]
+
+
 async def test_a_tuple_without_a_mutable_container_keeps_its_identity(cluster):
     constant = Row(Plan("free"))
     assert await seen_by_middleware(cluster, constant) is constant
@@ -353,8 +402,9 @@ async def test_middleware_gets_the_result_of_a_durable_key_as_its_caller_would(c
     assert await seen_by_middleware(cluster, ("made", (1, 2)), durable=True) == ["made", [1, 2]]
 
 
-async def test_an_error_keeps_its_constants_and_the_attributes_that_do_not_travel(cluster):
-    free = Plan("free")
+@pytest.mark.parametrize("kind", [Plan, Tier, Model])
+async def test_an_error_keeps_its_constants_and_the_attributes_that_do_not_travel(cluster, kind):
+    free = kind(name="free")
     error = OverQuota(free)
     error.connections = connections = []
     seen = await seen_by_middleware(cluster, error)
