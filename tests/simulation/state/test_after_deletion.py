@@ -54,6 +54,24 @@ async def test_the_rule_also_holds_if_the_handler_of_the_reminder_was_removed(cl
     assert await node.call(games.show, "chess") == players
 
 
+@pytest.mark.parametrize("once", [False, True])
+@pytest.mark.parametrize(("deletes_again", "players"), [(False, ["bob"]), (True, [])])
+async def test_an_assignment_counts_until_the_next_deletion(cluster, once, deletes_again, players):
+    games = Games(has_reminder=False)
+
+    @games.app.on("restart", once=once)
+    async def restart(request: Request) -> None:
+        await request.own.delete()
+        request.own.state = ["bob"]
+        if deletes_again:
+            await request.own.delete()
+        await request.own.forget_reminder("clock")
+
+    node = await games.start(cluster)
+    await node.call(restart, "chess")
+    assert await node.call(games.show, "chess") == players
+
+
 @BOTH
 async def test_a_handler_fails_if_it_starts_over_in_place_when_the_key_has_a_new_state(cluster, durable):
     games = Games(one_at_a_time=False, durable=durable)
