@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+import trio.testing
 
 from swimring import Request, Service, open_node
 from swimring._internal.nested_errors import linked_errors
@@ -110,6 +111,7 @@ async def survive(failure, tls):
         duties = victim.duties()
         await failures_of(victim.root)[failure]()
         await trio.sleep(WITHIN)
+        await trio.testing.wait_all_tasks_blocked()  # a health check may be due at this very moment
         if victim.ended.is_set():
             assert victim.error is not None, "the node has ended in silence"
             if failure.endswith("raises"):
@@ -135,7 +137,7 @@ def test_the_tree_has_the_duties_of_each_part(all_failures):
 NO_DUTIES = {
     "holds something open for the node": r"/(storage|storage/storage|membership|membership/gossip|calls|keys)",
     "is, or supervises, code of the program": r"/resource .*|/calls/(health|tasks) of .*",
-    "ends with its connection or member": r"/calls/(connection|supervisor|watch/neighbour)\b.*",
+    "ends with its connection or member": r"/calls/((reception/)?connection|supervisor|watch/neighbour)\b.*",
     "has one thing to do": r".*/(name check|name watch|settling|state|equal settings)",
     "ends when the node leaves": r".*/(seed watch|ring follower|copies due|state memory|move into the storage)",
     "ends with its service": r"/keys/key expiry",

@@ -82,4 +82,8 @@ class Victim:
         self.ended.set()
 
     def duties(self):
-        return {(path, len(task.child_nurseries)) for path, task in tasks_below(self.root)}
+        """Return the shape of the tree. Either side may open a lost connection again, so that is left out."""
+        return {
+            (path.replace("/reception/connection from near", "/connection"), len(task.child_nurseries))
+            for path, task in tasks_below(self.root)
+        }
