@@ -77,6 +77,13 @@ def test_beside_paused_streams_one_that_is_read_keeps_its_share_and_a_small_piec
     assert fill(link, [read]) == {read: 8 * KIB}
 
 
+def test_small_pieces_that_fit_the_window_need_no_reader_however_many_streams_are_open():
+    link = Link(Limits(connection_window=MIB))
+    for stream_id in open_streams(link, 400)[: MIB // 6_000]:
+        assert link.here.send(stream_id, bytes(6_000)) == 6_000
+        link.pump()
+
+
 @pytest.mark.slow
 def test_a_window_beyond_what_a_sender_uses_has_an_advance_too():
     link = Link(Limits(connection_window=128 * MIB))
