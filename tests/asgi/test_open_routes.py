@@ -85,6 +85,18 @@ class Place(BaseModel):
     name: str = Field(validation_alias="org")
 
 
+class NamedPlace(BaseModel, validate_by_name=True):
+    org: str = Field(alias="o")
+
+
+class PopulatedPlace(BaseModel, populate_by_name=True):
+    org: str = Field(alias="o")
+
+
+class Keyed(BaseModel):
+    key: str
+
+
 async def reads_nothing() -> None: ...
 
 
@@ -105,6 +117,15 @@ async def reads_alias(name: Annotated[str, Query(validation_alias="org")]) -> No
 async def reads_model(place: Annotated[Place, Query()]) -> None: ...
 
 
+async def reads_optional_model(place: Annotated[Place | None, Query()] = None) -> None: ...
+
+
+async def reads_named_model(place: Annotated[NamedPlace, Query()]) -> None: ...
+
+
+async def reads_populated_model(place: Annotated[PopulatedPlace, Query()]) -> None: ...
+
+
 async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None: ...
 
 
@@ -117,6 +138,9 @@ async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None
         ("", reads_org, "", ["invoices"]),  # the others take it from the query, too
         ("", reads_alias, "", ["invoices"]),
         ("", reads_model, "", ["invoices"]),
+        ("", reads_optional_model, "", ["invoices"]),
+        ("", reads_named_model, "", ["invoices"]),
+        ("", reads_populated_model, "", ["invoices"]),
         ("", reads_through_another, "", ["invoices"]),
         ("/{org}", reads_org, "org", []),
         ("/{key}", reads_key, "key", []),
@@ -154,9 +178,17 @@ async def test_the_first_request_of_each_route_warns_of_the_path_of_a_mount(capl
 async def reads_key_by_alias(name: Annotated[str, Query(validation_alias="key")]) -> None: ...
 
 
+async def reads_key_in_optional_model(keyed: Annotated[Keyed | None, Query()] = None) -> None: ...
+
+
 @pytest.mark.parametrize(
     ("declared", "override", "status"),
-    [(reads_key_by_alias, None, 422), (reads_nothing, reads_key, 422), (reads_key, reads_all_keys, 200)],
+    [
+        (reads_key_by_alias, None, 422),
+        (reads_key_in_optional_model, None, 422),
+        (reads_nothing, reads_key, 422),
+        (reads_key, reads_all_keys, 200),
+    ],
 )
 async def test_several_keys_are_refused_if_the_dependency_that_runs_sees_only_one(cluster, declared, override, status):
     (one,) = await cluster.start(1, app)
