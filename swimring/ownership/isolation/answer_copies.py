@@ -182,5 +182,6 @@ def _copy_by_own_method(container: Any) -> Any:
 def _is_frozen(kind: Any) -> bool:
     """Return whether a class with fields is hashed by them, or else by identity while it guards its attributes."""
     if kind.__hash__ is object.__hash__:
-        return kind.__setattr__ is not object.__setattr__
+        # Not `__setattr__`: attrs and pydantic also replace that in a mutable class, to validate assignments.
+        return kind.__delattr__ is not object.__delattr__
     return kind.__hash__ is not None

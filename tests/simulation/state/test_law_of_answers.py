@@ -331,6 +331,16 @@ class Tier:
     name: str
 
 
+@attrs.frozen(eq=False)
+class Level:
+    name: str
+
+
+@attrs.define(eq=False)
+class Checked:
+    name: str = attrs.field(validator=attrs.validators.instance_of(str))
+
+
 class Model(pydantic.BaseModel, frozen=True):
     name: str
 
@@ -402,7 +412,7 @@ async def test_middleware_gets_the_result_of_a_durable_key_as_its_caller_would(c
     assert await seen_by_middleware(cluster, ("made", (1, 2)), durable=True) == ["made", [1, 2]]
 
 
-@pytest.mark.parametrize("kind", [Plan, Tier, Model])
+@pytest.mark.parametrize("kind", [Plan, Tier, Level, Model])
 async def test_an_error_keeps_its_constants_and_the_attributes_that_do_not_travel(cluster, kind):
     free = kind(name="free")
     error = OverQuota(free)
@@ -410,3 +420,10 @@ async def test_an_error_keeps_its_constants_and_the_attributes_that_do_not_trave
     seen = await seen_by_middleware(cluster, error)
     assert seen.plan is free
     assert seen.connections is connections
+
+
+async def test_an_object_that_only_validates_its_assignments_is_no_constant(cluster):
+    plan = Checked(name="free")
+    seen = await seen_by_middleware(cluster, OverQuota(plan))
+    plan.name = "paid"
+    assert seen.plan.name == "free"
