@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from typing import Final
 
 BRIEF_VARIABLE: Final = "_SWIMRING_DEV_BRIEF"
 _SAID_BY_DEV: Final = frozenset({"member.left", "node.joined", "node.leaving", "ring.changed"})
+_NAME_BY_DEV: Final = re.compile(r"n[0-9]+")
 
 
 def is_console_brief() -> bool:
@@ -32,6 +34,8 @@ class BriefConsole(logging.Filter):
             return True
         event = getattr(record, "event", "")
         member = getattr(record, "peer", "")
+        if member and not _NAME_BY_DEV.fullmatch(member):  # another command has started it, so `dev` says nothing
+            return True
         if event in {"member.suspect", "member.dead"}:
             self._failed.add(member)
         elif event == "member.alive":
