@@ -52,6 +52,7 @@ MAY_WAIT_FOR_A_RELEASE = (
     "tests/storage/test_libpq_builds.py",  # it needs other builds of psycopg
     "tests/integration/test_eight_seeds.py",  # further seeds of tests that CI runs
     # These take long in real time.
+    "tests/integration/test_bulk_job.py::test_no_call_of_the_job_fails",
     "tests/integration/test_large_room.py::test_a_thousand_guests",
     "tests/integration/test_new.py::test_an_exploration_decides_each_trial",
     "tests/integration/test_stuck_processes.py::test_by_default_a_blocked_loop",
