@@ -5,7 +5,7 @@ that gets no call would keep its former number, and one crash could lose it. Its
 the background, and the transfer then brings the copy to all replicas.
 
 A copy is *short* if its number is below the declared one. Short copies are noted as they arrive, so a change of the
-ring searches through no keys. Invariant: each short copy of this node is in `MissingReplicas._short`.
+ring searches through no keys. Invariant: each short copy that has arrived is in `MissingReplicas._short`.
 
 The further copies must not crowd out new keys. A node cannot see how full the others are, and its own memory grows only
 when the others add their replicas. So it goes by its *load*: the bytes that its own keys take on all nodes together.
@@ -81,8 +81,17 @@ class MissingReplicas:
             if after is not None and after.replicas == before.replicas:
                 return  # as at nearly every checkpoint
             self._short.pop(before.state_key, None)
-        if after is not None and self._may_be_short(after.state_key[0], after.replicas):
+        if after is not None and self._may_be_short(after.state_key[0], after.replicas) and not self._is_chosen(after):
             self._note(after.state_key, after.replicas)
+
+    def _is_chosen(self, copy: StateCopy) -> bool:
+        """Return whether a lease of this node has chosen the number in ``copy``.
+
+        A block of `Node.own` may ask for fewer replicas than a declaration that matches its key. Otherwise a pass would
+        follow each such block, measure all keys, and add copies that the next block has to remove.
+        """
+        lease = self._leases.get(copy.state_key)
+        return lease is not None and lease.fence == copy.fence and not lease.is_reclaim
 
     def _on_parcel(self, copies: PackedCopies) -> None:
         replicas = replicas_in(copies.entries[0])  # all copies of a parcel have the same number

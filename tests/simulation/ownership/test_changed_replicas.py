@@ -168,6 +168,31 @@ async def test_the_replicas_of_a_job_do_not_fall_to_those_of_a_matching_declarat
     assert count_copies(machines) == 2
 
 
+async def test_a_job_gets_no_more_replicas_than_it_asks_for_beside_a_matching_declaration(cluster):
+    machines = await cluster.start(2, Carts(replicas=1).app)
+    await cluster.settled()
+    async with cluster.owner_of("job", "carts").node.own("job", int, replicas=0) as own:
+        await own.checkpoint(1)
+    await trio.sleep(70)
+    assert count_copies(machines) == 1
+
+
+@pytest.mark.release
+async def test_added_replicas_neither_delay_an_expiry_nor_disturb_a_reminder(cluster):
+    old = await cluster.start(2, Carts(forget_after=300).app)
+    await cluster.settled()
+    await call_all(old[0], CALLS.put, "tea", keys=KEYS[:6])
+    await call_all(old[0], CALLS.put, "tea", 340, keys=KEYS[6:])
+    await trio.sleep(100)
+    program = Carts(replicas=1, forget_after=300)
+    new = await roll(cluster, old, program)
+    await trio.sleep(150)
+    assert count_copies(new) == 2 * len(KEYS)
+    await trio.sleep(110)
+    assert sorted(program.reminded) == sorted(KEYS[6:])
+    assert await call_all(new[0], CALLS.get) == [""] * 6 + ["tea"] * 6
+
+
 @pytest.mark.parametrize("keys", [1_000, pytest.param(200_000, marks=pytest.mark.release)])
 def test_a_join_and_a_crash_visit_no_key_if_the_replicas_have_not_changed(monkeypatch, keys):
     visits = Counter()
