@@ -59,7 +59,7 @@ def test_the_tests_of_the_first_examples_pass() -> None:
 
 def test_the_task_tree_in_readme_is_a_part_of_that_of_its_program(tmp_path: Path) -> None:
     program, shown = re.search(
-        r"# ticks.py\n(.*?)```.*?```text\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
+        r"(# ticks.py\n.*?)```.*?```text\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL
     ).groups()
     program = program.replace('name="far")', 'name="far") as far').replace('"clock"', f'"clock{os.getpid()}"')
     program = program.replace("print(text)", r"return print(*far.report(['task_tree'], {})['task_tree'], sep='\n')")

@@ -56,7 +56,7 @@ class Laptop:
         (self.folder / name).write_text(text, "utf-8")
 
     def save_from_readme(self, name):
-        self.save(name, re.search(rf"(?s)# {name}\n(.*?)```", (ROOT / "README.md").read_text("utf-8"))[1])
+        self.save(name, re.search(rf"(?s)(# {name}\n.*?)```", (ROOT / "README.md").read_text("utf-8"))[1])
 
     async def run(self, line, *, status=0, stdin=b""):
         """Type a line into the shell, and return its output."""
@@ -111,7 +111,7 @@ async def test_the_stream_between_two_nodes_is_cancelled_on_both(laptop):
 async def test_the_chaos_test_finds_its_bug_and_the_printed_command_repeats_it(laptop):
     laptop.save_from_readme("test_pay.py")
     report = await laptop.run("pytest -q test_pay.py --swimring-explore", status=1)
-    assert "fails with a crash after test_pay.py:15" in report
+    assert "fails with a crash after test_pay.py:16" in report
     command = re.search(r"to see it again:\n +(.*pytest .*)", report)[1]
     again = await laptop.run(command, status=1)
     assert re.search(r"(?m)^nodes: 3, .*", report)[0] in again  # with the digest of the run
