@@ -1,5 +1,6 @@
 """The examples of the reference of services work together as one program."""
 
+import functools
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -15,17 +16,18 @@ from tests.support.suite.page_programs import program_of
 
 IMPORTED = (
     Annotated, AsyncIterator, CallNext, Decimal, Field, NodeView, Request, Service, asynccontextmanager, dataclass,
-    httpx,
+    functools, httpx,
 )  # fmt: skip
 
 
 @pytest.mark.slow
 async def test_the_examples_check_arguments_and_refuse_a_call(cluster):
-    marks = "def add", "def total", "@app.resource", "@app.task", "@app.middleware"
+    marks = "def add", "def total", "@app.resource", "@app.task", "@app.middleware", "@logged"
     shop = program_of("reference/services.md", *marks, **{one.__name__: one for one in IMPORTED})
     (one,) = await cluster.start(1, shop.app)
     await one.node.call(shop.add, "basket-7", "tea")
     await one.node.call(shop.add, "basket-7", "tea", 101)
+    await one.node.call(shop.empty, "basket-7", "paid")
     assert await one.node.call(shop.total, "basket-7", [shop.Line("tea", Decimal(2))] * 2) == 4
     with pytest.raises(InvalidRequest):
         await one.node.call(shop.total, "basket-7", [shop.Line("tea", Decimal(0))])
