@@ -81,6 +81,7 @@ UPGRADES = [
         {"s": lasting(WEEK), "t": lasting(None, durable=False)},
         "",
     ),
+    ({"s": lasting(HOUR), "t": lasting(None)}, {"s": lasting(HOUR, durable=False), "t": lasting(None)}, "t"),
 ]
 
 
