@@ -350,6 +350,33 @@ async def test_unlimited_memory_is_valid_json_and_a_binary_key_can_be_looked_up_
 
 
 @simulated
+async def test_running_and_busy_keys_are_listed_as_the_routes_read_them(network):
+    shop = SimpleNamespace(service=Service("shop"))
+    keys = {"plain", b"\x9f", json.dumps("two\nlines")}
+
+    @shop.service.on("wait")
+    async def wait(request: Request) -> None:
+        await trio.sleep(5)
+
+    async def get(path, **query):
+        return json.loads((await site.respond(HttpRequest(method="GET", path=path, query=query))).body)
+
+    async with shown(network, "a", shop) as ([a], site):
+        await get("/api/cluster")
+        async with trio.open_nursery() as calls:
+            for key in keys:
+                calls.start_soon(a.call, wait, key)
+            await trio.sleep(1)
+            listed = {call["key"] for call in (await get("/api/running"))[0]["running"]}
+            for key in listed:
+                assert [call["key"] for call in (await get("/api/running", key=key))[0]["running"]] == [key]
+        assert {key for key, _ in (await get("/api/keys", service="shop"))["busiest"]} == listed
+        found = [await get("/api/lookup", key=key) for key in listed]
+        assert {each["key"] for each in found} == listed
+        assert {each["position"] for each in found} == {str(a.ring().position(key)) for key in keys}
+
+
+@simulated
 async def test_a_ring_with_too_many_ranges_says_that_it_is_cut(network):
     async with shown(network, "a", Shop()) as ([a], site):
         for weight, is_cut in (1, False), (48, True):

@@ -83,7 +83,10 @@ def _to_json(value: object) -> str:
         return json.dumps(finite, separators=(",", ":"))
 
 
+def listed_key(key: str | bytes) -> str:
+    """Return a key in the form that the routes read back. A text needs that too, if it looks like a quoted key."""
+    return key_to_json(to_key(key) if isinstance(key, bytes) else key)
+
+
 def _to_text(value: object) -> object:
-    if isinstance(value, bytes):  # a key, which the routes that take one have to read back
-        return key_to_json(to_key(value))
-    return str(value)
+    return listed_key(value) if isinstance(value, bytes) else str(value)
