@@ -11,6 +11,7 @@ import trio
 from swimring import (
     CallError,
     Channel,
+    ConfigError,
     InvalidRequest,
     LocalProtocolError,
     Objects,
@@ -180,6 +181,18 @@ async def test_an_iterator_of_the_programs_own_class_goes_on_with_a_warning(node
 async def test_a_built_in_iterator_does_not_hide_the_error_of_its_call(node):
     with pytest.raises(ValueError, match="disk"):
         await node.call(store.with_streams(file=Objects(map(str, range(3)))), "k", fails_after=1)
+
+
+async def test_several_keys_do_not_share_one_generator_as_their_upload(node):
+    async def pieces():
+        yield b"abc"
+
+    upload = store.with_streams(file=pieces())
+    with pytest.raises(ConfigError, match="a new generator for each key"):
+        await node.call_many(upload, ["a", "b"])
+    assert (await node.call_many(upload, ["a", "a"]))["a"].value == 3  # one key, and the refusal has read nothing
+    results = await node.call_many(store.with_streams(file=b"abc"), iter(["a", "b"]))
+    assert [result.value for result in results.values()] == [3, 3]
 
 
 async def test_a_node_refuses_an_ordinary_iterator_with_the_remedy(node):
