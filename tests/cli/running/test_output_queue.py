@@ -1,6 +1,7 @@
 """The stdout of a parent whose reader stalls."""
 
 import io
+import json
 import os
 import select
 import sys
@@ -70,7 +71,25 @@ def test_a_node_waits_only_once_for_a_stalled_reader_of_a_pipe_that_does_not_blo
         os.read(pipe.fileno(), filled)
         sys.stdout.write("read again\n")
         sys.stdout.flush()
+        assert json.loads(pipe.readline())["lines"] == len(LINES)
         assert pipe.readline() == b"read again\n"
+
+
+@pytest.mark.parametrize("is_buffered", [True, False])
+def test_a_node_reports_a_cut_line_on_a_line_of_its_own_before_it_ends(monkeypatch, is_buffered):
+    monkeypatch.setattr(standard_streams, "_READER_PATIENCE", 0)
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    with os.fdopen(reading, "rb") as pipe:
+        with os.fdopen(writing, "w") as stdout, redirect_stdout(stdout):
+            stdout.reconfigure(write_through=not is_buffered)
+            monkeypatch.setattr(sys, "__stdout__", stdout)
+            with standard_streams.drop_unwritable_output():
+                sys.stdout.write("x" * (1 << 22) + "\nsecond\n")
+                sys.stdout.flush()
+                assert set(os.read(reading, 1 << 22)) == set(b"x")
+        end_of_cut_line, report = pipe.read().splitlines()
+    assert (end_of_cut_line, json.loads(report)["lines"]) == (b"", 2)
 
 
 def test_lines_beyond_the_capacity_are_counted(monkeypatch):
