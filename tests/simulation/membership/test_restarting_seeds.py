@@ -213,6 +213,31 @@ async def test_a_seed_is_called_by_its_host_name_until_it_answers(cluster, monke
     assert await containers.count_calls() == 0
 
 
+@pytest.mark.parametrize("story", ["cached name", "shared name"])
+async def test_the_answer_of_another_member_does_not_end_the_calls_while_the_name_has_the_old_address(
+    cluster, monkeypatch, story
+):
+    containers = Containers(cluster, monkeypatch)
+    await containers.start("seed", "10.0.0.2", join=())
+    await containers.start("a", "10.0.0.3")
+    await containers.start("b", "10.0.0.4")
+    await store.put(containers.nodes["a"], "hits", 1000)
+    await trio.sleep(6)
+    containers.crash("seed")
+    if story == "cached name":
+        cluster.network.set_name("seed", "10.0.0.2")
+        await trio.sleep(5)
+        await containers.start("c", "10.0.0.2", join=["a:7979"])
+        await trio.sleep(20)
+        cluster.network.set_name("seed")
+    else:
+        cluster.network.set_name("seed", "10.0.0.3", "10.0.0.2")
+    await trio.sleep(10)
+    await containers.start("seed", "10.0.0.6" if story == "cached name" else "10.0.0.2", join=())
+    assert await store.add(containers.nodes["seed"], "hits") == 1001
+    assert await containers.count_calls() == 0
+
+
 @pytest.mark.parametrize("join", [["10.0.0.2:7979", "10.0.0.4:7979"], ["all:7979"]], ids=["addresses", "one name"])
 @pytest.mark.parametrize(("name", "host"), [("c", "10.0.0.5"), ("d", "10.0.0.4")], ids=["moved", "replaced"])
 async def test_neither_the_old_address_of_a_member_nor_the_caller_itself_is_called_on(
