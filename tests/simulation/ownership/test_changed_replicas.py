@@ -93,6 +93,7 @@ async def test_no_write_waits_for_the_former_replicas_of_a_key_that_stays_open(c
         began = trio.current_time()
         await owner.node.call(CALLS.put, KEYS[0], "milk")
         assert trio.current_time() - began < 0.1
+        await trio.sleep(1)  # the copies travel in the background
     await owner.node.call(CALLS.delete, KEYS[0])
     await trio.sleep(2)
     owner.crash()
