@@ -345,6 +345,18 @@ async def losses_before_the_check(cluster, nodes):
         assert load.lost == 0
 
 
+@program("returns a call")
+async def check_without_await(cluster, nodes):
+    async def lacks_await(node, number, answer):
+        call = is_never_kept(node, number, answer)
+        call.close()  # or Python would warn, too
+        return call
+
+    async with cluster.load(add_one, rate=20, check=lacks_await) as load:
+        await trio.sleep(0.5)
+    assert load.lost == 0
+
+
 @program("never looks")
 async def losses_that_are_never_read(cluster, nodes):
     async with cluster.load(add_one, rate=20, check=is_never_kept):
