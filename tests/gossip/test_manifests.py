@@ -54,6 +54,7 @@ async def test_a_leave_a_death_and_a_refutation_do_not_wait_for_a_manifest(statu
                 assert (seen.status, seen.metadata.services) == (status, NAMES)
 
 
+@pytest.mark.swimring_allow_gaps
 @simulated
 async def test_marks_and_small_tags_need_no_connection():
     async with open_cluster() as cluster:

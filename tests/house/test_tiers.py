@@ -51,7 +51,9 @@ MAY_WAIT_FOR_A_RELEASE = (
     *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES),
     "tests/storage/test_libpq_builds.py",  # it needs other builds of psycopg
     "tests/integration/test_eight_seeds.py",  # further seeds of tests that CI runs
+    "tests/simulation/clusters/test_deploy_shapes.py::test_a_deploy_of_any_shape",  # CI has a sample as its own test
     # These take long in real time.
+    "tests/compatibility/test_deploy_shapes.py",
     "tests/integration/test_bulk_job.py::test_no_call_of_the_job_fails",
     "tests/integration/test_large_room.py::test_a_thousand_guests",
     "tests/integration/test_new.py::test_an_exploration_decides_each_trial",

@@ -335,8 +335,6 @@ async def test_a_call_follows_the_redirection_of_a_former_owner(network: Simulat
     async with nodes_at(network, "ab", shop.service) as (a, _):
         async with node_at(network, "d", join=["a"], instruments=[recorder]) as asker:
             await asker.wait_ring("shop", nodes=2)
-            with network.partition("d", ["a", "b"]):
-                pass
             # The asker's ring is frozen at two nodes: its view hears nothing of the third.
             asker._gossiper._observed.listeners.close()
             async with node_at(network, "c", shop.service, join=["a"]) as c:

@@ -70,6 +70,7 @@ def test_a_connection_that_is_silent_for_a_day_is_not_given_up(simulate: Simulat
     simulate(rule)
 
 
+@pytest.mark.swimring_allow_gaps
 def test_the_other_direction_of_a_connection_cut_one_way_goes_on(simulate: Simulate) -> None:
     async def rule(network: SimulatedNetwork) -> None:
         async with connected(network) as (dialled, accepted):

@@ -105,6 +105,7 @@ BLOCKS = {
 }
 
 
+@pytest.mark.swimring_allow_gaps
 @pytest.mark.parametrize("block", BLOCKS)
 def test_a_stray_cancellation_in_a_block_fails_the_test(block):
     async def main():
@@ -117,6 +118,7 @@ def test_a_stray_cancellation_in_a_block_fails_the_test(block):
         run_simulation(main, seed=0)
 
 
+@pytest.mark.swimring_allow_gaps
 @pytest.mark.crashes_on_purpose
 @pytest.mark.parametrize("place", ["beside", "process", "action"])
 def test_a_stray_cancellation_in_another_task_fails_the_test(place):

@@ -67,6 +67,7 @@ def test_a_partition_loses_datagrams_until_it_is_lifted(simulate: Simulate) -> N
     simulate(rule)
 
 
+@pytest.mark.swimring_allow_gaps
 def test_a_fault_is_lifted_when_its_block_ends_by_an_exception(simulate: Simulate) -> None:
     async def rule(network: SimulatedNetwork) -> None:
         a, b = await bind(network, A, B)
@@ -195,6 +196,7 @@ def test_users_can_define_faults_of_packets(simulate: Simulate) -> None:
     simulate(rule)
 
 
+@pytest.mark.swimring_allow_gaps
 def test_faults_leave_the_loopback_of_a_host_alone(simulate: Simulate) -> None:
     async def rule(network: SimulatedNetwork) -> None:
         (a,) = await bind(network, A)

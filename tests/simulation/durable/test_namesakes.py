@@ -94,7 +94,6 @@ async def test_a_shared_watermark_of_release_0_13_counts_only_if_its_writer_is_k
         assert await kept_after_a_deploy(cluster, before, after, upgrade=earlier.undo) == kept
 
 
-@pytest.mark.release
 async def test_one_node_with_a_mistyped_lifetime_expires_no_keys_of_a_namesake(cluster):
     right = Program(s=lasting(30), t=lasting(WEEK))
     [first] = await cluster.start(1, right.app)
@@ -122,7 +121,6 @@ async def test_turning_durable_on_beside_a_durable_namesake_loses_no_write(clust
     assert [await first.node.call(old.swap, key, "eve") for key in keys] == ["bob"] * 10
 
 
-@pytest.mark.release
 async def test_reordered_namesakes_begin_no_switch_to_durable(cluster, caplog):
     durable, in_memory = lasting(None), lasting(None, durable=False)
     await cluster.start(1, Program(s=durable, t=durable, u=in_memory).app)

@@ -91,6 +91,7 @@ def ticker(*, again: float, work: float):
     return app, start, peek, set_to, attempts
 
 
+@pytest.mark.loses_data_on_purpose
 @pytest.mark.quick
 @pytest.mark.parametrize("again", [0, 3600])
 @pytest.mark.parametrize("how", ["checkpoint", "change"])

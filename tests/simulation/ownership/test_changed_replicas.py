@@ -81,7 +81,6 @@ async def test_a_former_replica_that_was_absent_brings_no_deleted_key_back(clust
     assert not any(await call_all(first, CALLS.get))
 
 
-@pytest.mark.release
 async def test_no_write_waits_for_the_former_replicas_of_a_key_that_stays_open(cluster):
     old = await cluster.start(3, Carts(replicas=2).app)
     await cluster.settled()
@@ -148,7 +147,6 @@ async def test_added_replicas_leave_room_for_new_keys_and_the_rest_is_counted(cl
     assert count_copies(new) == 2 * (40 + 5)
 
 
-@pytest.mark.release
 async def test_a_service_that_is_replaced_on_a_lone_node_adds_its_replicas(cluster):
     [first] = await cluster.start(1, Carts().app)
     await call_all(first, CALLS.put, "tea")
@@ -178,7 +176,6 @@ async def test_a_job_gets_no_more_replicas_than_it_asks_for_beside_a_matching_de
     assert count_copies(machines) == 1
 
 
-@pytest.mark.release
 async def test_added_replicas_neither_delay_an_expiry_nor_disturb_a_reminder(cluster):
     old = await cluster.start(2, Carts(forget_after=300).app)
     await cluster.settled()

@@ -61,7 +61,6 @@ async def test_a_drain_splits_its_requests_to_fit_into_small_messages(cluster, k
     assert [key for key in keys if not await stays.node.call(program.get, key)] == []
 
 
-@pytest.mark.release
 @pytest.mark.loses_data_on_purpose
 async def test_a_state_that_fits_into_no_message_keeps_no_other_from_moving(cluster):
     program = Pages()

@@ -150,9 +150,8 @@ async def test_a_watch_ends_with_the_stored_value(cluster, seed, follower, write
     assert not wrong(readings, lambda value: value == (None if write == "delete" else 2))
 
 
-@pytest.mark.release
 @STORAGES
-@pytest.mark.parametrize("follower", ["watch", "watch_prefix", "subscribe"])
+@sampled("follower", "watch_prefix", "watch", "subscribe")
 async def test_a_reader_whose_key_moves_during_a_write_gets_that_write_once(cluster, seed, follower, durable):
     is_topic = follower == "subscribe"
     service = Topics("news", int, durable=durable) if is_topic else KeyValue("kv", int, durable=durable)

@@ -359,14 +359,12 @@ def test_each_option_has_a_case_and_a_row_in_the_manual():
     assert [option for option in OPTIONS if f"`{option}`" not in first_column] == []
 
 
-@pytest.mark.release
 def test_the_law_fails_if_idle_keys_get_no_replicas(monkeypatch):
     monkeypatch.setattr("swimring.ownership.replication.missing_replicas.DELAY", math.inf)
     with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match="key idle"), flatten_subgroups=True):
         run_simulation(change_and_roll_back, *CELLS["replicas-0-memory"], seed=0)
 
 
-@pytest.mark.release
 async def test_turning_durable_on_keeps_all_keys_and_turning_it_off_hides_them(cluster):
     deploys = Deploys(cluster)
     await deploys.begin({"replicas": 1})
@@ -381,7 +379,6 @@ async def test_turning_durable_on_keeps_all_keys_and_turning_it_off_hides_them(c
     await deploys.check(busy)
 
 
-@pytest.mark.release
 @pytest.mark.loses_data_on_purpose
 async def test_a_bound_far_below_the_stored_states_loses_some_in_the_deploy(cluster):
     old, new = Program(), Program(memory=20_000)
