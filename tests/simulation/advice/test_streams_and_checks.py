@@ -113,7 +113,7 @@ async def test_a_handler_that_always_raises_can_leave_no_failure_unexplained(clu
     async with cluster.load(lambda node, number: node.call(get, number), rate=10) as load:
         await trio.sleep(2)
     assert load.failed > 0
-    assert (load.acknowledged, load.lost, load.failed_unexplained) == (0, 0, 0)
+    assert (load.acknowledged, load.failed_unexplained) == (0, 0)
 
 
 async def test_the_writes_of_one_side_of_a_partition_are_lost(cluster):

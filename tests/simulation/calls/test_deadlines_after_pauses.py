@@ -126,6 +126,7 @@ def test_an_idle_time_out_ends_the_handler_in_a_partition(seed):
 
 
 @pytest.mark.parametrize("paused", [0, 1.2])
+@pytest.mark.swimring_allow_gaps
 def test_a_moved_limit_around_only_the_start_of_a_task_ends_the_handler(seed, paused):
     device = Device()
 

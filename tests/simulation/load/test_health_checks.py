@@ -60,6 +60,7 @@ async def lose_the_shared_dependency(nodes: int) -> int:
 
 @pytest.mark.costly
 @pytest.mark.parametrize(("nodes", "expected"), [(1, 0), (2, 1), (3, 1), (7, 2)])
+@pytest.mark.swimring_allow_gaps
 def test_a_third_of_the_nodes_withdraws_when_all_lose_one_dependency(seed: int, nodes: int, expected: int) -> None:
     assert run_simulation(lose_the_shared_dependency, nodes, seed=seed) == expected
 

@@ -527,8 +527,8 @@ async def _random_pauses(
             victims = rng.sample(well, max(1, round(share * members)))
             names = {victim.name for victim in victims}
             pausing.update(names)
-            cut_off = crowd.network.inject(_Blocked(frozenset(victim.host for victim in victims)))
-            with crowd.paused(victims) if kind == "stopped" else cut_off:
+            blocked = _Blocked(frozenset(victim.host for victim in victims))
+            with crowd.paused(victims) if kind == "stopped" else crowd.network.inject(blocked):
                 await trio.sleep(rng.uniform(5, 15))
             pausing.difference_update(names)
 
