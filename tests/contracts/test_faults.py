@@ -433,9 +433,11 @@ async def storage_contract(cluster):
 test_a_node_has_no_write_acknowledged_without_its_storage = in_both_worlds(
     "storage_away", "slow_storage", "failing_storage"
 )(storage_contract)
+pytest.mark.swimring_allow_gaps(test_a_node_has_no_write_acknowledged_without_its_storage)  # its call sends no packet
 
 
 @pytest.mark.slow
+@pytest.mark.swimring_allow_gaps
 def test_the_same_holds_for_postgresql_in_a_schema_that_is_dropped(tcp_postgres):
     database = tcp_postgres.new_database()
     tables = "SELECT DISTINCT schemaname FROM pg_tables WHERE tablename LIKE 'swimring%'"
