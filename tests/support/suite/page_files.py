@@ -25,7 +25,7 @@ def save(folder: Path, code: str) -> None:
     title, _, body = code.partition("\n")
     match title.split():
         case ["#", name] if name.endswith((".py", ".toml")):
-            (folder / name).write_text(body)
+            (folder / name).write_text(code)  # as a reader pastes it, which decides the numbers of its lines
         case ["<!--", name, "-->"]:
             (folder / name).write_text(body)
         case ["#", "from", name]:
