@@ -231,8 +231,7 @@ async def test_dev_ends_without_a_traceback_when_stdout_is_closed(cluster: str, 
         )
         assert process.stdout is not None
         assert process.stderr is not None
-        assert await process.stdout.receive_some(1)
-        await process.stdout.aclose()
+        await process.stdout.aclose()  # at once: only a write shows it, and a healthy start has few
         assert b"".join([chunk async for chunk in process.stderr]) == b""
         assert await process.wait() == 1
 
