@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Final
 
 import pytest
 
-from .runtime.gaps import Gaps, collecting_gaps
-
 if TYPE_CHECKING:
     from collections.abc import Callable, Generator, Iterator
+
+    from .runtime.gaps import Gaps
 
 GAPS: Final = "swimring_gaps"
 """The attribute of a report with the gaps of its test."""
 ALLOW_GAPS: Final = "swimring_allow_gaps"
 _FIXTURES: Final = "swimring_fixtures"
 """The attribute of a report with those fixtures of swimring that its test takes."""
-_GAPS: Final = pytest.StashKey[Gaps]()
+_GAPS: Final[pytest.StashKey[Gaps]] = pytest.StashKey()
 _NEED_A_CLUSTER: Final = (
     "--swimring-seeds", "--swimring-explore", "--swimring-explore-strict", "--swimring-fault", "--swimring-twice",
     "--swimring-real", "--swimring-real-faults", "--swimring-storage", "--swimring-picture",
@@ -39,6 +39,8 @@ class GapSummary:
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, None, None]:
         """Collect the gaps while the test runs."""
+        from .runtime.gaps import collecting_gaps  # noqa: PLC0415 - imported when a test needs it
+
         if item.get_closest_marker(ALLOW_GAPS):
             return (yield)
         with collecting_gaps(item.stash.setdefault(_GAPS, {})):

@@ -25,7 +25,6 @@ import pytest
 from swimring.errors import ConfigError
 from swimring.testing.gap_summary import GAPS
 from swimring.testing.run_summary import DATA_WARNINGS, HIDDEN_ERRORS
-from swimring.testing.runtime.gaps import merge_gaps
 from swimring.testing.runtime.sweep_summary import SweepSummary, collected_in
 
 from .pytest_workers import hash_seed as hash_seed
@@ -101,6 +100,8 @@ def sweep(item: pytest.Item, seeds: range, *, processes: int | None) -> Swept:
         seeds: the seeds.
         processes: how many processes to use; None for one for each processor, which workers of xdist share.
     """
+    from swimring.testing.runtime.gaps import merge_gaps  # noqa: PLC0415 - imported when a test needs it
+
     count = min(len(seeds), processes or free_processors())
     if count < 1:
         raise ConfigError("--swimring-seeds", len(seeds), "at least one seed, and one process")
