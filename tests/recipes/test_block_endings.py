@@ -191,9 +191,18 @@ def ctrl_c():
     signal.signal(signal.SIGINT, before)
 
 
-async def is_ended_by_ctrl_c():
+def send_sigint():
+    signal.raise_signal(signal.SIGINT)
+
+
+def interrupt_in_place():
+    """Do what Ctrl-C does in a process with only a client. An open node passes it to the main task."""
+    signal.default_int_handler(signal.SIGINT, None)
+
+
+async def is_ended_by_ctrl_c(interrupt):
     async def check():
-        signal.raise_signal(signal.SIGINT)
+        interrupt()
 
     is_interrupted = False
     async with open_node(registry, listen="127.0.0.1:0", join=[]) as node:
@@ -205,10 +214,11 @@ async def is_ended_by_ctrl_c():
     return is_interrupted
 
 
-def test_a_ctrl_c_that_hits_the_task_beside_a_block_leaves_the_block(ctrl_c):
-    assert trio.run(is_ended_by_ctrl_c)
+@pytest.mark.parametrize("interrupt", [send_sigint, interrupt_in_place])
+def test_a_ctrl_c_that_hits_the_task_beside_a_block_leaves_the_block(ctrl_c, interrupt):
+    assert trio.run(is_ended_by_ctrl_c, interrupt)
 
 
 def test_a_planted_saving_of_the_cancellation_of_a_block_is_caught(ctrl_c, monkeypatch):
     monkeypatch.setattr(f"{run_beside.__module__}._has_cancellation", lambda *_: False)
-    assert not trio.run(is_ended_by_ctrl_c)
+    assert not trio.run(is_ended_by_ctrl_c, interrupt_in_place)
