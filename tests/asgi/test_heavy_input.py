@@ -28,7 +28,7 @@ from swimring.rpc.incoming import inbound_calls
 from tests.support.simulation.simulated_nodes import simulated
 from tests.support.web.asgi_program import running_program
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # most routes are open to every visitor
 
 
 @dataclass

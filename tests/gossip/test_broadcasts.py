@@ -149,6 +149,7 @@ async def test_missed_broadcasts_are_fetched_over_sealed_connections_as_well() -
             assert a.recorder.refused == b.recorder.refused == []
 
 
+@pytest.mark.swimring_allow_gaps
 @simulated
 async def test_members_with_equal_broadcasts_exchange_only_a_digest() -> None:
     async with open_cluster() as cluster:

@@ -129,6 +129,7 @@ async def check_calm(ends: list[End]) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.swimring_allow_gaps
 def test_whatever_happens_no_answer_is_wrong_and_nothing_is_left(seed: int) -> None:
     async def main() -> None:
         dice = random.Random(seed)

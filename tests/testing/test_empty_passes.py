@@ -45,6 +45,7 @@ async def test_a_handlers_error_of_programming_is_unexplained(cluster):
 
 
 @pytest.mark.parametrize("action", [lambda node, _: node.call(add, "a", True), lambda node, _: node.cal(add, "a")])
+@pytest.mark.swimring_allow_gaps
 async def test_a_load_fails_if_such_errors_leave_no_call_acknowledged(cluster, action):
     await cluster.start(1, app)
     with raises(AssertionError, "checked nothing.*AttributeError"):
@@ -77,6 +78,7 @@ async def test_a_load_with_a_check_fails_if_no_call_fits_a_handler(cluster, mist
             await trio.sleep(2)
 
 
+@pytest.mark.swimring_allow_gaps
 async def test_a_load_with_a_check_passes_while_its_service_is_down(cluster):
     [only] = await cluster.start(1, app)
     await cluster.start(1)
@@ -183,6 +185,7 @@ async def test_a_plan_repeats_the_start_of_a_process():
 
 
 @pytest.mark.parametrize("fault", [lambda one, bank: one.loss(1, bank), lambda one, bank: one.isolate([])])
+@pytest.mark.swimring_allow_gaps
 async def test_a_fault_of_a_proxy_that_no_node_uses_fails_the_test(fault):
     with raises(AssertionError, "no node has connected through the proxy BANK"):
         async with open_real_cluster(faults=True) as cluster:

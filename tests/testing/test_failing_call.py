@@ -86,6 +86,7 @@ def test_a_long_story_is_cut_to_24_lines_which_keep_the_call_and_its_check():
     assert lines[-1].endswith("more lines are left out)")
 
 
+@pytest.mark.swimring_allow_gaps
 def test_a_call_that_is_not_linearizable_comes_before_a_lost_one():
     async def read(node, _number):
         with operation("read", "hall") as call:
@@ -108,6 +109,7 @@ def test_a_call_that_is_not_linearizable_comes_before_a_lost_one():
         ("it is wrong", "call 0 raised ZeroDivisionError('division by zero'); what happened to 'hall':"),
     ],
 )
+@pytest.mark.swimring_allow_gaps
 def test_a_key_in_the_error_comes_before_an_unexplained_call(message, title):
     async def divide(node, number):
         return await book_hall(node, number) / 0
@@ -145,6 +147,7 @@ async def test_recording_takes_no_spans(cluster):
     assert not node.node._instruments.traced
 
 
+@pytest.mark.swimring_allow_gaps
 def test_recording_changes_no_trace(monkeypatch):
     recorded = simulate(loses_calls)[0].network.trace.digest
     open_node = sim_cluster.open_node

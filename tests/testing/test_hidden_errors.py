@@ -306,6 +306,7 @@ async def test_four_assertions(cluster):
     await trio.sleep(1)
 
 @pytest.mark.parametrize("fault", ["recent", "over"])
+@pytest.mark.swimring_allow_gaps
 async def test_loss(cluster, fault):
     [only] = await cluster.start(1, app)
     with cluster.storage_away():

@@ -140,6 +140,7 @@ def test_a_long_sound_history_with_many_writes_that_timed_out_is_decided():
     check_linearizable(calls, RegisterModel, steps=10_000)
 
 
+@pytest.mark.swimring_allow_gaps
 def test_no_verdict_is_a_failure():
     with pytest.raises(NotDecided, match="nothing to check"):
         check_linearizable([call("read", began=0)], RegisterModel)

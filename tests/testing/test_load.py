@@ -120,6 +120,7 @@ def test_calls_of_a_node_that_is_killed_are_void_and_errors_of_the_application_a
 
 
 @pytest.mark.parametrize(("rate", "patience"), [(0, 1), (-1, 1), (1, 0)])
+@pytest.mark.swimring_allow_gaps
 def test_a_load_without_rate_or_patience_is_refused(rate: float, patience: float) -> None:
     async def action(node: Node, number: int) -> None: ...
 
@@ -156,6 +157,7 @@ def test_an_invariant_that_does_not_hold_fails_the_test_at_that_moment(seed: int
     assert error.wrong == ["n2 is down"]
 
 
+@pytest.mark.swimring_allow_gaps
 async def test_a_call_is_void_if_its_node_is_killed_before_its_task_begins(cluster):
     (node,) = await cluster.start(1)
     async with (
@@ -212,6 +214,7 @@ async def test_a_call_that_ends_before_its_caller_gives_up_keeps_its_outcome(clu
 
 
 @pytest.mark.parametrize(("name", "value"), [("give_up", -0.1), ("give_up", 20), ("give_up_within", 0)])
+@pytest.mark.swimring_allow_gaps
 async def test_a_wrong_option_for_giving_up_is_refused(cluster, name, value):
     with pytest.raises(ConfigError, match=name):
         async with cluster.load(Register().write, rate=1, **{name: value}):

@@ -176,6 +176,7 @@ def test_a_flapping_partition_comes_and_goes(seed: int) -> None:
     assert run_simulation(scenario, seed=seed) == [False, True, False, True]
 
 
+@pytest.mark.swimring_allow_gaps
 def test_nodes_of_a_fault_can_come_from_an_iterator() -> None:
     async def scenario() -> list[str]:
         async with open_sim_cluster() as cluster:

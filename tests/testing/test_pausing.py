@@ -110,6 +110,7 @@ def test_only_a_running_node_can_be_paused(seed: int) -> None:
     run_simulation(scenario, seed=seed)
 
 
+@pytest.mark.swimring_allow_gaps
 def test_a_slow_node_answers_late_and_says_how_late_it_is(seed: int) -> None:
     async def scenario() -> tuple[float, float, float | None]:
         async with open_sim_cluster() as cluster:

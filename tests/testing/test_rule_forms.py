@@ -27,7 +27,7 @@ def test_each_rule_holds_in_both_forms():
         async with open_sim_cluster(rules=RULES) as cluster:
             cluster.check(*RULES, *(rule() for rule in RULES))
             await cluster.start(1, Service("shop"))
-            await trio.sleep(2)
+            await trio.sleep(61)  # `views_converge` looks only after a quiet minute
             cluster.check_once(RULES)
 
     run_simulation(scenario, seed=0)

@@ -1,6 +1,7 @@
 """A write whose caller has given up is committed soon, unless its handler has taken it back. Later writes win."""
 
 import random
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 
@@ -228,7 +229,7 @@ async def test_a_history_in_which_callers_give_up_is_linearizable(cluster, seed,
     store = KeyValue("kv", int, durable=durable)
     *callers, victim = await cluster.start(3, store)
     await cluster.settled()
-    with cluster.latency(0.001, 0.01), cluster.slow_storage(0.001, 0.02):
+    with cluster.latency(0.001, 0.01), cluster.slow_storage(0.001, 0.02) if durable else nullcontext():
         async with trio.open_nursery() as nursery:
             nursery.start_soon(disturb)
             await check_impatient_callers(store, [one.node for one in callers], seed=seed, keys=10)
