@@ -10,7 +10,7 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 
 class Program(Instrument):
-    """A handler and a task that wait for ever, and may clean up behind a shield. It observes their failures."""
+    """A handler and a task that wait without end, and may clean up behind a shield. It observes their failures."""
 
     def __init__(self, *, cleans_up):
         self._cleans_up = cleans_up
