@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import tracemalloc
 from dataclasses import replace
 from typing import Any
@@ -102,6 +103,7 @@ def test_a_malformed_copy_is_refused(record: Any) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.newer_python
 def test_a_copy_takes_about_as_much_memory_as_it_counts() -> None:
     class Ring:
         def position(self, key: bytes) -> int:
@@ -121,4 +123,9 @@ def test_a_copy_takes_about_as_much_memory_as_it_counts() -> None:
         taken = tracemalloc.get_traced_memory()[0]
     finally:
         tracemalloc.stop()
+    # A pair asks for 56 bytes, or for 64 on a Python whose tuples keep their hash. Either gets a block of 64, so the
+    # difference that `tracemalloc` reports is no memory.
+    pair = sys.getsizeof(copy.state_key)
+    assert pair in {56, 64}
+    taken -= count * (pair - 56)
     assert taken / store.size < 1.1
