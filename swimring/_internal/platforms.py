@@ -13,6 +13,7 @@ import os
 import re
 import shlex
 import signal
+import stat
 import struct
 import sys
 import sysconfig
@@ -23,6 +24,7 @@ from swimring.errors import ConfigError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping
+    from io import IOBase
 
 O_BINARY: Final[int] = getattr(os, "O_BINARY", 0)
 """A flag for `os.open`, without which Windows converts the ends of lines."""
@@ -190,6 +192,14 @@ def is_byte_locked(descriptor: int, offset: int) -> bool:
     conflict = fcntl.fcntl(descriptor, _F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, offset, 1, 0))
     kind: int = _FLOCK.unpack(conflict)[0]
     return kind != fcntl.F_UNLCK
+
+
+def can_seek(file: IOBase) -> bool:
+    """Return whether ``file`` can go back. On Windows, a pipe claims that it can, and then does not move."""
+    with contextlib.suppress(OSError, AttributeError):  # a file in memory or in an archive has no descriptor
+        if stat.S_ISFIFO(os.fstat(file.fileno()).st_mode):
+            return False
+    return file.seekable()
 
 
 def sync_path(path: Path) -> None:

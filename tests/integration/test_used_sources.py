@@ -12,6 +12,7 @@ import trio
 from swimring import CallError, ConnectionLost, LocalProtocolError, Request, Service, open_node
 from swimring.client import connect_blocking
 from tests.support.calls.stream_pairs import logged
+from tests.support.system.windows_pipes import open_as_on_windows
 
 SIZE = 2_000_000
 
@@ -89,3 +90,19 @@ async def test_the_blocking_client_warns_of_the_rest_of_a_file_unless_it_was_rew
     async with opening as node:
         size = await trio.to_thread.run_sync(upload_twice, node.me.address)
     assert (size, len(logged(caplog, "source.resumed"))) == ((13, 0) if rewinds else (0, 1))
+
+
+async def test_a_pipe_of_windows_does_not_pass_for_a_rewound_file(caplog):
+    def upload_twice(address):
+        reading, writing = os.pipe()
+        os.write(writing, b"a single line")
+        os.close(writing)
+        with open_as_on_windows(reading) as pipe, connect_blocking(address) as mesh:
+            with pytest.raises(CallError):
+                mesh.call(replace.with_streams(dump=pipe), "k")
+            return mesh.call(replace.with_streams(dump=pipe), "k")
+
+    opening, replace = archive()
+    async with opening as node:
+        size = await trio.to_thread.run_sync(upload_twice, node.me.address)
+    assert (size, len(logged(caplog, "source.resumed"))) == (0, 1)

@@ -14,6 +14,7 @@ from swimring.admin.inspection.state_file import End, Header, StateLine, to_docu
 from swimring.cli.data.shared_keys import refuse_shared_keys
 from swimring.cli.data.state import import_states, read_export
 from swimring.codec import encode
+from tests.support.system.windows_pipes import open_as_on_windows
 
 
 def export_of(service, *keys):
@@ -22,7 +23,7 @@ def export_of(service, *keys):
     return "".join(f"{json.dumps(to_document(line))}\n" for line in lines)
 
 
-@pytest.fixture(params=["file", "gzip", "UTF-16", "pipe", "pipe with gzip"])
+@pytest.fixture(params=["file", "gzip", "UTF-16", "pipe", "pipe with gzip", "pipe of Windows"])
 def given(request, tmp_path, monkeypatch):
     """Return a function that offers a text to the command, and returns the argument for it."""
     reading, writing = os.pipe()
@@ -38,7 +39,8 @@ def given(request, tmp_path, monkeypatch):
         monkeypatch.setattr(sys, "stdin", stdin)
         return "-"
 
-    with io.TextIOWrapper(os.fdopen(reading, "rb")) as stdin, os.fdopen(writing, "wb") as sender:
+    pipe = open_as_on_windows(reading) if "Windows" in request.param else os.fdopen(reading, "rb")
+    with io.TextIOWrapper(pipe) as stdin, os.fdopen(writing, "wb") as sender:
         yield give
 
 
