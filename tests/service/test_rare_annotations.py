@@ -148,6 +148,29 @@ def test_an_alias_of_a_channel_is_a_channel(as_text, annotation):
     assert (module.talk.signature.receives, module.talk.signature.items) == (str, int)
 
 
+ROOM = """
+import functools
+Chat = Channel[str, int]
+def logged(function):
+    async def wrapper(*arguments): return await function(*arguments)
+    return functools.wraps(function)(wrapper)
+class Room:
+    async def plain(self, chat: Channel[str, int]) -> None: ...
+    async def aliased(self, chat: Chat) -> None: ...
+    @classmethod
+    async def of_class(cls, chat: Channel[str, int]) -> None: ...
+    @logged
+    async def decorated(self, chat: Channel[str, int]) -> None: ...
+"""
+
+
+@pytest.mark.parametrize("as_text", [False, True])
+@pytest.mark.parametrize("method", ["plain", "aliased", "of_class", "decorated"])
+def test_a_bound_method_takes_a_channel(as_text, method):
+    module = service_module(f"{ROOM}talk = app.on('talk')(Room().{method})", as_text=as_text)
+    assert (module.talk.signature.receives, module.talk.signature.items) == (str, int)
+
+
 FLOW = """
 from swimring.recipes.workflows.operations.signatures import signature_of
 async def ship(step, tag: Optional['Tag']) -> None: ...
