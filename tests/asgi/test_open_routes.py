@@ -1,6 +1,7 @@
 """The warnings about routes that only look guarded, and the refusal of several keys."""
 
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from typing import Annotated
 
 import httpx
@@ -45,6 +46,17 @@ async def test_the_start_names_each_inclusion_without_a_guard_in_one_line(caplog
     assert "/open/app/talk" in line
     assert not any(path in line for path in ("/closed", "/room/visit", "live.js"))
     assert warnings_in(caplog) == [line]
+
+
+async def test_a_router_without_given_runs_its_own_event_handlers():
+    events = []
+    web, routes = FastAPI(lifespan=lambda _program: nullcontext()), asgi.routes(talk)
+    routes.add_event_handler("startup", lambda: events.append("startup"))
+    routes.add_event_handler("shutdown", lambda: events.append("shutdown"))
+    web.include_router(routes)
+    async with running_program(web):
+        assert events == ["startup"]
+    assert events == ["startup", "shutdown"]
 
 
 async def test_a_mounted_program_warns_at_its_first_request(caplog):

@@ -78,13 +78,14 @@ class UnguardedRoutes:
         self.unrequested.add(respond)
 
     @asynccontextmanager
-    async def lifespan(self, program: object) -> AsyncIterator[None]:
-        """Check all routes when the program starts."""
+    async def lifespan(self, inner: Callable[[Any], Any], program: object) -> AsyncIterator[None]:
+        """Check all routes when the program starts, and run the lifespan ``inner``."""
         self._check_sign_in(program)
         for included, route in self._included_in(program):
             _check_names(program, included, route)
             _check_cases(included, route)
-        yield
+        async with inner(program):
+            yield
 
     def check_requested(self, respond: object, scope: Scope) -> None:
         """Check the route with the function ``respond``, at its first request."""
