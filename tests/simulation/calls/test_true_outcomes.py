@@ -209,7 +209,13 @@ async def test_follow_sends_its_streams_with_each_call_or_refuses_them(cluster):
         cluster.owner_of("k", service="bank").crash()
         assert await anext(items) == b"filter"
     with pytest.raises(InvalidRequest, match="pass bytes or files"):
-        caller.node.follow(lines.with_streams(file=None), "k")
+        caller.node.follow(lines.with_streams(file=Objects(iter([1]))), "k")
+
+
+@pytest.mark.parametrize("key", ["k", None])
+async def test_follow_leaves_out_a_stream_without_a_source(node, key):
+    async with node.follow(lines.with_streams(file=b"filter", debug=None), key) as items:
+        assert await anext(items) == b"filter"
 
 
 @pytest.mark.parametrize("code", [-1, 2**63, "failed"])
