@@ -27,14 +27,14 @@ def counter(name="kv"):
     return app, add
 
 
-async def test_a_node_with_state_refuses_tags_that_leave_fewer_than_8_bytes(cluster):
+async def test_a_node_with_state_refuses_tags_that_leave_fewer_than_7_bytes(cluster):
     app, add = counter()
-    with pytest.raises(ConfigError, match="needs 8"):
-        check_settings((app,), tags=tags_leaving(7), gradual=False)
+    with pytest.raises(ConfigError, match="needs 7"):
+        check_settings((app,), tags=tags_leaving(6), gradual=False)
     [host] = await cluster.start(1, app)
-    with pytest.raises(ConfigError, match="needs 8"):
-        await host.node.update(tags=tags_leaving(7))
-    await host.node.update(tags=tags_leaving(8))
+    with pytest.raises(ConfigError, match="needs 7"):
+        await host.node.update(tags=tags_leaving(6))
+    await host.node.update(tags=tags_leaving(7))
     await host.node.call(add, "k")
     await trio.sleep(1)
     assert host.node.me.metadata.serving_state.stateful
@@ -43,28 +43,28 @@ async def test_a_node_with_state_refuses_tags_that_leave_fewer_than_8_bytes(clus
 async def test_a_node_with_full_tags_may_own_a_key_but_stores_no_state(cluster):
     [host] = await cluster.start(1, Service("kv"), tags=tags_leaving(0))
     async with host.node.own("job", int) as own:
-        with pytest.raises(ConfigError, match="needs 8"):
+        with pytest.raises(ConfigError, match="needs 7"):
             await own.checkpoint(1)
-        await host.node.update(tags=tags_leaving(8))
+        await host.node.update(tags=tags_leaving(7))
         await own.checkpoint(1)
         await trio.sleep(1)
     assert host.node.me.metadata.serving_state.stateful
-    with pytest.raises(ConfigError, match="needs 8"):
-        await host.node.update(tags=tags_leaving(7))
+    with pytest.raises(ConfigError, match="at most 512 bytes"):
+        await host.node.update(tags=tags_leaving(6))
 
 
 async def test_a_service_that_is_added_leaves_the_space_for_states(cluster):
     name_size = len(encode("more"))
     app, _ = counter("more")
-    [host] = await cluster.start(1, Service("kv"), tags=tags_leaving(name_size + 7))
-    with pytest.raises(ConfigError, match="needs 8"):
+    [host] = await cluster.start(1, Service("kv"), tags=tags_leaving(name_size + 6))
+    with pytest.raises(ConfigError, match="needs 7"):
         await host.node.add_service(app)
     assert host.node.service("more") is None
-    await host.node.update(tags=tags_leaving(name_size + 8))
+    await host.node.update(tags=tags_leaving(name_size + 7))
     await host.node.add_service(app)
-    with pytest.raises(ConfigError, match="needs 8"):
-        await host.node.update(tags=tags_leaving(name_size + 7))
-    with pytest.raises(ConfigError, match="needs 8"):
+    with pytest.raises(ConfigError, match="needs 7"):
+        await host.node.update(tags=tags_leaving(name_size + 6))
+    with pytest.raises(ConfigError, match="needs 7"):
         await host.node.add_service(Service("x"))
 
 
