@@ -11,7 +11,6 @@ import trio
 from swimring import (
     CallError,
     Channel,
-    ConfigError,
     InvalidRequest,
     LocalProtocolError,
     Objects,
@@ -183,16 +182,21 @@ async def test_a_built_in_iterator_does_not_hide_the_error_of_its_call(node):
         await node.call(store.with_streams(file=Objects(map(str, range(3)))), "k", fails_after=1)
 
 
-async def test_several_keys_do_not_share_one_generator_as_their_upload(node):
+@pytest.mark.loses_data_on_purpose
+async def test_several_keys_that_share_one_generator_get_its_parts_and_a_warning(node, caplog):
     async def pieces():
-        yield b"abc"
+        for _ in range(100):
+            yield b"abc"
 
-    upload = store.with_streams(file=pieces())
-    with pytest.raises(ConfigError, match="a new generator for each key"):
-        await node.call_many(upload, ["a", "b"])
-    assert (await node.call_many(upload, ["a", "a"]))["a"].value == 3  # one key, and the refusal has read nothing
+    assert (await node.call_many(store.with_streams(file=pieces()), ["a", "a"]))["a"].value == 300
     results = await node.call_many(store.with_streams(file=b"abc"), iter(["a", "b"]))
     assert [result.value for result in results.values()] == [3, 3]
+    await node.call_many(store.with_streams(file=Objects([1, 2])), ["a", "b"])
+    assert logged(caplog, "source.shared") == []
+    results = await node.call_many(store.with_streams(file=pieces()), ["a", "b"])
+    assert sum(result.value for result in results.values()) == 300
+    await node.call_many(store.with_streams(file=Objects(iter([1, 2]))), ["a", "b"])
+    assert len(logged(caplog, "source.shared")) == 2
 
 
 async def test_a_node_refuses_an_ordinary_iterator_with_the_remedy(node):
