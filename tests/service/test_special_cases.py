@@ -152,6 +152,8 @@ def test_the_law_fails_without_each_finding(monkeypatch, old, new, text):
         (0, "Annotated[int, Field(gt=0)]", False),
         ("child", "Annotated[str, Field(min_length=1)]", True),
         (3, "float", True),
+        (1, "Flag('Days', 'SATURDAY SUNDAY')", True),
+        (4, "Flag('Days', 'SATURDAY SUNDAY')", False),
     ],
 )
 def test_a_special_case_may_move_into_a_general_handler_that_takes_its_literal(literal, hint, fits):

@@ -317,7 +317,7 @@ def _bounds_of(written: JsonSchema) -> dict[str, Any]:
         case {"enum": [str(text)]}:
             found |= {"minLength": len(text), "maxLength": len(text), "text": text}
         case {"enum": [int(number) | float(number)]}:
-            found |= {"minimum": number, "maximum": number, "multipleOf": number}
+            found |= {"minimum": number, "maximum": number, "multipleOf": number, "flagBits": number}
         case {"type": "integer"}:
             found.setdefault("multipleOf", 1)
             if "exclusiveMinimum" in written:
