@@ -297,3 +297,25 @@ async def test_the_law_finds_a_key_that_comes_back(cluster, monkeypatch, kind):
     monkeypatch.setattr(StartOver, "creates_key", lambda start_over: start_over.has_forgotten)
     bank = Bank(kind, durable=False, auto_create=True)
     assert await broken_cells(cluster, bank, [(["delete", "forget_reminder"], False)])
+
+
+@pytest.mark.parametrize("change", ["assign", "change"])
+async def test_a_key_that_starts_over_without_a_checkpoint_is_listed_and_followed(cluster, change):
+    bank = Bank("plain", durable=False, auto_create=True)
+
+    @bank.app.on("watch", idempotent=True)
+    async def watch(request: Request) -> AsyncIterator[Wallet | None]:
+        async for wallet in bank.wallets.of(request).changes():
+            yield wallet
+
+    first, _ = await cluster.start(2, bank.app)
+    await cluster.settled()
+    await first.node.call(bank.fill, "ada", [])
+    async with first.node.follow(watch, "ada") as wallets:
+        seen = [await anext(wallets)]
+        await first.node.call(bank.act, "ada", ["delete", "forget_reminder", change])
+        assert [key async for key in first.node.keys(bank.wallets)] == ["ada"]
+        with trio.move_on_after(1):
+            async for wallet in wallets:
+                seen.append(wallet)
+    assert seen[-1] == Wallet(101 if change == "change" else 100)
