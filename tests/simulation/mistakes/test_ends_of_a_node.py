@@ -16,6 +16,7 @@ from swimring.placement import Rebalancer
 from swimring.swim import Status
 from swimring.testing import SimulatedDatabase, open_sim_cluster, open_simulated_network, run_simulation
 from swimring.testing.storage.database import StorageTrouble
+from tests.support.simulation.awkward_outcomes import stray_cancellation
 
 pytestmark = pytest.mark.crashes_on_purpose
 
@@ -388,3 +389,26 @@ def test_the_states_of_a_service_are_handed_off_after_its_resource_has_crashed(d
             assert {await near.call(shop.add, key) for key in KEYS} == {2}
 
     run_simulation(main, seed=0)
+
+
+def test_a_cancelled_block_may_shield_the_stop_of_its_node():
+    async def main():
+        async with open_simulated_network() as network:
+            with trio.move_on_after(60), trio.CancelScope() as stop:
+                async with node_at(network, "near") as node:
+                    try:
+                        await trio.sleep_forever()
+                    finally:
+                        stop.shield = True
+            assert not node.ready
+
+    run_simulation(main, seed=0)
+
+
+def test_a_stray_cancellation_of_the_block_is_an_error():
+    async def main():
+        async with open_node(cluster="c"):  # a simulated network would report the cancellation itself
+            raise stray_cancellation()
+
+    with pytest.raises(RuntimeError, match="was cancelled, but the task was not"):
+        trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
