@@ -2,6 +2,7 @@
 
 import io
 import os
+import tarfile
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -101,6 +102,26 @@ async def test_a_pipe_of_windows_does_not_pass_for_a_rewound_file(caplog):
             with pytest.raises(CallError):
                 mesh.call(replace.with_streams(dump=pipe), "k")
             return mesh.call(replace.with_streams(dump=pipe), "k")
+
+    opening, replace = archive()
+    async with opening as node:
+        size = await trio.to_thread.run_sync(upload_twice, node.me.address)
+    assert (size, len(logged(caplog, "source.resumed"))) == (0, 1)
+
+
+async def test_a_member_of_a_streamed_archive_goes_on_with_a_warning(caplog):
+    def upload_twice(address):
+        packed = io.BytesIO()
+        with tarfile.open(fileobj=packed, mode="w") as tar:
+            entry = tarfile.TarInfo("dump")
+            entry.size = 4
+            tar.addfile(entry, io.BytesIO(b"line"))
+        packed.seek(0)
+        with tarfile.open(fileobj=packed, mode="r|") as tar, connect_blocking(address) as mesh:
+            member = tar.extractfile(tar.next())  # its `seekable` raises `AttributeError`
+            with pytest.raises(CallError):
+                mesh.call(replace.with_streams(dump=member), "k")
+            return mesh.call(replace.with_streams(dump=member), "k")
 
     opening, replace = archive()
     async with opening as node:
