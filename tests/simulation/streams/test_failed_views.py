@@ -356,3 +356,39 @@ async def test_views_are_left_without_a_further_error_when_their_node_ends(clust
     await trio.sleep(2)
     assert "RuntimeError" not in caplog.text
     await cluster.nothing_left()
+
+
+@pytest.mark.parametrize("outcome", ["goes on", "fails", "raises the first error", "raises it in the view"])
+async def test_a_view_in_a_fallback_waits_only_for_its_own_error(cluster, outcome):
+    app = Service("rows")
+    stored = []
+
+    @app.on("store")
+    async def store(channel: Channel[int, int]) -> None:
+        stored.append([row async for row in channel])
+
+    async def fall_back(call):
+        try:
+            raise KeyError
+        except KeyError as first:
+            try:
+                async with as_trio(call) as view:
+                    await view.send(7)
+                    if outcome == "raises it in the view":
+                        raise
+                    await fail()
+            except DiskError:
+                if outcome == "fails":
+                    raise
+                if outcome == "raises the first error":
+                    raise first from None
+            finally:
+                await clean_up()
+
+    [host] = await cluster.start(1, app)
+    with suppress(KeyError, DiskError):
+        async with host.node.open(store, "k") as call:
+            try:
+                await fall_back(call)
+            finally:
+                assert stored == ([[7]] if outcome == "goes on" else [])
