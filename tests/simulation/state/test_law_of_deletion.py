@@ -319,3 +319,26 @@ async def test_a_key_that_starts_over_without_a_checkpoint_is_listed_and_followe
             async for wallet in wallets:
                 seen.append(wallet)
     assert seen[-1] == Wallet(101 if change == "change" else 100)
+
+
+@pytest.mark.parametrize("once", [False, True])
+async def test_a_key_starts_over_in_place_although_no_reminder_has_a_handler(cluster, once):
+    app = Service("games")
+    games = app.own_keys(list[str], durable=True)
+
+    @app.on("again", once=once)
+    async def again(request: Request, player: str) -> None:
+        own = games.of(request)
+        await own.delete()
+        own.state[:] = [player]
+        await own.forget_reminder("clock")
+
+    @app.on("players")
+    async def players(request: Request) -> list[str]:
+        return games.of(request).state
+
+    [server] = await cluster.start(1, app)
+    await server.node.call(again, "chess", "white")
+    server.crash()
+    node = await server.restart()
+    assert await node.call(players, "chess") == ["white"]
