@@ -1,6 +1,7 @@
 """Contracts, routes and typed calls keep their promises when several handlers share a command."""
 
 import itertools
+import math
 import re
 from collections.abc import AsyncIterator
 from typing import NamedTuple
@@ -154,15 +155,23 @@ def test_the_law_fails_without_each_finding(monkeypatch, old, new, text):
         (3, "float", True),
         (1, "Flag('Days', 'SATURDAY SUNDAY')", True),
         (4, "Flag('Days', 'SATURDAY SUNDAY')", False),
+        (math.inf, "float", True),
+        (math.inf, "int | None", False),
+        (None, "float", False),
+        (1.5, "Annotated[float, Field(allow_inf_nan=False)]", True),
+        (math.inf, "Annotated[float, Field(allow_inf_nan=False)]", False),
+        (0.3, "Annotated[float, Field(multiple_of=0.1)]", True),
+        (0.35, "Annotated[float, Field(multiple_of=0.1)]", False),
     ],
 )
 def test_a_special_case_may_move_into_a_general_handler_that_takes_its_literal(literal, hint, fits):
-    old = program(f"@app.on({ {'cmd': 'price', 'of': literal} })\nasync def price(request: Request) -> int: ...")
-    new = program(
-        "from datetime import date", f"@app.on('price')\nasync def price(request: Request, of: {hint}) -> int: ..."
-    )
-    problems, _warnings = check(contract_of(old), new)
-    assert (problems == []) == fits
+    special = f"@app.on({ {'cmd': 'price', 'of': literal} })\nasync def price(request: Request) -> int: ..."
+    old = program("from math import inf", "api = app", special)
+    contract = old if literal == math.inf else contract_of(old)  # a written contract leaves an infinity out
+    for parameter in "of", "**rest":
+        general = f"@app.on('price')\nasync def price(request: Request, {parameter}: {hint}) -> int: ..."
+        problems, _warnings = check(contract, program("from datetime import date", general))
+        assert (problems == []) == fits
 
 
 @pytest.mark.parametrize(

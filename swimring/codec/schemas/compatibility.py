@@ -36,6 +36,7 @@ from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from swimring.codec.values.collisions import MAX_SET_MEMBERS
+from swimring.codec.values.constraints import is_multiple
 from swimring.codec.values.json_values import DECIMAL
 from swimring.codec.values.unknown_fields import VERSION
 
@@ -59,18 +60,22 @@ _IMPLIED_BY: Final[Mapping[str, Mapping[str, Callable[[Any, Any], object]]]] = {
     "maximum": {"maximum": operator.le, "exclusiveMaximum": operator.le},
     "exclusiveMinimum": {"minimum": operator.gt, "exclusiveMinimum": operator.ge},
     "exclusiveMaximum": {"maximum": operator.lt, "exclusiveMaximum": operator.le},
-    "multipleOf": {"multipleOf": lambda ours, theirs: ours % theirs == 0},
+    "multipleOf": {
+        "multipleOf": lambda ours, theirs: ours % theirs == 0,
+        "number": lambda ours, theirs: math.isfinite(ours) and is_multiple(ours, theirs),
+    },
+    "allow_inf_nan": {"allow_inf_nan": operator.eq, "number": lambda ours, theirs: theirs or math.isfinite(ours)},
     "pattern": {"pattern": operator.eq, "text": lambda ours, theirs: re.search(theirs, ours)},
     "flagBits": {"flagBits": lambda ours, theirs: ours | theirs == theirs},
     **{name: {name: operator.ge} for name in ("minLength", "minItems", "minProperties")},
     **{
         name: {name: operator.le} for name in ("maxLength", "maxItems", "maxProperties", "max_digits", "decimal_places")
     },
-    **{name: {name: operator.eq} for name in ("allow_inf_nan", "uuid_version", "timeZone")},
+    **{name: {name: operator.eq} for name in ("uuid_version", "timeZone")},
 }
 """For each bound of a reader, the bounds of a writer that can imply it, with the test of their two values.
 
-A writer's ``minimum`` of 5 implies a reader's of 3, because ``ge(5, 3)``. "text" is the value of a `Literal` string.
+A writer's ``minimum`` of 5 implies a reader's of 3, because ``ge(5, 3)``. "text" and "number" are a `Literal`'s value.
 """
 _OF_THE_TYPE: Final = ("flagBits", "timeZone")
 """Bounds that the readers of results check, too."""
@@ -317,7 +322,7 @@ def _bounds_of(written: JsonSchema) -> dict[str, Any]:
         case {"enum": [str(text)]}:
             found |= {"minLength": len(text), "maxLength": len(text), "text": text}
         case {"enum": [int(number) | float(number)]}:
-            found |= {"minimum": number, "maximum": number, "multipleOf": number, "flagBits": number}
+            found |= {"minimum": number, "maximum": number, "multipleOf": number, "flagBits": number, "number": number}
         case {"type": "integer"}:
             found.setdefault("multipleOf", 1)
             if "exclusiveMinimum" in written:
