@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from importlib.resources import files
 from typing import Any
 
+import attrs
 import pydantic
 import pytest
 from fastapi import FastAPI
@@ -33,6 +34,11 @@ class Account:
     groups: dict[str, set[int]]
 
 
+@attrs.define
+class Staff:
+    groups: set[int] = attrs.field(validator=attrs.validators.instance_of(set))
+
+
 async def names_of(cluster, hint, *users, parameter="user"):
     """Return the name of one request for each user."""
     app, web, left = Service("shop"), FastAPI(), list(users)
@@ -58,7 +64,12 @@ async def names_of(cluster, hint, *users, parameter="user"):
 @pytest.mark.parametrize("parameter", ["user", "swimring_given"])
 @pytest.mark.parametrize(
     ("hint", "make"),
-    [(set[int], set), (Member, lambda ids: Member(groups=ids)), (Account, lambda ids: Account({"a": set(ids)}))],
+    [
+        (set[int], set),
+        (Member, lambda ids: Member(groups=ids)),
+        (Account, lambda ids: Account({"a": set(ids)})),
+        (Staff, lambda ids: Staff(set(ids))),
+    ],
 )
 async def test_the_order_of_a_set_in_the_user_does_not_count(cluster, hint, make, parameter):
     first, second = [0, 8], [8, 0]
