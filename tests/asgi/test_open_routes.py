@@ -210,3 +210,32 @@ async def test_several_keys_are_refused_if_the_dependency_that_runs_sees_only_on
         web.dependency_overrides[declared] = override
     async with publish(None, one.node) as state:
         assert (await RunningProgram(web, state).fetch("GET", "/app/feed?key=a&key=b")).status == status
+
+
+class Credentials(BaseModel, populate_by_name=True):
+    key: str = Field(alias="apiKey")
+
+
+async def reads_api_key(credentials: Annotated[Credentials, Query()]) -> None: ...
+
+
+async def test_several_keys_pass_a_model_whose_field_key_has_another_alias(cluster):
+    (one,) = await cluster.start(1, app)
+    web = FastAPI()
+    web.include_router(asgi.routes(feed), dependencies=[Depends(reads_api_key)])
+    async with publish(None, one.node) as state:
+        assert (await RunningProgram(web, state).fetch("GET", "/app/feed?key=a&key=b&apiKey=secret")).status == 200
+
+
+async def test_an_override_has_the_scope_of_the_dependency_that_it_replaces(caplog):
+    async def connection():
+        yield
+
+    async def session(org: str, opened: Annotated[None, Depends(connection, scope="function")]):
+        yield
+
+    web = FastAPI()
+    web.include_router(asgi.routes(invoices), dependencies=[Depends(signed_in, scope="function")])
+    web.dependency_overrides[signed_in] = session
+    async with running_program(web):
+        assert len(warnings_in(caplog)) == 1
