@@ -114,6 +114,36 @@ def test_the_programs_own_code_gets_a_ctrl_c_in_place():
     trio.run(main)
 
 
+def test_a_plain_function_of_the_node_lets_a_ctrl_c_end_a_loop_that_never_awaits():
+    async def main():
+        async with lone_node() as node:
+            node.add_report("press", lambda _of: signal.raise_signal(signal.SIGINT))
+            with pytest.raises(KeyboardInterrupt):
+                node.report(["press"], {})
+            assert await node.call(add, "key") == 1
+
+    trio.run(main)
+
+
+def test_a_coroutine_of_the_node_finishes_its_step_before_a_ctrl_c():
+    finished = []
+
+    class Pressing(dict):
+        def items(self):
+            signal.raise_signal(signal.SIGINT)
+            finished.append(True)
+            return super().items()
+
+    async def main():
+        async with lone_node() as node:
+            await node.update(tags=Pressing(a="b"))
+            await trio.sleep(HANGS)
+
+    with pytest.raises(KeyboardInterrupt):
+        trio.run(main)
+    assert finished
+
+
 def test_a_handler_that_blocks_the_loop_gets_the_second_ctrl_c_and_the_main_task_none():
     async def main():
         async with lone_node() as node:
