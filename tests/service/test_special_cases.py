@@ -146,6 +146,7 @@ def test_the_law_fails_without_each_finding(monkeypatch, old, new, text):
     ("literal", "hint", "fits"),
     [
         ("2026-12-24", "date", True),
+        ("UTC", "ZoneInfo", True),
         ("child", "Literal['child', 'adult']", True),
         ("child", "Literal['adult']", False),
         ("child", "int", False),
@@ -170,7 +171,9 @@ def test_a_special_case_may_move_into_a_general_handler_that_takes_its_literal(l
     contract = old if literal == math.inf else contract_of(old)  # a written contract leaves an infinity out
     for parameter in "of", "**rest":
         general = f"@app.on('price')\nasync def price(request: Request, {parameter}: {hint}) -> int: ..."
-        problems, _warnings = check(contract, program("from datetime import date", general))
+        problems, _warnings = check(
+            contract, program("from datetime import date", "from zoneinfo import ZoneInfo", general)
+        )
         assert (problems == []) == fits
 
 
