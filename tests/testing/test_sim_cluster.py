@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 from typing import TYPE_CHECKING
 
 import pytest
@@ -294,6 +296,30 @@ async def test_the_errors_for_the_names_of_other_kits_say_what_to_type(cluster):
         assert advice in str(raised.value)
     with pytest.raises(TypeError, match=r"write `with cluster\."):
         await cluster.partition(one, other)
+    with pytest.raises(TypeError, match=r"write `with nodes"):
+        await one.slow(0.001)
+
+
+async def test_a_table_of_faults_can_ask_which_of_them_to_await(cluster):
+    one, other = await cluster.start(2, kv)
+    with contextlib.ExitStack() as blocks:
+        for fault in cluster.loss(0.05), one.slow(0.001), other.drain():
+            if inspect.isawaitable(fault):
+                await fault
+            else:
+                blocks.enter_context(fault)
+    assert list(cluster.running) == [one]
+
+
+@pytest.mark.swimring_allow_gaps
+async def test_a_function_that_is_decorated_with_slow_runs(cluster):
+    (one,) = await cluster.start(1, kv)
+
+    @one.slow(0.001)
+    async def name():
+        return one.node.name
+
+    assert [await name(), await name()] == ["n1", "n1"]
 
 
 async def test_the_only_node_of_a_test_names_no_node_that_does_not_exist(cluster, caplog):
