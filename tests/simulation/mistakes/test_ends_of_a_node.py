@@ -391,11 +391,12 @@ def test_the_states_of_a_service_are_handed_off_after_its_resource_has_crashed(d
     run_simulation(main, seed=0)
 
 
-def test_a_cancelled_block_may_shield_the_stop_of_its_node():
+@pytest.mark.parametrize("seed", ["near:7979", "multicast"])
+def test_a_cancelled_block_may_shield_the_stop_of_its_node(seed):
     async def main():
         async with open_simulated_network() as network:
             with trio.move_on_after(60), trio.CancelScope() as stop:
-                async with node_at(network, "near") as node:
+                async with node_at(network, "near", join=[seed]) as node:
                     try:
                         await trio.sleep_forever()
                     finally:
