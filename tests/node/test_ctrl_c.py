@@ -8,7 +8,7 @@ import signal
 import pytest
 import trio
 
-from swimring import Request, Service, open_node
+from swimring import Instrument, Request, Service, open_node
 from tests.support.suite.hanging import HANGS
 
 KEYS = range(20)
@@ -120,6 +120,22 @@ def test_a_plain_function_of_the_node_lets_a_ctrl_c_end_a_loop_that_never_awaits
             node.add_report("press", lambda _of: signal.raise_signal(signal.SIGINT))
             with pytest.raises(KeyboardInterrupt):
                 node.report(["press"], {})
+            assert await node.call(add, "key") == 1
+
+    trio.run(main)
+
+
+def test_a_generator_of_the_node_lets_a_ctrl_c_end_a_loop_that_never_awaits():
+    class Pressing(Instrument):
+        traced = True
+
+        def span_started(self, _span):
+            signal.raise_signal(signal.SIGINT)
+
+    async def main():
+        async with lone_node() as node:
+            with node.observed_by(Pressing()), pytest.raises(KeyboardInterrupt), node.span("report", "row"):
+                pass
             assert await node.call(add, "key") == 1
 
     trio.run(main)
