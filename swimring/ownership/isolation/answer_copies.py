@@ -28,7 +28,7 @@ from .memento import SCALARS, layout_of
 if TYPE_CHECKING:
     from swimring.service import ErrorTypes
 
-PLAIN_CONTAINERS: Final = dict, list, tuple, set, bytearray
+PLAIN_CONTAINERS: Final = dict, list, tuple, set
 _BASES: Final = OrderedDict, dict, list, set, bytearray
 """The classes that store the items of a mutable container. An `OrderedDict` keeps its order beside the dict."""
 
@@ -99,7 +99,7 @@ class _Copier:
             return made
         if isinstance(value, tuple):
             return self._copy_tuple(value)
-        if isinstance(value, PLAIN_CONTAINERS):
+        if isinstance(value, _BASES):
             return self._copy_container(value)
         if self._copies_objects:
             return self._copy_object(value)

@@ -412,6 +412,13 @@ async def test_middleware_gets_the_result_of_a_durable_key_as_its_caller_would(c
     assert await seen_by_middleware(cluster, ("made", (1, 2)), durable=True) == ["made", [1, 2]]
 
 
+async def test_middleware_can_extend_the_bytearray_of_a_durable_key(cluster):
+    frame = bytearray(b"a")
+    seen = await seen_by_middleware(cluster, frame, durable=True)
+    seen.extend(b"b")
+    assert (seen, frame) == (b"ab", b"a")
+
+
 @pytest.mark.parametrize("kind", [Plan, Tier, Level, Model])
 async def test_an_error_keeps_its_constants_and_the_attributes_that_do_not_travel(cluster, kind):
     free = kind(name="free")
