@@ -11,10 +11,14 @@ here which others may answer in its place. No function of this file runs a predi
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from swimring.codec import compile_validator
 from swimring.patterns import Order
 from swimring.patterns.conditions import Satisfying
+
+from .parameters import RESERVED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -44,6 +48,22 @@ def _may_match(endpoint: BaseEndpoint[...], fixed: Mapping[str, object]) -> bool
         if name in fixed and not isinstance(condition, Satisfying) and not condition.accepts(fixed[name]):
             return False
     return True
+
+
+def readable_literals(handler: BaseEndpoint[...], literals: Mapping[str, object]) -> list[str]:
+    """Return the fields of a removed special case whose ``literals`` reach ``handler`` as equal arguments.
+
+    This runs its validators, which may take more than a schema shows, as an `enum.IntFlag` takes undeclared bits.
+    """
+    signature = handler.signature
+    readable = []
+    for name in sorted(literals.keys() - RESERVED - dict(handler.pattern.fields).keys()):
+        hint = signature.fields.get(name, signature.further)
+        if hint is not None:
+            with suppress(Exception):  # whatever a validator raises, the schema decides then
+                if compile_validator(hint).load(literals[name]) == literals[name]:
+                    readable.append(name)
+    return readable
 
 
 def is_written(endpoint: BaseEndpoint[...]) -> bool:

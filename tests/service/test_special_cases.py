@@ -146,6 +146,7 @@ def test_the_law_fails_without_each_finding(monkeypatch, old, new, text):
     ("literal", "hint", "fits"),
     [
         ("2026-12-24", "date", True),
+        ("2026-12-24", "RootModel[date]", True),
         ("UTC", "ZoneInfo", True),
         ("child", "Literal['child', 'adult']", True),
         ("child", "Literal['adult']", False),
@@ -171,10 +172,33 @@ def test_a_special_case_may_move_into_a_general_handler_that_takes_its_literal(l
     contract = old if literal == math.inf else contract_of(old)  # a written contract leaves an infinity out
     for parameter in "of", "**rest":
         general = f"@app.on('price')\nasync def price(request: Request, {parameter}: {hint}) -> int: ..."
-        problems, _warnings = check(
-            contract, program("from datetime import date", "from zoneinfo import ZoneInfo", general)
-        )
-        assert (problems == []) == fits
+        new = program("from datetime import date", "from zoneinfo import ZoneInfo", general)
+        for runs_validators in False, True:
+            problems, _warnings = check(contract, new, runs_validators=runs_validators)
+            assert (problems == []) == fits
+
+
+@pytest.mark.parametrize(
+    ("condition", "parameter"),
+    [
+        ("8", "of: IntFlag('Days', 'SATURDAY SUNDAY')"),
+        ("1", "of: complex"),
+        ("{'role': 'staff'}", "of: User | None = None"),
+        ("{'role': 'staff'}", "**rest: User"),
+    ],
+)
+def test_a_special_case_may_move_if_no_schema_shows_that_its_values_fit(condition, parameter):
+    special = f"@app.on({{'cmd': 'price', 'of': {condition}}})\nasync def price(request: Request) -> int: ..."
+    general = f"@app.on('price')\nasync def price(request: Request, {parameter}) -> int: ..."
+    new = program("from enum import IntFlag", "class User(BaseModel): role: str", general)
+    problems, _warnings = check(program("api = app", special), new, runs_validators=True)
+    assert problems == []
+
+
+def test_a_removed_special_case_with_a_condition_fails_if_nothing_takes_its_field():
+    old = program("api = app", "@app.on({'cmd': 'price', 'of': str})\nasync def price(request: Request) -> int: ...")
+    problems, _warnings = check(old, program("@app.on('price')\nasync def price(request: Request) -> int: ..."))
+    assert "the handler does not take it" in str(problems)
 
 
 @pytest.mark.parametrize(

@@ -180,7 +180,10 @@ def _ask_program(contracts: Sequence[Service], programs: Sequence[Service], app:
     if missing := [service.name for service in contracts if service.name not in names]:
         raise ConfigError("app", app, f"a program with the service {missing[0]}, but it has {', '.join(names)}")
     endpoints = (endpoint for service in contracts for endpoint in service.endpoints)
-    return {endpoint: requested_description(programs, question_about(endpoint)) for endpoint in endpoints}
+    return {
+        endpoint: requested_description(programs, question_about(endpoint), runs_validators=True)
+        for endpoint in endpoints
+    }
 
 
 def _ask_cluster(contracts: Sequence[Service], client: ClientOptions) -> dict[str, _Offered]:

@@ -56,9 +56,10 @@ def contract_of(module, *shared):
     return imported(contract_source(module.app, [one.__name__ for one in shared]))
 
 
-def check(contract, module):
+def check(contract, module, **options):
     """Return the problems and the warnings of ``swimring contract check``."""
-    offered = {one: requested_description([module.app], question_about(one)) for one in contract.api.endpoints}
+    endpoints = contract.api.endpoints
+    offered = {one: requested_description([module.app], question_about(one), **options) for one in endpoints}
     found = dict.fromkeys(one for _endpoint, one in ContractReview(contract.api).findings(offered))
     problems = [one.text for one in found if not isinstance(one.reason, Doubt)]
     return problems, [one.text for one in found if isinstance(one.reason, Doubt)]
