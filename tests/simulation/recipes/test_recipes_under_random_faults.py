@@ -150,6 +150,7 @@ PLANTED = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bug", all_but_first(pytest.mark.release, PLANTED))
+@pytest.mark.crashes_on_purpose  # the planted bug fails an assertion in an action of the load
 @pytest.mark.swimring_allow_gaps
 def test_the_checks_find_a_planted_bug_within_50_seeds(bug, monkeypatch):
     name, faults, finding, *change = PLANTED[bug]
