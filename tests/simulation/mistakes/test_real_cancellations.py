@@ -56,7 +56,7 @@ async def test_a_time_limit_and_a_drain_are_no_failures(cluster, caplog):
     assert all(record.levelno < logging.ERROR for record in caplog.records)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(40))  # in about one schedule of ten, a task unwinds before its parents
 def test_the_end_of_a_simulation_is_no_failure_of_a_process_that_still_runs(seed):
     program = Program(cleans_up=False)  # or the end of their nurseries would cancel them meanwhile
 

@@ -161,6 +161,17 @@ async def test_the_last_node_on_a_ring_waits_for_a_node_that_joins(stage):
 
 
 @simulated
+async def test_a_joiner_does_not_wait_while_several_nodes_drain(stage):
+    first, second, last = await stage.start(3)
+    store_copies(last, 10, replicas=1)
+    await first.drain()
+    await second.drain()
+    await trio.sleep(2)
+    [joiner] = await stage.cluster.start(1, app, cache)
+    assert joiner.node.serving_state.share > 0, "all keys would gather on the last old node"
+
+
+@simulated
 async def test_a_silent_node_counts_until_it_is_dead(stage):
     leaver, _, other = await stage.start(3)
     store_copies(leaver, 20)
