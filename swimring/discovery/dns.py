@@ -16,6 +16,7 @@ from swimring.identity import Address
 from swimring.net import SocketNetwork
 
 try:
+    import dns._features
     import dns.asyncbackend
     import dns.asyncresolver
     import dns.exception
@@ -30,6 +31,9 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 logger = logging.getLogger(__name__)
+
+# dnspython refuses a Trio that is older than its own release was tested with. Ours runs with each supported Trio.
+dns._features.force("trio", True)  # noqa: SLF001, FBT003 - its way around that check has no public name
 
 _KINDS: Final = (dns.rdatatype.A, dns.rdatatype.AAAA)
 _MAX_TARGETS: Final = 64
