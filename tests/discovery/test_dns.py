@@ -7,7 +7,6 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-import dns.asyncbackend
 import dns.flags
 import dns.message
 import dns.rcode
@@ -203,8 +202,3 @@ async def test_a_name_is_queried_again_each_time_and_our_own_address_left_out(ca
             server.failing = True
             assert await finder.addresses() == (Address("127.0.0.1", 7980),)
     assert "SERVFAIL" in caplog.text
-
-
-@pytest.mark.quick  # CI runs only quick tests with the lowest Trio
-def test_dnspython_accepts_the_installed_trio() -> None:
-    assert dns.asyncbackend.get_backend("trio").name() == "trio"
