@@ -10,8 +10,7 @@ from tests.support.suite.tiers import ROOT
 
 PLUGIN = "tests.support.suite.quick_start"
 CONFTEST = f"""
-import sys, time
-from pathlib import Path
+import sys
 import pytest
 from _pytest.assertion import rewrite
 sys.path.insert(0, {str(ROOT)!r})
@@ -28,9 +27,9 @@ def pytest_configure(config):
         rewrite._rewrite_test = noting
 
 def pytest_collectstart(collector):  # both workers have done their shares before one imports a file
-    Path(f"{{collector.config.workerinput['workerid']}}.ready").touch()
-    while len(list(Path().glob("*.ready"))) < 2:
-        time.sleep(0.01)
+    if collector.name == "suite":
+        mode = "r" if collector.config.workerinput["workerid"] == "gw0" else "w"
+        open("meeting", mode).close()  # it blocks until the other end of the FIFO is open
 """
 DRAWS_NO_CONSTANT = """
 import shop
@@ -58,6 +57,7 @@ def test_each_worker_rewrites_only_its_share(tmp_path):
         "suite/test_broken.py": "def test_broken(:",
         "suite/test_slow.py": "import pytest\npytestmark = pytest.mark.slow",
     }
+    os.mkfifo(tmp_path / "meeting")
     printed = run_quick_tests(tmp_path, files, "-n2")
     rewritten = [set((tmp_path / f"gw{number}.log").read_text().split()) for number in range(2)]
     assert rewritten == [{"test_a", "test_broken"}, {"test_b", "test_broken"}]
