@@ -392,3 +392,37 @@ async def test_a_view_in_a_fallback_waits_only_for_its_own_error(cluster, outcom
                 await fall_back(call)
             finally:
                 assert stored == ([[7]] if outcome == "goes on" else [])
+
+
+@pytest.mark.parametrize("outcome", ["goes on", "fails", "raises the first error"])
+async def test_a_view_in_a_second_fallback_waits_only_for_its_own_error(cluster, outcome):
+    app = Service("rows")
+    stored = []
+
+    @app.on("store")
+    async def store(channel: Channel[int, int]) -> None:
+        stored.append([row async for row in channel])
+
+    async def fall_back(call, first):
+        try:
+            raise TimeoutError
+        except TimeoutError:
+            try:
+                await fails(call)
+            except DiskError:
+                if outcome == "fails":
+                    raise
+                if outcome == "raises the first error":
+                    raise first from None
+
+    [host] = await cluster.start(1, app)
+    with suppress(KeyError, DiskError):
+        async with host.node.open(store, "k") as call:
+            try:
+                raise KeyError
+            except KeyError as first:
+                try:
+                    await fall_back(call, first)
+                finally:
+                    await clean_up()
+                    assert stored == ([[7]] if outcome == "goes on" else [])
