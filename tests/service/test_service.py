@@ -1,12 +1,13 @@
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import re
 import subprocess
 import sys
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import pytest
@@ -484,6 +485,15 @@ print(sorted({"trio", "anyio"} & set(sys.modules)))
 def test_declaring_a_service_imports_no_event_loop() -> None:
     run = subprocess.run([sys.executable, "-c", NO_EVENT_LOOP], capture_output=True, text=True, check=True)
     assert run.stdout.strip() == "[]"
+
+
+def test_a_deep_copy_of_a_table_of_handlers_keeps_them() -> None:
+    @dataclass
+    class Job:
+        handler: object
+
+    assert copy.deepcopy({"hello": greet})["hello"] is greet
+    assert asdict(Job(move))["handler"] is move
 
 
 @pytest.mark.slow
