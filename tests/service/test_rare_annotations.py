@@ -138,6 +138,15 @@ def test_a_quoted_class_is_that_of_its_own_module_unless_an_imported_alias_names
         assert tag_of(f"from {name} import Maybe\n" + handler_with("Maybe"))[1] is models.Tag
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+def test_a_quoted_class_deep_inside_an_imported_alias_is_that_of_the_alias():
+    alias = "Tags = list[Optional['Tag']]\n@dataclass\nclass Post: tags: Tags"
+    models = service_module(TAG + alias, as_text=False)
+    compile_validator(models.Post)
+    own = service_module(f"from {models.__name__} import Tags\n{TAG}" + handler_with("Tags"), as_text=False)
+    assert own.get.signature.fields["tag"] == list[models.Tag | None]
+
+
 @pytest.mark.parametrize("as_text", [False, True])
 @pytest.mark.parametrize("annotation", ["Chat", "'Chat'", "here.Chat"])
 def test_an_alias_of_a_channel_is_a_channel(as_text, annotation):
