@@ -2,6 +2,7 @@
 
 import sys
 from datetime import datetime
+from typing import get_args, get_type_hints
 
 import pytest
 
@@ -139,12 +140,34 @@ def test_a_quoted_class_is_that_of_its_own_module_unless_an_imported_alias_names
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
-def test_a_quoted_class_deep_inside_an_imported_alias_is_that_of_the_alias():
-    alias = "Tags = list[Optional['Tag']]\n@dataclass\nclass Post: tags: Tags"
-    models = service_module(TAG + alias, as_text=False)
-    compile_validator(models.Post)
-    own = service_module(f"from {models.__name__} import Tags\n{TAG}" + handler_with("Tags"), as_text=False)
-    assert own.get.signature.fields["tag"] == list[models.Tag | None]
+@pytest.mark.parametrize(
+    ("alias", "annotation"),
+    [
+        ("list[Optional['Tag']]", "Tags"),
+        ("list[Optional['Tag']]", "Tags, other: Optional['Tag'] = None"),
+        ("t.Union[int, 'Tag']", "Optional[Tags]"),
+        ("t.Union[int, t.List['Tag']]", "Optional[Tags]"),
+        ("dict[t.TypeVar('T'), t.List['Tag']]", "Tags[str]"),
+        ("t.Annotated[t.List['Tag'], 'some']", "t.Annotated[Tags, 'more']"),
+    ],
+)
+def test_a_quoted_class_deep_inside_an_imported_alias_is_that_of_the_alias(alias, annotation):
+    def classes_in(hint):
+        return {hint}.union(*map(classes_in, get_args(hint)))
+
+    models = service_module(f"import typing as t\n{TAG}Tags = {alias}\nclass Post: tags: Tags", as_text=False)
+    get_type_hints(models.Post)
+    imports = f"import typing as t\nfrom {models.__name__} import Tags\n"
+    own = service_module(imports + TAG + handler_with(annotation), as_text=False)
+    assert classes_in(own.get.signature.fields["tag"]) & {models.Tag, own.Tag} == {models.Tag}
+
+
+def test_the_search_for_an_alias_does_not_wake_a_lazy_object():
+    lazy = "class Lazy:\n    def __getattribute__(self, name): raise RuntimeError(name)\nsettings = Lazy()\n"
+    models = service_module(f"{TAG}{lazy}class Post: tag: Optional['Tag']", as_text=False)
+    get_type_hints(models.Post)
+    own = service_module(TAG + handler_with("Optional['Tag']"), as_text=False)
+    assert own.get.signature.fields["tag"] == own.Tag | None
 
 
 @pytest.mark.parametrize("as_text", [False, True])
