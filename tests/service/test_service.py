@@ -14,6 +14,7 @@ import pytest
 
 from swimring.errors import ConfigError, InvalidRequest, LocalProtocolError, NoSuchHandler, RemoteProtocolError
 from swimring.service import Channel, Dispatcher, Request, Service, TypedCaller
+from swimring.service.special_cases import service_of
 from tests.support.calls.named_node import NamedNode
 
 if TYPE_CHECKING:
@@ -487,13 +488,37 @@ def test_declaring_a_service_imports_no_event_loop() -> None:
     assert run.stdout.strip() == "[]"
 
 
-def test_a_deep_copy_of_a_table_of_handlers_keeps_them() -> None:
+class Tally:
+    def __init__(self):
+        self.count = 0
+        self.app = Service("tally")
+        self.add = self.app.on("add")(self._add)
+
+    async def _add(self, request: Request) -> int:
+        self.count += 1
+        return self.count
+
+
+async def test_a_handler_has_a_deep_copy_while_its_service_is_served(cluster) -> None:
     @dataclass
     class Job:
         handler: object
 
-    assert copy.deepcopy({"hello": greet})["hello"] is greet
-    assert asdict(Job(move))["handler"] is move
+    served = Service("served")
+    handler = served.on("nothing")(nothing.function)
+    await cluster.start(1, served)
+    for made in copy.deepcopy({"job": handler})["job"], asdict(Job(handler))["handler"]:
+        assert made.function is handler.function
+        assert service_of(made) is served
+
+
+async def test_a_deep_copy_of_a_service_has_its_own_handlers() -> None:
+    template = Tally()
+    made = copy.deepcopy(template)
+    assert await made.add(None) == 1
+    assert (made.count, template.count) == (1, 0)
+    assert list(made.app.endpoints) == [made.add]
+    assert service_of(made.add) is made.app
 
 
 @pytest.mark.slow
