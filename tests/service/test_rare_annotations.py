@@ -162,6 +162,16 @@ def test_a_quoted_class_deep_inside_an_imported_alias_is_that_of_the_alias(alias
     assert classes_in(own.get.signature.fields["tag"]) & {models.Tag, own.Tag} == {models.Tag}
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+def test_an_alias_keeps_its_class_through_a_third_module():
+    models = service_module(f"{TAG}Maybe = Optional['Tag']\nclass Post: tag: Maybe", as_text=False)
+    get_type_hints(models.Post)
+    schemas = service_module(f"from {models.__name__} import Maybe\nMany = list[Maybe]", as_text=False).__name__
+    for imports, annotation in (f"import {schemas}", f"list[{schemas}.Maybe]"), (f"from {schemas} import Many", "Many"):
+        own = service_module(f"{imports}\n{TAG}" + handler_with(annotation), as_text=False)
+        assert own.get.signature.fields["tag"] == list[models.Tag | None]
+
+
 def test_the_search_for_an_alias_does_not_wake_a_lazy_object():
     lazy = "class Lazy:\n    def __getattribute__(self, name): raise RuntimeError(name)\nsettings = Lazy()\n"
     models = service_module(f"{TAG}{lazy}class Post: tag: Optional['Tag']", as_text=False)
