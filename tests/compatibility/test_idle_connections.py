@@ -85,9 +85,9 @@ async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_strea
             for cast, key, other, pause in steps(kind):
                 await caller.call(relay, key, other, pause)
                 await caller.cast(cast)
+            assert "d" not in ended  # once the stream is over, its connection may end too
             await caller.call(idle_peer.note, keys["d"], kind)
             assert [item async for item in items] == [kind]
-        assert "d" not in ended
 
     async def use_client(kind):
         with anyio.fail_after(HANGS):
@@ -102,9 +102,9 @@ async def test_ending_idle_connections_fails_no_call_or_cast_and_no_silent_strea
             for cast, key, other, pause in steps("blocking"):
                 mesh.call(relay, key, other, pause)
                 mesh.cast(cast)
+            assert "d" not in ended
             mesh.call(idle_peer.note, keys["d"], "blocking")
             assert list(items) == ["blocking"]
-        assert "d" not in ended
 
     casts = []
     with trio.fail_after(3 * HANGS):
