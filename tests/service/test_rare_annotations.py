@@ -172,6 +172,20 @@ def test_an_alias_keeps_its_class_through_a_third_module():
         assert own.get.signature.fields["tag"] == list[models.Tag | None]
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+@pytest.mark.parametrize("definition", [TAG, "from datetime import date as Tag", "Tag = int | str"])
+@pytest.mark.parametrize("other_meaning", [TAG, "import datetime as Tag\n"])
+def test_an_alias_keeps_a_type_that_is_defined_elsewhere(definition, other_meaning):
+    types = service_module(definition, as_text=False)
+    source = f"import typing as t\nfrom {types.__name__} import Tag\nTags = t.List['Tag']\nclass Post: tags: Tags"
+    models = service_module(source, as_text=False)
+    get_type_hints(models.Post)
+    name = models.__name__
+    for imports, annotation in (f"from {name} import Tags", "Tags"), (f"import {name}", f"{name}.Tags"):
+        own = service_module(f"{imports}\n{other_meaning}" + handler_with(annotation), as_text=False)
+        assert get_args(own.get.signature.fields["tag"]) == (types.Tag,)
+
+
 def test_the_search_for_an_alias_does_not_wake_a_lazy_object():
     lazy = "class Lazy:\n    def __getattribute__(self, name): raise RuntimeError(name)\nsettings = Lazy()\n"
     models = service_module(f"{TAG}{lazy}class Post: tag: Optional['Tag']", as_text=False)
