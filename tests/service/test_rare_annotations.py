@@ -2,6 +2,7 @@
 
 import sys
 from datetime import datetime
+from textwrap import indent
 from typing import get_args, get_type_hints
 
 import pytest
@@ -119,24 +120,55 @@ def handler_with(annotation):
 
 
 TAG = "@dataclass\nclass Tag: name: str\n"
+LABEL = "@dataclass\nclass Label: name: str\n"
+"""No alias quotes this class. The modules of earlier tests stay loaded, and some have an alias with `Tag`."""
 
 
 @pytest.mark.parametrize("as_text", [False, True])
-def test_a_quoted_class_is_that_of_its_own_module_unless_an_imported_alias_names_it(as_text):
+def test_a_quoted_class_is_that_of_its_own_module(as_text):
+    for _ in range(2):
+        module = service_module(LABEL + handler_with("Optional['Label']"), as_text=as_text)
+        assert module.get.signature.fields["tag"] == module.Label | None
+
+
+def test_a_quoted_class_in_an_alias_of_the_same_module_is_that_of_this_module():
+    note = "@dataclass\nclass Note: text: str\n"
+    service_module(note + handler_with("Optional['Note']"), as_text=False)
+    own = service_module(f"{note}Maybe = Optional['Note']\n" + handler_with("Maybe"), as_text=False)
+    assert own.get.signature.fields["tag"] == own.Note | None
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+@pytest.mark.parametrize("as_text", [False, True])
+def test_a_quoted_class_in_an_imported_alias_is_that_of_the_alias(as_text):
     def tag_of(source):
-        module = service_module(source, as_text=as_text)
-        return module, module.get.signature.fields["tag"].__args__[0]
+        return service_module(source, as_text=as_text).get.signature.fields["tag"].__args__[0]
 
     # A class evaluates its references anew, whatever earlier tests have left in the cache of `typing`.
     models = service_module(f"{TAG}Maybe = Optional['Tag']\n@dataclass\nclass Post: tag: Maybe", as_text=as_text)
     compile_validator(models.Post)
-    own, found = tag_of(TAG + handler_with("Optional['Tag']"))
-    assert found is own.Tag
-    if sys.version_info < (3, 14):  # later versions keep no value, and so resolve an alias where it is used
-        name = models.__name__
-        assert tag_of(f"from {name} import Maybe\n{TAG}" + handler_with("Maybe"))[1] is models.Tag
-        assert tag_of(f"import {name}\n{TAG}" + handler_with(f"{name}.Maybe"))[1] is models.Tag
-        assert tag_of(f"from {name} import Maybe\n" + handler_with("Maybe"))[1] is models.Tag
+    name = models.__name__
+    assert tag_of(f"from {name} import Maybe\n{TAG}" + handler_with("Maybe")) is models.Tag
+    assert tag_of(f"import {name}\n{TAG}" + handler_with(f"{name}.Maybe")) is models.Tag
+    assert tag_of(f"from {name} import Maybe\n" + handler_with("Maybe")) is models.Tag
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+def test_an_alias_that_a_factory_imports_keeps_its_class():
+    models = service_module(f"{TAG}Maybe = Optional['Tag']\nclass Post: tag: Maybe", as_text=False)
+    get_type_hints(models.Post)
+    body = indent(f"from {models.__name__} import Maybe\n{handler_with('Maybe')}\nreturn get", "    ")
+    own = service_module(f"{TAG}def create():\n{body}", as_text=False)
+    assert own.create().signature.fields["tag"] == models.Tag | None
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
+def test_an_alias_in_an_imported_class_keeps_its_class():
+    badge = "@dataclass\nclass Badge: name: str\n"
+    source = f"{badge}class Types: Maybe = Optional['Badge']\n" + handler_with("Types.Maybe")
+    models = service_module(source, as_text=False)
+    own = service_module(f"from {models.__name__} import Types\n{badge}" + handler_with("Types.Maybe"), as_text=False)
+    assert own.get.signature.fields["tag"] == models.Badge | None
 
 
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="it resolves an alias where it is used")
@@ -187,11 +219,12 @@ def test_an_alias_keeps_a_type_that_is_defined_elsewhere(definition, other_meani
 
 
 def test_the_search_for_an_alias_does_not_wake_a_lazy_object():
-    lazy = "class Lazy:\n    def __getattribute__(self, name): raise RuntimeError(name)\nsettings = Lazy()\n"
-    models = service_module(f"{TAG}{lazy}class Post: tag: Optional['Tag']", as_text=False)
+    lazy = "class Lazy({}):\n    def __getattribute__(self, name): raise RuntimeError(name)\n"
+    source = lazy.format("") + "settings = Lazy()\n" + lazy.format("type(sys)") + "plots = Lazy('plots')\n"
+    models = service_module(f"{LABEL}class Post: tag: Optional['Label']", as_text=False)
     get_type_hints(models.Post)
-    own = service_module(TAG + handler_with("Optional['Tag']"), as_text=False)
-    assert own.get.signature.fields["tag"] == own.Tag | None
+    own = service_module(LABEL + source + handler_with("Optional['Label']") + "\ndel settings, plots", as_text=False)
+    assert own.get.signature.fields["tag"] == own.Label | None
 
 
 @pytest.mark.parametrize("as_text", [False, True])
@@ -229,7 +262,7 @@ def test_a_bound_method_takes_a_channel(as_text, method):
 
 FLOW = """
 from swimring.recipes.workflows.operations.signatures import signature_of
-async def ship(step, tag: Optional['Tag']) -> None: ...
+async def ship(step, tag: Optional['Label']) -> None: ...
 found = signature_of(ship).hints['tag'].__args__[0]
 """
 
@@ -237,5 +270,5 @@ found = signature_of(ship).hints['tag'].__args__[0]
 @pytest.mark.parametrize("as_text", [False, True])
 def test_a_quoted_class_of_a_step_is_that_of_its_own_module(as_text):
     for _ in range(2):
-        module = service_module(TAG + FLOW, as_text=as_text)
-        assert module.found is module.Tag
+        module = service_module(LABEL + FLOW, as_text=as_text)
+        assert module.found is module.Label
