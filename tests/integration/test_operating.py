@@ -70,6 +70,8 @@ async def test_cordon_and_uncordon_end_only_when_gossip_has_spread_their_effect(
 async def test_a_drained_node_hands_off_its_keys_and_ends_with_status_0(cluster: str) -> None:
     with trio.fail_after(HANGS):
         async with three(cluster, COUNTER) as nodes:
+            for node in nodes.values():  # a key that is written by an earlier ring reaches its replicas only later
+                await node.wait_said("counter runs on 3 nodes")
             via = ("--join", await nodes["a"].wait_address())
             for number in range(4):
                 assert (await swimring("call", "counter", "add", "--key", f"k{number}", *via))[0] == 0
