@@ -14,7 +14,7 @@ from tests.support.system import processes
 
 
 def test_the_changelog_names_the_version_of_the_package():
-    assert swimring.__version__ == "0.15.0.dev0"
+    assert swimring.__version__ == "0.15.0"
     assert "\n## 0.15\n" in (ROOT / "docs" / "changes.md").read_text()
     assert version_in({"version": swimring.__version__}) == swimring.__version__
     assert version_in({"version": "0.1.0"}) is None
