@@ -336,7 +336,9 @@ async def meet_outcome(program):
 
 @pytest.mark.crashes_on_purpose
 @outcomes_in(ends_node=False)
-def test_whatever_code_raises_or_returns_stays_in_its_call_key_or_task(place, outcome, monkeypatch):
+def test_whatever_code_raises_or_returns_stays_in_its_call_key_or_task(place, outcome, monkeypatch, request):
+    if place.endswith("serializer of a state"):  # the state comes back with whatever it returns
+        request.applymarker(pytest.mark.loses_data_on_purpose)
     log = replace_log(monkeypatch)
     program = PLACES[place](Mistake(outcome))
     run_simulation(meet_outcome, program, seed=0)

@@ -503,7 +503,9 @@ async def test_an_empty_key_closes_although_it_never_idles(cluster, how, durable
 
 
 @pytest.mark.parametrize("kind", ["plain", "once"])
-@pytest.mark.parametrize("changed", [None, "ticks", "_not_stored"])
+@pytest.mark.parametrize(
+    "changed", [None, "ticks", pytest.param("_not_stored", marks=pytest.mark.loses_data_on_purpose)]
+)
 async def test_a_deleted_key_that_never_idles_closes_unless_a_later_call_has_changed_it(cluster, changed, kind):
     async def use(request):
         if changed:
