@@ -34,11 +34,8 @@ class Allowance(Enum):
         "What it does next decides whether the key comes back",
     )
     SEES_DELETED_STATE = "state.md", "running handlers can read the old state until the deleting call ends"
-    HOLDS_OLD_OBJECT = "state.md", "A deleted state is read-only"
-    CHANGED_OLD_OBJECT = (
-        "state.md",
-        "A change to the deleted object is refused.",
-    )
+    HOLDS_OLD_OBJECT = "state.md", "If another call has deleted the key, changes to the old object are [refused]"
+    CHANGED_OLD_OBJECT = "state.md", "Earlier writes are refused, and so are changes to the old object."
     FOLLOWER_WITHOUT_TURN = "state.md", "Otherwise another call's rollback can erase the write."
     REMINDER_OF_DELETED_KEY = (
         "state.md",
@@ -46,7 +43,7 @@ class Allowance(Enum):
     )
     REMINDER_DELETES_TOO_LATE = (
         "state.md",
-        "But if it has `once=True` and then deletes the key, all its changes are rolled back.",
+        "with `once=True` that goes on to delete the key: its deletion and its changes are rolled back.",
     )
     EARLY_RECORDS = (
         "records.md",
