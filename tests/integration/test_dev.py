@@ -222,16 +222,32 @@ async def test_a_signal_interrupts_the_loading_of_a_module(tmp_path: Path) -> No
             assert dev.said == ""
 
 
+TALKER = """
+import trio
+from swimring import Service
+
+app = Service("talker")
+
+@app.task
+async def talk(node) -> None:
+    while True:
+        print("still here", flush=True)
+        await trio.sleep(0.2)
+"""
+
+
 @pytest.mark.parametrize("options", [(), ("--json",)], ids=["for people", "for programs"])
-async def test_dev_ends_without_a_traceback_when_stdout_is_closed(cluster: str, options: tuple[str, ...]) -> None:
-    command = [sys.executable, "-m", "swimring", "dev", HELLO, "-n", "2", "--cluster", cluster, *options]
+async def test_dev_ends_without_a_traceback_when_stdout_is_closed(cluster, tmp_path, options) -> None:
+    # Only the line after a failed write shows the closed pipe, and the two lines of a start can come at once.
+    (file := tmp_path / "talker.py").write_text(TALKER)
+    command = [sys.executable, "-m", "swimring", "dev", f"{file}:app", "-n", "2", "--cluster", cluster, *options]
     with trio.fail_after(HANGS):
         process = await trio.lowlevel.open_process(
             command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, env=environment()
         )
         assert process.stdout is not None
         assert process.stderr is not None
-        await process.stdout.aclose()  # at once: only a write shows it, and a healthy start has few
+        await process.stdout.aclose()
         assert b"".join([chunk async for chunk in process.stderr]) == b""
         assert await process.wait() == 1
 
