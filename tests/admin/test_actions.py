@@ -7,14 +7,16 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
-from swimring.admin.http import AdminActions, AdminRoutes, HttpRequest, create_routes, read_token, reload_token
+from swimring.admin.http import AdminRoutes, create_routes, reload_token
+from swimring.admin.http.actions import AdminActions, read_token
+from swimring.admin.http.http_types import HttpRequest
 from swimring.errors import ConfigError
 from tests.support.simulation.simulated_nodes import Shop, nodes_at, simulated
 
 if TYPE_CHECKING:
     from pathlib import Path
 
-    from swimring.admin.http import HttpResponse
+    from swimring.admin.http.http_types import HttpResponse
     from swimring.testing import SimulatedNetwork
 
 

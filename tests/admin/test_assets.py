@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import swimring.admin.http
-from swimring.admin.http import AdminRoutes, HttpRequest
+from swimring.admin.http import AdminRoutes
+from swimring.admin.http.http_types import HttpRequest
 from swimring.observe import Entry
 
 FOLDER = Path(swimring.admin.http.__file__).parent / "static"

@@ -16,7 +16,8 @@ import trio.testing
 
 from swimring import Request, Service
 from swimring._internal.key_lines import shell_words
-from swimring.admin.http import AdminRoutes, HttpRequest
+from swimring.admin.http import AdminRoutes
+from swimring.admin.http.http_types import HttpRequest
 from swimring.admin.http.routes import MOST_PAGES
 from swimring.admin.http.server import SENT_WITHIN, HttpServer
 from tests.support.simulation.simulated_nodes import CheckedShop, Shop, hold, key_of, node_at, simulated

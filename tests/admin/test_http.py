@@ -11,7 +11,8 @@ import pytest
 import trio
 import trio.testing
 
-from swimring.admin.http import HttpRequest, HttpResponse, Send, create_routes, open_admin
+from swimring.admin.http import create_routes, open_admin
+from swimring.admin.http.http_types import HttpRequest, HttpResponse, Send
 from swimring.admin.http.server import (
     MAX_BODY,
     MAX_CONNECTIONS,

@@ -9,14 +9,15 @@ import pytest
 import trio
 
 from swimring import NodeView, Request, Service
-from swimring.admin.http import AdminRoutes, HttpRequest, Stage, open_admin
+from swimring.admin.http import AdminRoutes, Stage, open_admin
+from swimring.admin.http.http_types import HttpRequest
 from swimring.observe.metrics import Metrics
 from swimring.recipes import Run, Schedule
 from tests.support.simulation.simulated_nodes import CheckedShop, Shop, node_at, nodes_at, simulated
 from tests.support.system.free_ports import free_port
 
 if TYPE_CHECKING:
-    from swimring.admin.http import HttpResponse
+    from swimring.admin.http.http_types import HttpResponse
     from swimring.testing import SimulatedNetwork
 
 pytestmark = pytest.mark.slow

@@ -17,7 +17,8 @@ import trio
 from fastapi import Depends, FastAPI
 
 from swimring import Channel, InvalidRequest, Request, Service, asgi
-from swimring.admin.http import AdminRoutes, HttpRequest
+from swimring.admin.http import AdminRoutes
+from swimring.admin.http.http_types import HttpRequest
 from swimring.asgi.generated_routes import problems
 from swimring.asgi.program_state import publish
 from swimring.recipes import Step, WorkflowRun, Workflows

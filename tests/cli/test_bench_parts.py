@@ -11,7 +11,9 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.cli.bench import CallStats, Load, LoadResult, Plan
+from swimring.cli.bench.plan import Plan
+from swimring.cli.bench.results import CallStats
+from swimring.cli.bench.runner import Load, LoadResult
 from swimring.errors import ConfigError, HandlerFailed, Unreachable
 from tests.support.system.command_runner import Run, run
 

@@ -35,8 +35,8 @@ from swimring.codec import (
     encode,
     from_json,
     register,
-    upgrade_versions,
 )
+from swimring.codec.classes.structs import upgrade_versions
 from swimring.recipes import Sets, SortedSets
 from swimring.service import StateForm
 from tests.support.values.stored_values import Cents, Hashed, digest, read, received, sent, warnings, written

@@ -16,10 +16,11 @@ from swimring.errors import CallError, Draining, HandlerFailed, Unreachable
 from swimring.identity import Address, NodeId
 from swimring.mux import Limits, Secret
 from swimring.net import SocketNetwork, TlsStream, accept_tls
-from swimring.rpc import DirectPeer, IncomingCall, OutgoingCall, open_connection
+from swimring.rpc import IncomingCall, OutgoingCall
 from swimring.rpc.connections.loopback import pipe
 from tests.support.access.certificate_authority import Authority
 from tests.support.suite.hanging import HANGS
+from tests.support.wire.direct_connection import DirectPeer, open_connection
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from swimring.errors import ConfigError, StoreError, StoreFull
-from swimring.net import MAX_CONTENT, DirectoryStore
+from swimring.net import DirectoryStore
+from swimring.net.directory_store import MAX_CONTENT
 from swimring.testing import open_sim_cluster, run_simulation
 
 if TYPE_CHECKING:

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 from swimring.codec import encode
 from swimring.errors import CallError, HandlerFailed, RemoteProtocolError
 from swimring.identity import NodeId
-from swimring.mux import CallHeader, Hello, Limits, Phase, Session, cluster_digest, decode_failure, decode_fields
+from swimring.mux import CallHeader, Hello, Limits, Phase, Session, decode_failure, decode_fields
 from swimring.mux.call_header import split_request
+from swimring.mux.handshake import cluster_digest
 from swimring.service import BUILT_IN, UNDECLARED
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.wire.frame_strategies import bodies, frames, values

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from swimring.errors import LocalProtocolError, NodeClosed
-from swimring.gossip import Missed
 from swimring.security import Keyring
-from swimring.swim import REMEMBERED, Broadcast, Metadata, Profile, Status
+from swimring.swim import Broadcast, Metadata, Missed, Profile, Status
+from swimring.swim.broadcast_queue import REMEMBERED
 from swimring.testing import PASS, Packet, PacketKind, Verdict
 from tests.support.membership.gossip_nodes import ears_of, open_cluster, queued, simulated
 

@@ -8,15 +8,9 @@ import pytest
 
 from swimring.codec import encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
-from swimring.mux import (
-    CALL_TRANSITIONS,
-    STREAM_TRANSITIONS,
-    CallEvent,
-    CallHeader,
-    CallState,
-    StreamEvent,
-    StreamState,
-)
+from swimring.mux import CallHeader, CallState, StreamState
+from swimring.mux.call_states import CALL_TRANSITIONS, CallEvent
+from swimring.mux.streams import STREAM_TRANSITIONS, StreamEvent
 from tests.support.wire.session_link import BODY, Link, raw
 
 ARRIVING = (StreamEvent.DATA, StreamEvent.DATA_END, StreamEvent.RESET)

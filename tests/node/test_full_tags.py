@@ -6,7 +6,8 @@ import trio
 from swimring import ConfigError, Request, Service
 from swimring.codec import encode
 from swimring.node.settings import check_settings
-from swimring.swim import METADATA_LIMIT, Metadata
+from swimring.swim import Metadata
+from swimring.swim.member import METADATA_LIMIT
 from tests.support.calls.stream_pairs import logged
 
 

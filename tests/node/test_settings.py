@@ -9,11 +9,12 @@ import pytest
 from swimring.codec import encode
 from swimring.errors import ConfigError
 from swimring.identity import Address
-from swimring.node import NodeSettings, Settings, open_node
-from swimring.node.settings import DEFAULTS, changed_metadata, check_settings, name_of
+from swimring.node import NodeSettings, open_node
+from swimring.node.settings import DEFAULTS, Settings, changed_metadata, check_settings, name_of
 from swimring.security import Sealing
 from swimring.service import Service
-from swimring.swim import METADATA_LIMIT, PROFILES, STATE_LEVEL, Details, Metadata, Profile
+from swimring.swim import PROFILES, STATE_LEVEL, Details, Metadata, Profile
+from swimring.swim.member import METADATA_LIMIT
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -13,11 +13,12 @@ from swimring.identity import Address, NodeId
 from swimring.instrument import Instruments
 from swimring.node import open_node
 from swimring.node.requests.protocol_switch import IDENTIFY_WITHIN
-from swimring.rpc import OutgoingCall, open_connection, open_pool
+from swimring.rpc import OutgoingCall, open_pool
 from swimring.testing import open_simulated_network, run_simulation
 from tests.support.access.certificate_authority import Authority
 from tests.support.simulation.simulated_nodes import PORT, Recorder, Shop, key_of, node_at, nodes_at
 from tests.support.suite.hanging import HANGS
+from tests.support.wire.direct_connection import open_connection
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable

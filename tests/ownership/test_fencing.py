@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from swimring.errors import LocalProtocolError
 from swimring.identity import Fence
-from swimring.ownership import PauseDetector, next_fence
+from swimring.ownership.fencing import next_fence
+from swimring.ownership.leases.pauses import PauseDetector
 
 
 @given(seen=st.integers(0, 2**62), wall_ms=st.integers(0, 2**42))

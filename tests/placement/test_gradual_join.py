@@ -8,14 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.placement import (
-    STEP,
-    STEP_INTERVAL,
-    GradualJoin,
-    Rebalancer,
-    is_draining_elsewhere,
-    takes_steps,
-)
+from swimring.placement import GradualJoin, Rebalancer
+from swimring.placement.gradual_join import STEP, STEP_INTERVAL, is_draining_elsewhere, takes_steps
 from swimring.swim import FULL_SHARE, LAST_INCARNATION, Member, Metadata, Phase, ServingState, Status
 from tests.support.membership.member_table import Table, member
 

@@ -10,8 +10,8 @@ import trio.testing
 
 from swimring.errors import ConfigError, RemoteProtocolError
 from swimring.instrument import Instrument, Instruments
-from swimring.placement import Debouncer, Rebalancer
-from swimring.placement.rebalancer import LINGER
+from swimring.placement import Rebalancer
+from swimring.placement.rebalancer import LINGER, Debouncer
 from swimring.ring import MAX_WEIGHT, HashRing, ring_seed
 from swimring.swim import Member, Metadata, ServingState, Status
 from tests.support.membership.member_table import Table, member

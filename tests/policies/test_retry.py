@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from swimring import errors
 from swimring.errors import CallError
 from swimring.identity import NodeId
-from swimring.policies import MAX_HOPS, Attempts, GiveUp, RetryPolicy, Send, Wait, safe_to_retry
+from swimring.policies import MAX_HOPS, Attempts, RetryPolicy, Send, Wait, safe_to_retry
+from swimring.policies.retry import GiveUp
 
 A, B, C = NodeId("a", 1), NodeId("b", 1), NodeId("c", 1)
 

@@ -15,8 +15,8 @@ from swimring.calls import OutgoingCall, give_meaning, mark_unchanged
 from swimring.codec import decode, encode
 from swimring.errors import CallError, DeadlineExceeded, HandlerFailed, Overloaded
 from swimring.identity import AttemptCallId, CallId
-from swimring.rpc import AttemptCalls, ReminderCalls, derive_ids, outer_call
-from swimring.rpc.deduplication import inner_calls
+from swimring.rpc import AttemptCalls, ReminderCalls, derive_ids
+from swimring.rpc.deduplication import inner_calls, outer_call
 from swimring.rpc.deduplication.rules import IfForgotten, Plan, Work, plan_after_refusal, plan_call
 from swimring.state import KEPT_FOR, LONGEST_WAY, RECEIPTS_LAST, Outcome
 

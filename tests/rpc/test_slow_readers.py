@@ -17,7 +17,7 @@ from tests.support.calls.rpc_endpoints import two_ends
 
 if TYPE_CHECKING:
     from swimring.calls import OpenCallHandle, SessionStream
-    from swimring.rpc import Peer
+    from swimring.rpc.pool.connection_pool import Peer
 
 pytestmark = pytest.mark.slow
 

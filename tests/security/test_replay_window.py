@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.security import ReplayWindow, Windows
+from swimring.security.replay_window import ReplayWindow, Windows
 
 
 @pytest.mark.slow

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.errors import ConfigError
-from swimring.security import parse_secret, read_secret_file, secret_keys
+from swimring.security import read_secret_file, secret_keys
+from swimring.security.secret_file import parse_secret
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -11,8 +11,9 @@ from hypothesis import strategies as st
 
 from swimring import ConfigError, Service, recipes
 from swimring.codec import decode, encode
-from swimring.service import ContractReview, contract_review, contract_source, contract_warnings, description
+from swimring.service import ContractReview, contract_review, contract_source, contract_warnings
 from swimring.service import service as service_module
+from swimring.service.contracts import description
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.values.written_contracts import check, contract_of, imported, program
 

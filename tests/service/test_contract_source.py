@@ -22,7 +22,8 @@ from hypothesis import strategies as st
 from swimring import ConfigError, Request, Service, recipes, upgrade
 from swimring.codec import TypeSource, register
 from swimring.codec.schemas import type_source
-from swimring.service import breaks, contract_source, description, question_about, requested_description
+from swimring.service import contract_source, question_about, requested_description
+from swimring.service.contracts import breaks, description
 from tests.support.values import contract_types, written_contracts
 from tests.support.values.written_contracts import imported, program
 

@@ -15,7 +15,8 @@ from swimring.service import Request, Service, StateOptions
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from swimring.service import KeyPattern, NodeView
+    from swimring.service import NodeView
+    from swimring.service.keys.keyed_state import KeyPattern
 
 
 @dataclass

@@ -10,7 +10,8 @@ import pytest
 from swimring import ConfigError, Serializer
 from swimring.codec import ShapeError, compile_validator, compiler, decode
 from swimring.codec.values import hints
-from swimring.service import contract_source, description
+from swimring.service import contract_source
+from swimring.service.contracts import description
 from tests.support.values.written_contracts import check, contract_of, imported, program
 
 GET = "@app.on('get')\nasync def get(request: Request) -> Value: ..."

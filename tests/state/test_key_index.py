@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.identity import Fence
-from swimring.state import KeyIndex, ReplicaStore, StateCopy, key_at, key_index, to_place
+from swimring.state import KeyIndex, ReplicaStore, StateCopy, key_at, key_index
+from swimring.state.key_index import to_place
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swimring.swim import Awareness
+from swimring.swim.awareness import Awareness
 
 
 def test_the_score_stays_between_zero_and_the_limit() -> None:

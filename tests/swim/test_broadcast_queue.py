@@ -13,12 +13,9 @@ from swimring.codec import encode
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from swimring.identity import NodeId
 from swimring.swim import (
-    REMEMBERED,
     Ack,
     Broadcast,
-    BroadcastQueue,
     Broadcasts,
-    Dissemination,
     Envelope,
     Gossip,
     Metadata,
@@ -31,6 +28,8 @@ from swimring.swim import (
     space_for_broadcasts,
     space_for_rumours,
 )
+from swimring.swim.broadcast_queue import REMEMBERED, BroadcastQueue
+from swimring.swim.dissemination import Dissemination
 from tests.support.membership.members import member
 
 if TYPE_CHECKING:

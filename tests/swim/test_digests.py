@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from swimring.errors import RemoteProtocolError
 from swimring.identity import Address
-from swimring.swim import Checksum, Divergence, Member, Membership, Metadata, Profile, Rumour, Status, Summary
+from swimring.swim import Divergence, Member, Membership, Metadata, Profile, Rumour, Status, Summary
+from swimring.swim.digests import Checksum
 from tests.support.membership.members import member, membership
 
 LAN = Profile.lan()

@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swimring.codec import encode
-from swimring.swim import Dissemination, Member, Metadata, Rumour, Status
+from swimring.swim import Member, Metadata, Rumour, Status
+from swimring.swim.dissemination import Dissemination
 from tests.support.membership.members import member, rumour
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from swimring.swim import LamportClock
+from swimring.swim.broadcast_queue import LamportClock
 
 
 def test_it_starts_at_0_and_counts_what_happens() -> None:

@@ -16,7 +16,6 @@ from swimring.identity import NodeId
 from swimring.swim import (
     GATHERING_TAG,
     HANDOFF_TAG,
-    METADATA_LIMIT,
     SETTINGS_TAG,
     UNWELL_TAG,
     BytesRefused,
@@ -41,6 +40,7 @@ from swimring.swim import (
 )
 from swimring.swim.manifests.manifest import MAX_SERVICES, manifests_from
 from swimring.swim.manifests.record_lists import MANIFEST_BYTES
+from swimring.swim.member import METADATA_LIMIT
 from swimring.swim.member_table import MemberTable
 from tests.support.membership.members import member
 

@@ -9,8 +9,8 @@ import pytest
 
 from swimring.codec import decode, encode
 from swimring.errors import ConfigError, RemoteProtocolError
-from swimring.swim import METADATA_LIMIT, Member, Metadata, Rumour, Status, Summary
-from swimring.swim.member import DETAILS_DIGEST_SIZE
+from swimring.swim import Member, Metadata, Rumour, Status, Summary
+from swimring.swim.member import DETAILS_DIGEST_SIZE, METADATA_LIMIT
 from tests.support.membership.members import member, rumour
 
 FULL = Metadata(services=("kv", "cache"), weight=3, zone="eu-1", version="1.2", tags={"b": "2", "a": "1"})

@@ -8,7 +8,8 @@ import pytest
 
 from swimring.codec import encode
 from swimring.errors import ConfigError, RemoteProtocolError
-from swimring.swim import DETAILS_LIMIT, Details, Metadata, Summary
+from swimring.swim import Details, Metadata, Summary
+from swimring.swim.metadata_details import DETAILS_LIMIT
 from tests.support.membership.members import member
 
 

@@ -5,16 +5,8 @@ from __future__ import annotations
 import pytest
 
 from swimring.identity import NodeId
-from swimring.swim import (
-    Profile,
-    Rumour,
-    Status,
-    Suspicion,
-    SuspicionTimeout,
-    expected_confirmations,
-    shortest_suspicion,
-    suspicion_duration,
-)
+from swimring.swim import Profile, Rumour, Status, Suspicion, shortest_suspicion
+from swimring.swim.suspicion import SuspicionTimeout, expected_confirmations, suspicion_duration
 from tests.support.membership.members import membership
 
 LOCAL, LAN, WAN = Profile.local(), Profile.lan(), Profile.wan()

@@ -15,7 +15,6 @@ from swimring.swim import (
     FRAME_HEADER_SIZE,
     MAX_DATAGRAM,
     MAX_FRAME,
-    TAG_SIZE,
     Ack,
     Broadcast,
     BroadcastDigest,
@@ -39,7 +38,6 @@ from swimring.swim import (
     State,
     Status,
     Summary,
-    Unknown,
     carries_broadcasts,
     decode_datagram,
     decode_frame,
@@ -50,6 +48,8 @@ from swimring.swim import (
     space_for_rumours,
     tag_key,
 )
+from swimring.swim.messages import Unknown
+from swimring.swim.wire import TAG_SIZE
 
 KEY = tag_key("demo")
 TARGET = NodeId("carol", 3)

@@ -24,7 +24,8 @@ from swimring.swim import Broadcast
 from tests.support.simulation.simulated_nodes import Shop, living_tasks, node_at, nodes_at, simulated
 
 if TYPE_CHECKING:
-    from swimring.node import Answers, Node
+    from swimring.node import Node
+    from swimring.node.operations.queries import Answers
     from swimring.testing import SimulatedNetwork
 
 pytestmark = pytest.mark.slow

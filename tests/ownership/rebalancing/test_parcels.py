@@ -8,7 +8,7 @@ import trio
 from swimring.codec import decode
 from swimring.errors import InvalidRequest, Unreachable
 from swimring.identity import Fence
-from swimring.ownership import Progress, StateCopy
+from swimring.ownership import Progress
 from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.rebalancing import parcel_sender
 from swimring.ownership.rebalancing.lanes import LANE_WIDTH
@@ -17,7 +17,7 @@ from swimring.ownership.rebalancing.parcel_sender import FEWEST, PATIENCE, STALL
 from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER
 from swimring.ownership.rebalancing.transfer_queue import LATER
 from swimring.service import Service, StateForm, StateOptions
-from swimring.state import MAX_FENCE, CopyFlag, StoredReminder, copy_table
+from swimring.state import MAX_FENCE, CopyFlag, StateCopy, StoredReminder, copy_table
 from swimring.state.packed_copies import LARGE
 from swimring.swim import PARCEL_LEVEL, STATE_LEVEL, Phase
 from tests.support.state import ownership_nodes

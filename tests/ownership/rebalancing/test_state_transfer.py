@@ -11,7 +11,7 @@ import trio.testing
 
 from swimring.codec import encode
 from swimring.identity import Fence
-from swimring.ownership import HandOff, Progress, StateCopy
+from swimring.ownership import HandOff, Progress
 from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.rebalancing import parcel_sender, single_transfer
 from swimring.ownership.rebalancing.lanes import LANE_WIDTH
@@ -20,7 +20,7 @@ from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AF
 from swimring.placement import RingSnapshot
 from swimring.ring import HashRing, ring_seed
 from swimring.service import Endpoint, Request, StateForm, StateOptions
-from swimring.state import MAX_FENCE, CopyFlag, copy_table
+from swimring.state import MAX_FENCE, CopyFlag, StateCopy, copy_table
 from swimring.state.packed_copies import LARGE
 from swimring.swim import Status
 from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes

@@ -6,12 +6,12 @@ import pytest
 import trio
 
 from swimring.identity import Fence
-from swimring.ownership import Progress, StateCopy
+from swimring.ownership import Progress
 from swimring.ownership.rebalancing import lanes, single_transfer
 from swimring.ownership.rebalancing.single_transfer import AT_ONCE, LINGER
 from swimring.ownership.rebalancing.state_transfer import HEAD_START, OVERDUE_AFTER
 from swimring.ownership.rebalancing.transfer_queue import MAX_PAUSE
-from swimring.state import CopyFlag
+from swimring.state import CopyFlag, StateCopy
 from tests.support.state import ownership_nodes
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 

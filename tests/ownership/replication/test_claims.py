@@ -13,11 +13,11 @@ import trio.testing
 from swimring.codec import decode, encode
 from swimring.errors import InvalidRequest
 from swimring.identity import Fence
-from swimring.ownership import StateCopy
 from swimring.ownership.peers.batcher import MAX_BYTES
 from swimring.ownership.replication.claim_requests import ASK_ALONE, REFUSED
 from swimring.rpc import OutgoingCall
 from swimring.service import Endpoint, Request, Service, StateForm, StateOptions
+from swimring.state import StateCopy
 from swimring.swim import ServingState
 from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes
 

@@ -12,9 +12,9 @@ import trio.testing
 from swimring.codec import register
 from swimring.errors import Moved, Overloaded, OwnershipLost
 from swimring.identity import Fence
-from swimring.ownership import PutResult, StateCopy
 from swimring.rpc import OutgoingCall
 from swimring.service import KeyState, Service, StateForm, StateOptions
+from swimring.state import PutResult, StateCopy
 from tests.support.state.ownership_nodes import JOURNEY, One, open_nodes
 
 if TYPE_CHECKING:

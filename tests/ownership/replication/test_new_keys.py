@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from swimring.identity import Fence
-from swimring.ownership import StateCopy
+from swimring.state import StateCopy
 from swimring.swim import Status
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 

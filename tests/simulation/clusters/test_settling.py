@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.placement import DRAIN_PATIENCE, RangesGained
+from swimring.placement import RangesGained
+from swimring.placement.gradual_join import DRAIN_PATIENCE
 from swimring.service import Service
 from swimring.swim import FULL_SHARE, Status
 from swimring.testing import SimCluster, SimNode, open_sim_cluster, run_simulation

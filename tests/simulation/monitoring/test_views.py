@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from swimring import CallError
-from swimring.admin.http import HttpRequest
+from swimring.admin.http.http_types import HttpRequest
 from swimring.admin.http.inspection_right import InspectionRight
 from swimring.admin.http.recent_calls import MOST_FAULTS, RECENT_CALLS
 from swimring.service import builtin_api

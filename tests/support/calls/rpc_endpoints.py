@@ -14,7 +14,8 @@ from swimring.identity import Address, NodeId
 from swimring.instrument import Instrument, Instruments
 from swimring.mux import Limits
 from swimring.net import Binding, Network, SystemHost
-from swimring.rpc import IncomingCall, Peer, Pool, open_pool
+from swimring.rpc import IncomingCall, Pool, open_pool
+from swimring.rpc.pool.connection_pool import Peer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable

@@ -16,16 +16,8 @@ from typing import TYPE_CHECKING
 import trio
 
 from swimring.net import Datagrams
-from swimring.swim import (
-    DATAGRAM_BUDGET,
-    Change,
-    MemberFailed,
-    MemberJoined,
-    MemberLeft,
-    Status,
-    decode_datagram,
-    tag_key,
-)
+from swimring.swim import Change, MemberFailed, MemberJoined, MemberLeft, Status, decode_datagram, tag_key
+from swimring.swim.config import DATAGRAM_BUDGET
 
 if TYPE_CHECKING:
     from swimring.identity import Address

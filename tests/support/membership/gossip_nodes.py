@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 
 import trio
 
-from swimring.gossip import BroadcastEvent, Gossiper, open_gossiper
+from swimring.gossip import Gossiper, open_gossiper
+from swimring.gossip.broadcasts import BroadcastEvent
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instrument, Instruments
 from swimring.net import Datagrams

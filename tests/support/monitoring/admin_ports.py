@@ -7,7 +7,8 @@ from functools import partial
 import trio
 import trio.testing
 
-from swimring.admin.http import AdminRoutes, HttpRequest
+from swimring.admin.http import AdminRoutes
+from swimring.admin.http.http_types import HttpRequest
 from swimring.admin.http.inspection_right import InspectionRight
 
 TOKEN = "a-token-that-nobody-guesses"

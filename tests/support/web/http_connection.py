@@ -9,13 +9,13 @@ import h11
 import trio
 import trio.testing
 
-from swimring.admin.http import HttpRequest, HttpResponse, Send, json_response, sse_event
+from swimring.admin.http.http_types import HttpRequest, HttpResponse, Send, json_response, sse_event
 from swimring.admin.http.server import LOOPBACK, HttpServer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
 
-    from swimring.admin.http import Respond
+    from swimring.admin.http.http_types import Respond
 
 
 async def answer(request: HttpRequest) -> HttpResponse:

@@ -26,11 +26,11 @@ from swimring.mux import (
     Phase,
     Secret,
     Session,
-    cluster_digest,
     decode_failure,
     decode_fields,
 )
 from swimring.mux.call_header import split_request
+from swimring.mux.handshake import cluster_digest
 from swimring.mux.item_framing import ItemReader
 from swimring.swim import MAGIC, decode_datagram, encode_datagram, tag_key
 

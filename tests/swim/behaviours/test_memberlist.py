@@ -9,7 +9,6 @@ import pytest
 from swimring.codec import encode
 from swimring.identity import Address, NodeId
 from swimring.swim import (
-    Dissemination,
     Member,
     MemberFailed,
     MemberJoined,
@@ -20,8 +19,9 @@ from swimring.swim import (
     Rumour,
     Status,
     Suspicion,
-    SuspicionTimeout,
 )
+from swimring.swim.dissemination import Dissemination
+from swimring.swim.suspicion import SuspicionTimeout
 from tests.support.membership.members import drain, member, membership, rumour
 
 ALIVE, SUSPECT, DEAD, LEFT = Status

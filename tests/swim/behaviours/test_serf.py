@@ -11,7 +11,6 @@ import trio
 from swimring.codec import encode
 from swimring.identity import NodeId
 from swimring.swim import (
-    REMEMBERED,
     Broadcast,
     Broadcasts,
     MemberFailed,
@@ -22,6 +21,7 @@ from swimring.swim import (
     Rumour,
     Status,
 )
+from swimring.swim.broadcast_queue import REMEMBERED
 from tests.support.membership.gossip_nodes import ears_of, open_cluster, record_of, simulated
 from tests.support.membership.members import member, membership, rumour
 

@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING
 from swimring.errors import Unreachable
 from swimring.instrument import Instruments
 from swimring.mux import GoAwayCode, Limits, Session
+from swimring.rpc.connections.connection import Connection, ConnectionOwner
 from swimring.rpc.workers.worker_pool import Workers, own_or_given_nursery
-
-from .connection import Connection, ConnectionOwner
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Iterable
