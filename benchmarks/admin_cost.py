@@ -25,7 +25,7 @@ from swimring.testing import open_simulated_network, run_simulation
 RELEASE = "41cf08f3"
 
 counter = Service("counter")
-counts = counter.own_keys(int)
+counts = counter.own_keys(int, replicas=0)
 
 
 @counter.on("read", idempotent=True)

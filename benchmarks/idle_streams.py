@@ -26,7 +26,7 @@ from swimring.mux import Limits
 
 app = Service("app")
 keyed = Service("keyed")
-states = keyed.own_keys(int)
+states = keyed.own_keys(int, replicas=0)
 open_streams: set[object] = set()
 
 

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 
 SIZES, CALLS = (10, 1_000, 10_000), 200
 
-tags = Sets("tags", str)
-scores = SortedSets("scores", str)
+tags = Sets("tags", str, replicas=1)
+scores = SortedSets("scores", str, replicas=1)
 
 
 async def milliseconds(call: Callable[[int], Awaitable[object]]) -> float:

@@ -64,7 +64,7 @@ class Board:
 
 
 app = Service("room")
-texts = app.own_keys(str, one_at_a_time=False)
+texts = app.own_keys(str, one_at_a_time=False, replicas=0)
 lines = Topics("lines", str)
 services = app, lines
 web = FastAPI()

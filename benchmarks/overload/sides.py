@@ -119,7 +119,7 @@ def serve_swimring(case):
 
     service, handle = Service("bench"), handler_of(case, trio)
     if "key" in case:
-        service.own_keys(int)
+        service.own_keys(int, replicas=0)
 
     @service.on("work")
     async def work(request: Request) -> None:

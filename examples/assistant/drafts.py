@@ -25,7 +25,7 @@ class Draft:
 
 
 app = Service("drafts")
-drafts = app.own_keys(Draft, forget_after=600)
+drafts = app.own_keys(Draft, forget_after=600, replicas=0)
 
 
 @app.on("show", idempotent=True)  # with once=True, a retried step would skip each call that equals an earlier one

@@ -331,7 +331,7 @@ async def test_a_page_that_has_counted_the_entries_of_another_process_gets_all(n
 @simulated
 async def test_unlimited_memory_is_valid_json_and_a_binary_key_can_be_looked_up_as_it_is_listed(network):
     shop = SimpleNamespace(service=Service("shop"))
-    carts = shop.service.own_keys(list[str], memory=math.inf)
+    carts = shop.service.own_keys(list[str], memory=math.inf, replicas=0)
     key = b"\x9f\xf0"
 
     @shop.service.on("add")

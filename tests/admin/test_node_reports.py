@@ -43,7 +43,7 @@ async def test_no_part_of_a_report_of_this_release_is_left_out(cluster, caplog):
 
 async def test_a_float_as_the_bound_of_memory_does_not_hide_the_storage(cluster):
     cache = Service("cache")
-    cache.own_keys(int, memory=50e6)
+    cache.own_keys(int, memory=50e6, replicas=0)
     accounts = Service("accounts")
     accounts.own_keys(int, durable=True)
 

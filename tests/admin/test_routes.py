@@ -209,7 +209,7 @@ async def test_an_invalid_query_is_a_client_error(network: SimulatedNetwork) -> 
 async def test_jobs_have_rows_by_name_and_neither_they_nor_streams_are_the_percentile_of_all_calls(
     network: SimulatedNetwork,
 ) -> None:
-    site, shop, jobs = AdminRoutes(), Shop(), Schedule("jobs")
+    site, shop, jobs = AdminRoutes(), Shop(), Schedule("jobs", replicas=1)
 
     @jobs.run("report", every=3600)
     async def report(run: Run) -> None:

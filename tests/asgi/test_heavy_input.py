@@ -55,7 +55,7 @@ class TooMany(Exception):
 
 def make_service(*, middleware=False):
     service = Service("shop", errors=[TooMany])
-    totals = service.own_keys(int)
+    totals = service.own_keys(int, replicas=0)
     for name, kind in {"points": Point, "models": Model, "noting": Noting, "prices": Decimal, "any": Any}.items():
 
         @service.on(name, idempotent=True)

@@ -20,7 +20,7 @@ from tests.support.web.web_shop import offered, program_of, shop, signed_in
 pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]  # some routes are open on purpose
 
 notes = Service("notes")
-pages = notes.own_keys(list[str])
+pages = notes.own_keys(list[str], replicas=0)
 
 
 @pages.on_reminder("ring")
@@ -182,7 +182,7 @@ async def test_too_much_for_a_key_is_a_413_that_names_the_limit(network):
         return found["status"], found["maybe_executed"], found["detail"].rpartition("at most ")[2]
 
     long = "x" * 300_000
-    async with served(network, notes, KeyValue("texts", str)) as web:
+    async with served(network, notes, KeyValue("texts", str, replicas=1)) as web:
         assert await refusal("texts/put?key=k", {"value": 2 * long}) == (413, False, "524288 are stored")
         assert (await web.post("/api/notes/add?key=k", {"line": long})).json == 1
         assert await refusal("notes/add?key=k", {"line": long}) == (413, False, "524288 are stored")

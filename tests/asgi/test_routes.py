@@ -126,7 +126,7 @@ async def test_models_have_the_json_of_pydantic_and_attrs_classes_and_times_that
         "queues": deque[time],
         "counts": Counter[UUID],
     }
-    stores = [KeyValue(name, kind) for name, kind in kinds.items()]
+    stores = [KeyValue(name, kind, replicas=1) for name, kind in kinds.items()]
     async with served(network, *stores) as web:
         for name, value, back in [
             ("customers", customer, customer | {"password": "**********"}),
@@ -225,7 +225,7 @@ async def test_a_read_of_a_state_does_not_run_without_a_key(network):
 
 @simulated
 async def test_unknown_fields_of_a_stored_value_are_refused(network):
-    async with served(network, KeyValue("towns", web_shop.Address)) as web:
+    async with served(network, KeyValue("towns", web_shop.Address, replicas=1)) as web:
         assert places(await web.post("/api/towns/put?key=k", {"value": {"town": "a", "zip": 1}})) == ["body.value.zip"]
 
 
@@ -455,7 +455,7 @@ def test_mistakes_in_the_arguments_are_named():
         ((shop,), {"origins": "https://a.example"}, "give a list"),
         ((shop,), {"origins": ["*"]}, "origins: found '\\*'"),
         ((shop,), {"within": 0}, "within"),
-        ((KeyValue("a", int), KeyValue("a", str)), {}, "same service and command"),
+        ((KeyValue("a", int, replicas=1), KeyValue("a", str, replicas=1)), {}, "same service and command"),
     ]:
         with pytest.raises(errors.ConfigError, match=text):
             asgi.routes(*arguments, **more)
@@ -465,7 +465,12 @@ def test_the_document_names_the_types_of_all_recipes_and_leads_nowhere_else():
     async def load(node, key):
         return 1
 
-    more = KeyValue("names", str), Locks("locks"), Cache("cache", int, load=load, fresh_for=1), Schedule("jobs")
+    more = (
+        KeyValue("names", str, replicas=1),
+        Locks("locks", replicas=1),
+        Cache("cache", int, load=load, fresh_for=1),
+        Schedule("jobs", replicas=1),
+    )
     document = program_of(None, *offered, *more, given={"user": signed_in}).openapi()
     schemas = document["components"]["schemas"]
     for reference in json.dumps(document).split('"$ref": "')[1:]:
@@ -607,7 +612,7 @@ async def test_a_repetition_whose_answer_is_gone_does_not_run_and_a_full_key_ref
 async def test_python_callers_share_a_name_and_so_do_the_calls_that_its_handler_makes(network, monkeypatch):
     monkeypatch.setattr(answers_table, "MAX_ANSWERS_BYTES", 200)
     relay, attempts = Service("relay"), []
-    relay.own_keys(int)
+    relay.own_keys(int, replicas=0)
 
     @relay.on("pass on", once=True)
     async def pass_on(request: Request) -> int:
@@ -634,7 +639,7 @@ async def test_python_callers_share_a_name_and_so_do_the_calls_that_its_handler_
 @simulated
 async def test_a_repeated_write_counts_once_although_a_default_is_new_each_time(network):
     with allow("uuid4"):
-        async with served(network, KeyValue("orders", Order)) as web:
+        async with served(network, KeyValue("orders", Order, replicas=1)) as web:
             put = [
                 await web.post("/api/orders/put?key=k", {"value": {"item": "tea"}}, idempotency_key="a") for _ in "12"
             ]

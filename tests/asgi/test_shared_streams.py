@@ -25,7 +25,7 @@ class Board:
         self.service, self.running, self.begun = Service("board"), Counter(), 0
         self.lag = dict[int, float]()
         """Seconds by which a call, counted from 1, is late for each further state."""
-        texts = self.service.own_keys(str)
+        texts = self.service.own_keys(str, replicas=0)
 
         @self.service.on("put", once=True)
         async def put(request: Request, text: str) -> None:
@@ -207,7 +207,7 @@ async def test_each_page_gets_the_end_or_the_error_of_the_shared_call(network, t
 
 @simulated
 async def test_the_watch_of_a_store_is_shared(network):
-    async with served(network, KeyValue("prices", int)) as site:
+    async with served(network, KeyValue("prices", int, replicas=1)) as site:
         pages = await site.open(count=3, path="prices")
         await next_of(pages)
         await site.web.post("/api/prices/put?key=k", {"value": 7})

@@ -172,7 +172,7 @@ def test_a_thread_that_waits_for_its_own_lock_is_warned_and_gets_it_when_another
 
     monkeypatch.setattr(Locks, "_keep_renewing", keep)
     monkeypatch.setattr(logging.getLogger("swimring.recipes"), "filters", [leave_first])
-    impatient = Locks("locks", lease=2)  # the node keeps its longer lease
+    impatient = Locks("locks", lease=2, replicas=1)  # the node keeps its longer lease
     warned = []
     first = ExitStack()
     first.enter_context(mesh.enter(impatient.hold, "k"))

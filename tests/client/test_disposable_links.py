@@ -23,8 +23,8 @@ from tests.support.system.trio_thread import open_in_thread
 pytestmark = pytest.mark.slow
 
 app = Service("links")
-locks = Locks("locks")
-counts = app.own_keys(int)
+locks = Locks("locks", replicas=1)
+counts = app.own_keys(int, replicas=0)
 arrived = queue.SimpleQueue()
 
 

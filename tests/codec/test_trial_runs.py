@@ -47,7 +47,7 @@ def test_a_check_of_stored_states_makes_the_trial():
 
 async def test_a_simulated_node_allows_trials(cluster):
     app = Service("counts")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
     await cluster.start(1, app)
     assert runs_for_one_load() == 3
 

@@ -34,10 +34,10 @@ async def render(key: str) -> str:
     return key.upper()
 
 
-counts, pages = KeyValue("counts", int), Cache("pages", str, load=render, fresh_for=1)
-tags, scores = Sets("tags", int), SortedSets("scores", str)
+counts, pages = KeyValue("counts", int, replicas=1), Cache("pages", str, load=render, fresh_for=1)
+tags, scores = Sets("tags", int, replicas=1), SortedSets("scores", str, replicas=1)
 news, room = Topics("news", int), Presence("room", str)
-registry, locks, jobs = Registry("registry"), Locks("locks"), Schedule("jobs")
+registry, locks, jobs = Registry("registry"), Locks("locks", replicas=1), Schedule("jobs", replicas=1)
 SERVICES = (counts, pages, tags, scores, news, room, registry, locks, jobs)
 
 

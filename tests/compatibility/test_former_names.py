@@ -19,7 +19,7 @@ from swimring.service import StateKeeper
 from swimring.swim import BroadcastQueue, ServingState
 
 app = Service("alarms")
-alarms = app.own_keys(int)
+alarms = app.own_keys(int, replicas=0)
 
 
 @app.on("set")

@@ -24,16 +24,16 @@ async def load(key: str) -> str:
 RECIPES = {
     recipe.name: recipe
     for recipe in (
-        KeyValue("store", str),
-        KeyValue("counters", int),
+        KeyValue("store", str, replicas=1),
+        KeyValue("counters", int, replicas=1),
         Topics("topics", str),
         Presence("presence", str),
-        Locks("locks"),
+        Locks("locks", replicas=1),
         Cache("cache", str, load=load, fresh_for=60),
-        Sets("sets", str),
-        SortedSets("ranking", str),
+        Sets("sets", str, replicas=1),
+        SortedSets("ranking", str, replicas=1),
         Registry("registry"),
-        Schedule("jobs"),
+        Schedule("jobs", replicas=1),
     )
 }
 
@@ -66,4 +66,4 @@ def test_recipes_understand_the_nodes_that_run(name: str) -> None:
 
 def test_a_stored_value_opens() -> None:
     stored = bytes.fromhex("a26776657273696f6e076576616c75656178")
-    assert KeyValue("store", str).slots.load(stored)[0] == Slot(7, "x")
+    assert KeyValue("store", str, replicas=1).slots.load(stored)[0] == Slot(7, "x")

@@ -63,7 +63,7 @@ def report(states):
     SHOW.sold = 7
     return {
         "argument": encode(compile_validator(Show).dump(SHOW)).hex(),
-        "members": [Sets("sets", kind)._members.dump(member).hex() for kind, member in MEMBERS],
+        "members": [Sets("sets", kind, replicas=1)._members.dump(member).hex() for kind, member in MEMBERS],
         "state": FORM.dump(SHOW).hex(),
         "written again": [FORM.dump(*FORM.restore(bytes.fromhex(state))).hex() for state in states],
     }

@@ -69,7 +69,7 @@ async def test_streams_of_items_get_45_of_100_places(cluster):
 
 
 async def test_a_cached_none_lasts_until_missing_for_is_over_or_it_is_invalidated(cluster):
-    store = KeyValue("kv", int)
+    store = KeyValue("kv", int, replicas=1)
     cache = Cache("cache", int, load=store.get, fresh_for=1, stale_for=0)
     node = (await cluster.start(1, store, cache))[0].node
     for key in "ab":
@@ -83,7 +83,7 @@ async def test_a_cached_none_lasts_until_missing_for_is_over_or_it_is_invalidate
 
 
 async def test_reads_renew_forget_after(cluster):
-    store = KeyValue("kv", int, forget_after=10)
+    store = KeyValue("kv", int, forget_after=10, replicas=1)
     node = (await cluster.start(1, store))[0].node
     await store.put_many(node, {"read": 1, "unused": 1})
     for _ in range(12):

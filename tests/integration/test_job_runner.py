@@ -38,7 +38,7 @@ listen = "127.0.0.1:0"
 cluster = "job-runner"
 """
 """The interval is a year, since a daily job would start by itself in a test that runs at midnight."""
-jobs = Schedule("jobs")
+jobs = Schedule("jobs", replicas=1)
 """To call the service. The processes read their jobs from the file."""
 
 

@@ -29,7 +29,7 @@ def make_program(amount, *, has_notes=True):
     carts = shop.own_keys(int, durable=True)
     absent.started_by(carts)
     offered = orders.signal("offered", Price)
-    texts = notes.own_keys(str) if has_notes else None
+    texts = notes.own_keys(str, replicas=0) if has_notes else None
 
     @notes.on("write", once=True)
     async def write(request: Request) -> None:

@@ -50,7 +50,7 @@ async def compare():
     from swimring import open_node
     from swimring.recipes import KeyValue
 
-    values = KeyValue("values", int)
+    values = KeyValue("values", int, replicas=1)
     async with open_node(values, listen="127.0.0.1:0", join=["127.0.0.1:1"]) as node:
         await values.put(node, "k", 1)
         report("open", before)

@@ -54,7 +54,7 @@ def pattern_forgotten(app: Service) -> None:
 
 
 def reminder_without_name(app: Service) -> None:
-    @cast("Any", app.own_keys(int).on_reminder)
+    @cast("Any", app.own_keys(int, replicas=0).on_reminder)
     async def renew(request: Request) -> None: ...
 
 
@@ -66,10 +66,16 @@ def reminder_without_name(app: Service) -> None:
         (request_in_second_place, r"async def buy\(request: Request, number\)"),
         (pattern_forgotten, r"name the command: @on\('buy'\)"),
         (reminder_without_name, r"@on_reminder\('renew'\)"),
-        (lambda app: app.own_keys(Order).make("k"), r"Order\(\), which lacks number: add defaults, or pass initial="),
-        (lambda app: app.own_keys(int, initial=5), "initial of own_keys of shop: found 5; a function that returns"),
+        (
+            lambda app: app.own_keys(Order, replicas=0).make("k"),
+            r"Order\(\), which lacks number: add defaults, or pass initial=",
+        ),
+        (
+            lambda app: app.own_keys(int, initial=5, replicas=0),
+            "initial of own_keys of shop: found 5; a function that returns",
+        ),
         (lambda app: app.own_keys(int, replicas=cast("Any", "2")), "from 0 to 16"),
-        (lambda app: app.own_keys(int).of(cast("Any", "key")), "takes the request"),
+        (lambda app: app.own_keys(int, replicas=0).of(cast("Any", "key")), "takes the request"),
         (lambda app: Service("s", errors=cast("Any", KeyError)), "a list of classes"),
         (lambda app: Service("s", errors=cast("Any", [KeyError("x")])), "a subclass of Exception"),
     ],
@@ -210,10 +216,10 @@ def unawaited() -> object:
 
 DECLARATIONS = {
     "handler": lambda: Service("s").on("work"),
-    "reminder": lambda: Service("s").own_keys(int).on_reminder("work"),
+    "reminder": lambda: Service("s").own_keys(int, replicas=0).on_reminder("work"),
     "middleware": lambda: Service("s").middleware,
     "health check": lambda: Service("s").health_check(every=5),
-    "job": lambda: Schedule("s").run("work", every=5),
+    "job": lambda: Schedule("s", replicas=1).run("work", every=5),
     "workflow": lambda: Workflows("s").workflow("work"),
 }
 

@@ -18,7 +18,7 @@ def tags_leaving(free):
 
 def counter(name="kv"):
     app = Service(name)
-    counts = app.own_keys(int)
+    counts = app.own_keys(int, replicas=0)
 
     @app.on("add", once=True)
     async def add(request: Request) -> int:

@@ -399,7 +399,7 @@ async def test_a_cancelled_block_announces_the_departure_and_cancels_its_calls(n
 @simulated
 async def test_a_cancelled_node_hands_its_keys_off_and_its_block_can_still_call(network: SimulatedNetwork) -> None:
     app = Service("app")
-    counts = app.own_keys(int)  # without replicas, a state survives only by a hand-off
+    counts = app.own_keys(int, replicas=0)  # without replicas, a state survives only by a hand-off
 
     @app.on("add")
     async def add(request: Request) -> int:

@@ -230,7 +230,7 @@ class Texts:
 
     def __init__(self) -> None:
         self.service = Service("texts")
-        texts = self.service.own_keys(str)
+        texts = self.service.own_keys(str, replicas=0)
         self.seen: list[int] = []
 
         @self.service.on("fill", once=True)

@@ -26,7 +26,7 @@ class Alarms:
 
     def __init__(self, *, at_once: int = 64) -> None:
         self.service = Service("alarms", reminders_at_once=at_once)
-        self.alarms = self.service.own_keys(int)
+        self.alarms = self.service.own_keys(int, replicas=0)
         self.ran: list[tuple[float, object, str, int, int]] = []
         """Time, key, name, attempt and state of each run."""
         self.does: Callable[[KeyState[int], Reminder], Awaitable[None]] | None = None
@@ -188,7 +188,7 @@ def test_a_deletion_removes_reminders_and_later_ones_stay(seed: int, *, once: bo
 
 def test_a_key_lives_until_its_reminder_has_run(seed: int) -> None:
     app = Service("links")
-    links = app.own_keys(int, forget_after=60)
+    links = app.own_keys(int, forget_after=60, replicas=0)
     states = []
 
     @app.on("save")
@@ -316,7 +316,7 @@ def test_a_reminder_may_run_for_long(seed: int) -> None:
 
 async def test_unit_tests_call_handlers_with_a_reminder_and_set_some() -> None:
     app = Service("links")
-    links = app.own_keys(int)
+    links = app.own_keys(int, replicas=0)
 
     @links.on_reminder("renew")
     async def renew(request: Request, reminder: Reminder) -> None:
@@ -341,13 +341,13 @@ async def test_unit_tests_call_handlers_with_a_reminder_and_set_some() -> None:
     ],
 )
 async def test_wrong_arguments_of_a_reminder_are_refused(arguments: dict[str, object], says: str) -> None:
-    own = Service("links").own_keys(int).opened(1)
+    own = Service("links").own_keys(int, replicas=0).opened(1)
     with pytest.raises(ConfigError, match=says):
         await own.remind("renew", **arguments)  # type: ignore[arg-type]
 
 
 def test_a_reminder_has_one_async_handler_with_two_parameters() -> None:
-    links = Service("links").own_keys(int)
+    links = Service("links").own_keys(int, replicas=0)
 
     async def short(request: Request) -> None: ...
 

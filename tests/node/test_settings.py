@@ -253,6 +253,6 @@ def test_the_error_for_too_many_services_names_them_as_the_cause() -> None:
 
 @pytest.mark.parametrize("gradual", [False, 0])
 def test_a_node_with_state_that_takes_no_steps_announces_its_full_share_at_once(gradual: Any) -> None:
-    (service := Service("kv")).own_keys(int)
+    (service := Service("kv")).own_keys(int, replicas=0)
     settings = check(service, gradual=gradual)
     assert settings.first_metadata == settings.metadata

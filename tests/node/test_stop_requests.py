@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 async def test_a_stream_can_end_in_good_order_when_its_node_drains(cluster, cause, has_state):
     app = Service("news")
     if has_state:
-        app.own_keys(int, budget=5)
+        app.own_keys(int, budget=5, replicas=0)
 
     @app.on("feed")
     async def feed(request: Request) -> AsyncIterator[str]:

@@ -101,7 +101,7 @@ async def test_a_wrong_argument_is_logged_by_its_field(cluster, caplog, hint, va
 @pytest.mark.parametrize("mistake", ["result", "state", "argument", "in_a_task", "other_result", "other_argument"])
 async def test_the_caller_gets_a_wrong_value_and_the_log_its_type(cluster, caplog, mistake):
     app = Service("bank")
-    wallets = app.own_keys(Wallet)
+    wallets = app.own_keys(Wallet, replicas=0)
 
     @app.on("result")
     async def result(request: Request, card: int = 0) -> int:

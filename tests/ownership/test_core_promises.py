@@ -49,12 +49,12 @@ async def test_neither_a_result_nor_an_error_leaves_under_a_void_lease(autojump_
 
     async with open_nodes("a") as (a,):
         with pytest.raises(OwnershipLost):
-            await a.ownership.run(Service("kv").own_keys(int), "k", read_late)
+            await a.ownership.run(Service("kv").own_keys(int, replicas=0), "k", read_late)
 
 
 async def test_no_item_leaves_under_a_void_lease(cluster):
     app = Service("kv")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
 
     @app.on("talk")
     async def talk(channel: Channel[str, str]) -> None:
@@ -70,7 +70,7 @@ async def test_no_item_leaves_under_a_void_lease(cluster):
 
 
 async def test_a_running_call_finishes_in_a_move_and_its_change_needs_no_checkpoint(autojump_clock):
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async def add_during_a_move(own):
         assign_keys(nodes, to=b)
@@ -85,7 +85,7 @@ async def test_a_running_call_finishes_in_a_move_and_its_change_needs_no_checkpo
 
 
 async def test_an_owner_that_was_replaced_in_a_pause_answers_with_the_later_state(autojump_clock):
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     host = PausingHost()
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         assign_keys([a, b], to=a)
@@ -121,7 +121,7 @@ async def test_the_error_of_a_call_with_once_waits_until_its_state_is_on_the_rep
 
 async def test_a_first_attempt_has_no_effect_after_its_repetition_has_raised(autojump_clock):
     async with open_nodes("a") as (a,):
-        run = partial(a.ownership.run, Service("kv").own_keys(int), "k")
+        run = partial(a.ownership.run, Service("kv").own_keys(int, replicas=0), "k")
         with pytest.raises(ValueError, match="refused at 0"):
             await run(refuse, access="once", call_id=CallId(caller=b"a caller", number=1, age=1.0))
         with pytest.raises((ValueError, HandlerFailed), match="refused at 0"):

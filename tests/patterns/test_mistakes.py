@@ -95,14 +95,14 @@ def test_a_key_that_can_match_is_not_logged(key, caplog):
 
 
 def test_of_owned_keys_a_number_stands_for_its_text_and_its_class_is_logged(caplog):
-    Service("shop").own_keys(int, keys=7)
+    Service("shop").own_keys(int, keys=7, replicas=0)
     assert caplog.records == []
-    Service("shop").own_keys(int, keys=int)
+    Service("shop").own_keys(int, keys=int, replicas=0)
     assert [record.event for record in caplog.records] == ["pattern.mistaken"]
 
 
 def test_the_pattern_of_keys_is_checked_too(caplog):
-    Service("shop").own_keys(int, keys=is_above)
+    Service("shop").own_keys(int, keys=is_above, replicas=0)
     assert [record.event for record in caplog.records] == ["pattern.mistaken"]
 
 

@@ -15,10 +15,10 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 pytestmark = pytest.mark.slow
 
-locks = Locks("locks")
+locks = Locks("locks", replicas=1)
 room = Presence("room", int)
 registry = Registry("registry")
-store = KeyValue("kv", int)
+store = KeyValue("kv", int, replicas=1)
 app = Service("app")
 
 BLOCKS = {

@@ -77,7 +77,7 @@ async def test_a_value_is_loaded_once_for_all_who_wait_on_any_node(network: Simu
 
 @simulated
 async def test_a_load_with_two_parameters_gets_the_node_and_so_reads_another_recipe(network: SimulatedNetwork) -> None:
-    store = KeyValue("kv", str)
+    store = KeyValue("kv", str, replicas=1)
     copies = Cache("copies", str, load=store.get, fresh_for=60)
     async with node_at(network, "a", store, copies) as node:
         await store.put(node, "ada", "Ada")

@@ -33,17 +33,17 @@ from tests.support.system.trio_thread import open_in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
-store = KeyValue("kv", str)
-hits = KeyValue("hits", int)
-locks = Locks("locks")
+store = KeyValue("kv", str, replicas=1)
+hits = KeyValue("hits", int, replicas=1)
+locks = Locks("locks", replicas=1)
 news = Topics("news", str, keep=1)
 room = Presence("room", str)
 registry = Registry("registry")
-tags = Sets("tags", str)
-scores = SortedSets("scores", str)
+tags = Sets("tags", str, replicas=1)
+scores = SortedSets("scores", str, replicas=1)
 
 
-jobs = Schedule("jobs")
+jobs = Schedule("jobs", replicas=1)
 
 
 @jobs.run("copy", every=86_400)

@@ -35,7 +35,7 @@ async def test_subscribers_of_topics_are_counted(network: SimulatedNetwork) -> N
 
 @simulated
 async def test_holders_of_locks_and_those_who_wait_are_counted(network: SimulatedNetwork) -> None:
-    locks = Locks("locks")
+    locks = Locks("locks", replicas=1)
     async with nodes_at(network, "ab", locks) as nodes, trio.open_nursery() as nursery:
 
         async def hold(name: str) -> None:
@@ -71,7 +71,7 @@ async def test_loads_and_copies_of_a_cache_are_counted(network: SimulatedNetwork
 
 @simulated
 async def test_jobs_and_those_that_run_are_counted(network: SimulatedNetwork) -> None:
-    jobs = Schedule("jobs")
+    jobs = Schedule("jobs", replicas=1)
 
     async def work(_run: Run) -> None:
         await trio.sleep(10)

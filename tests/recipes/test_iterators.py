@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
-news, room, store = Topics("news", str), Presence("room", str), KeyValue("store", str)
+news, room, store = Topics("news", str), Presence("room", str), KeyValue("store", str, replicas=1)
 
 
 @simulated

@@ -27,8 +27,8 @@ class Profile:
     money: int = 0
 
 
-store = KeyValue("kv", Profile)
-hits = KeyValue("hits", int)
+store = KeyValue("kv", Profile, replicas=1)
+hits = KeyValue("hits", int, replicas=1)
 
 
 @store.on("spend", once=True)

@@ -14,7 +14,7 @@ async def load(key: str) -> str:
 
 
 cache, room, registry = Cache("cache", str, load=load, fresh_for=60), Presence("room", str), Registry("registry")
-store = KeyValue("store", int)
+store = KeyValue("store", int, replicas=1)
 
 
 @pytest.mark.parametrize("has_value", [False, True])

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 pytestmark = pytest.mark.slow
 
-locks = Locks("locks")
+locks = Locks("locks", replicas=1)
 
 
 @simulated
@@ -225,7 +225,7 @@ async def test_the_work_for_each_caller_does_not_grow_with_the_queue(network: Si
 
 def test_a_lease_is_a_second_at_least() -> None:
     with pytest.raises(ConfigError, match="lease"):
-        Locks("locks", lease=0.5)
+        Locks("locks", lease=0.5, replicas=1)
 
 
 @simulated
@@ -348,7 +348,7 @@ async def test_a_holder_whose_lease_was_seen_to_end_does_not_return_after_a_cras
 
 @in_virtual_time
 async def test_fences_rise_after_a_clock_was_corrected_and_the_lock_forgotten():
-    brief, fences = Locks("brief", lease=timedelta(seconds=2)), []
+    brief, fences = Locks("brief", lease=timedelta(seconds=2), replicas=1), []
 
     async def take(node):
         for _ in range(5):

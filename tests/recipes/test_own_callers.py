@@ -25,7 +25,7 @@ class Wrapper:
 
 
 async def test_a_minimal_caller_holds_and_releases_a_lock(cluster):
-    locks = Locks("locks")
+    locks = Locks("locks", replicas=1)
     [started] = await cluster.start(1, locks)
     node = started.node
     caller = MinimalCaller(node)
@@ -38,7 +38,7 @@ async def test_a_minimal_caller_holds_and_releases_a_lock(cluster):
 
 
 async def test_a_wrapper_and_a_derived_caller_stand_for_their_node(cluster):
-    [started] = await cluster.start(1, Locks("locks"))
+    [started] = await cluster.start(1, Locks("locks", replicas=1))
     node = started.node
     for caller in (node, node.within(1), Wrapper(node)):
         assert origin_of(caller) is node

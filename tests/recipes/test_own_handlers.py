@@ -7,14 +7,14 @@ from swimring.recipes import KeyValue, Locks, Presence, Registry, Schedule, Sets
 from swimring.testing import open_sim_cluster, run_simulation
 
 RELEASED = {
-    "key_value": (lambda: KeyValue("a", int), "add delete get put watch"),
-    "locks": (lambda: Locks("a"), "acquire holders release renew ticket"),
+    "key_value": (lambda: KeyValue("a", int, replicas=1), "add delete get put watch"),
+    "locks": (lambda: Locks("a", replicas=1), "acquire holders release renew ticket"),
     "presence": (lambda: Presence("a", int), "attend feed listen people report"),
     "registry": (lambda: Registry("a"), "attend feed find listen people report"),
-    "schedule": (lambda: Schedule("a"), "plan start status statuses"),
-    "sets": (lambda: Sets("a", int), "add contains delete members remove size"),
+    "schedule": (lambda: Schedule("a", replicas=1), "plan start status statuses"),
+    "sets": (lambda: Sets("a", int, replicas=1), "add contains delete members remove size"),
     "sorted_sets": (
-        lambda: SortedSets("a", int),
+        lambda: SortedSets("a", int, replicas=1),
         "add contains delete increment range range_by_score rank remove score size",
     ),
     "topics": (lambda: Topics("a", int), "feed listen publish read send"),
@@ -40,7 +40,7 @@ def test_every_other_name_is_free_once(make, released):
 
 @pytest.mark.slow
 def test_handlers_of_the_program_answer_and_the_recipes_still_work():
-    news, registry, scores = Topics("news", str), Registry("registry"), SortedSets("scores", str)
+    news, registry, scores = Topics("news", str), Registry("registry"), SortedSets("scores", str, replicas=1)
     own = [news.on(name)(mine) for name in ("messages", "published")]
     own += [registry.on(name)(mine) for name in ("visit", "names", "select", "places")]
     own += [scores.on("remove_range")(mine)]

@@ -30,7 +30,7 @@ class Jobs:
     """A schedule with one job that does what a test passes, and a record of its runs."""
 
     def __init__(self, cron: str = "", **options: Any) -> None:
-        self.jobs = Schedule("jobs", time_zone="Europe/Zurich")
+        self.jobs = Schedule("jobs", time_zone="Europe/Zurich", replicas=1)
         self.runs: list[Run] = []
         self.began: list[float] = []
         self.does: Callable[[Run], Awaitable[None]] | None = None
@@ -389,8 +389,8 @@ async def test_a_job_that_is_declared_after_the_start_of_a_node_is_refused(netwo
 
 def test_wrong_declarations_are_refused() -> None:
     with pytest.raises(ConfigError, match=r"service jobs: time_zone: found 'Zurich'; a name such as 'Europe/Zurich'"):
-        Schedule("jobs", time_zone="Zurich")
-    jobs = Schedule("jobs")
+        Schedule("jobs", time_zone="Zurich", replicas=1)
+    jobs = Schedule("jobs", replicas=1)
 
     async def right(run: Run) -> None: ...
 

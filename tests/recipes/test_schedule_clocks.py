@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 def recording(**times):
     """Return a schedule with one job, and the list of how late each run began by the clock of its node."""
-    jobs, runs = Schedule("jobs"), []
+    jobs, runs = Schedule("jobs", replicas=1), []
 
     @jobs.run("poll", **times)
     async def poll(run):

@@ -29,10 +29,10 @@ class Person:
     age: int = 0
 
 
-tags = Sets("tags", str)
-people = Sets("people", Person)
-scores = SortedSets("scores", str)
-ages = SortedSets("ages", Person)
+tags = Sets("tags", str, replicas=1)
+people = Sets("people", Person, replicas=1)
+scores = SortedSets("scores", str, replicas=1)
+ages = SortedSets("ages", Person, replicas=1)
 
 
 @simulated
@@ -59,12 +59,12 @@ async def test_members_have_the_type_of_the_service(network: SimulatedNetwork) -
             await people.add(node, "team", "Ada")  # type: ignore[arg-type]
         for kind in (dict, list[str]):
             with pytest.raises(ConfigError, match="a type with a hash"):
-                Sets("wrong", kind)
+                Sets("wrong", kind, replicas=1)
 
 
 @simulated
 async def test_members_that_are_sets_are_found_whatever_their_order(network: SimulatedNetwork) -> None:
-    teams = Sets("teams", frozenset[int])
+    teams = Sets("teams", frozenset[int], replicas=1)
     one, same = frozenset([0, 8]), frozenset([8, 0])
     assert list(one) != list(same)
     async with node_at(network, "a", teams) as node:
@@ -74,7 +74,7 @@ async def test_members_that_are_sets_are_found_whatever_their_order(network: Sim
 
 @simulated
 async def test_a_member_without_a_hash_is_refused_when_it_is_added(network: SimulatedNetwork) -> None:
-    lists = Sets("lists", tuple[list[int], int])
+    lists = Sets("lists", tuple[list[int], int], replicas=1)
     async with node_at(network, "a", lists) as node:
         with pytest.raises(TypeError, match="unhashable"):
             await lists.add(node, "x", ([1], 2))
@@ -240,7 +240,7 @@ async def test_plain_messages_reach_the_same_sets(network: SimulatedNetwork) -> 
 
 @simulated
 async def test_a_score_is_set_only_if_it_is_greater_or_less(network):
-    best = SortedSets("best", str)
+    best = SortedSets("best", str, replicas=1)
     async with node_at(network, "a", best) as node:
         await best.add(node, 7, {"ada": 5, "bob": 5, "cy": 5})
         assert await best.add(node, 7, {"ada": 4, "bob": 6, "dan": 1}, only="greater") == 1
@@ -252,7 +252,7 @@ async def test_a_score_is_set_only_if_it_is_greater_or_less(network):
 
 @simulated
 async def test_a_range_is_removed_in_one_step(network):
-    best = SortedSets("best", int)
+    best = SortedSets("best", int, replicas=1)
     async with node_at(network, "a", best) as node:
         await best.add(node, "game", {number: number for number in range(10)})
         assert await best.remove_range(node, "game", 8, descending=True) == 2
@@ -266,7 +266,7 @@ async def test_a_range_is_removed_in_one_step(network):
 
 @simulated
 async def test_a_look_up_neither_encodes_nor_decodes_the_set(network, monkeypatch):
-    best = SortedSets("best", int)
+    best = SortedSets("best", int, replicas=1)
     async with node_at(network, "a", best) as node:
         await best.add(node, "game", dict.fromkeys(range(1000), 1.5))
         await best.size(node, "game")

@@ -21,7 +21,12 @@ async def load(key: str) -> str:
     return key
 
 
-locks, news, room, store = Locks("locks"), Topics("news", str), Presence("room", str), KeyValue("store", int)
+locks, news, room, store = (
+    Locks("locks", replicas=1),
+    Topics("news", str),
+    Presence("room", str),
+    KeyValue("store", int, replicas=1),
+)
 cache = Cache("cache", str, load=load, fresh_for=60, near_for=5)
 SERVICES = locks, news, room, store, cache
 

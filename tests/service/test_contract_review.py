@@ -153,10 +153,10 @@ def test_a_class_that_is_taken_and_returned_may_grow_once_keep_unknown_is_releas
 def test_only_parameters_that_the_program_can_change_get_the_advice_of_keep_unknown():
     value = program(ACCOUNT).Value
     for recipe in (
-        recipes.KeyValue("s", value),
+        recipes.KeyValue("s", value, replicas=1),
         recipes.Topics("s", value),
         recipes.Presence("s", value),
-        recipes.Locks("s"),
+        recipes.Locks("s", replicas=1),
         recipes.Registry("s"),
     ):
         assert list(contract_warnings(recipe)) == []

@@ -57,12 +57,12 @@ def services():
 
     value = contract_types.Line
     found = {
-        "everything": contract_types.app, "store": recipes.KeyValue("store", value),
-        "counters": recipes.KeyValue("counters", int), "topics": recipes.Topics("topics", value),
-        "presence": recipes.Presence("presence", value), "locks": recipes.Locks("locks"),
+        "everything": contract_types.app, "store": recipes.KeyValue("store", value, replicas=1),
+        "counters": recipes.KeyValue("counters", int, replicas=1), "topics": recipes.Topics("topics", value),
+        "presence": recipes.Presence("presence", value), "locks": recipes.Locks("locks", replicas=1),
         "cache": recipes.Cache("cache", contract_types.Price, load=load, fresh_for=60),
-        "sets": recipes.Sets("sets", str), "ranking": recipes.SortedSets("ranking", str),
-        "registry": recipes.Registry("registry"), "jobs": recipes.Schedule("jobs"), "flows": recipes.Workflows("flows"),
+        "sets": recipes.Sets("sets", str, replicas=1), "ranking": recipes.SortedSets("ranking", str, replicas=1),
+        "registry": recipes.Registry("registry"), "jobs": recipes.Schedule("jobs", replicas=1), "flows": recipes.Workflows("flows"),
     }  # fmt: skip
     public = (getattr(recipes, name) for name in recipes.__all__)
     assert {one for one in public if issubclass(one, Service)} <= {type(one) for one in found.values()}

@@ -74,18 +74,18 @@ VARYING = {
 
 @pytest.mark.parametrize("name", CONSTANT)
 def test_a_state_of_classes_and_literals_is_constant(name):
-    owned = Service("s").own_keys(CONSTANT[name])
+    owned = Service("s").own_keys(CONSTANT[name], replicas=0)
     assert owned._constant_first_state == owned.dump(owned.make("k"))
 
 
 @pytest.mark.parametrize("name", VARYING)
 def test_a_state_that_could_differ_next_time_is_not(name):
-    assert Service("s").own_keys(VARYING[name])._constant_first_state is None
+    assert Service("s").own_keys(VARYING[name], replicas=0)._constant_first_state is None
 
 
 def test_an_initial_function_is_never_tried():
-    assert Service("s").own_keys(int, initial=lambda: 5)._constant_first_state is None
+    assert Service("s").own_keys(int, initial=lambda: 5, replicas=0)._constant_first_state is None
 
 
 def test_a_missing_key_of_a_store_is_constant_whatever_its_values_draw():
-    assert KeyValue("s", Session).slots._constant_first_state
+    assert KeyValue("s", Session, replicas=1).slots._constant_first_state

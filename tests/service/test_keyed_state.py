@@ -26,7 +26,7 @@ class Count:
 
 async def test_a_unit_test_calls_a_handler_with_a_state() -> None:
     app = Service("counter")
-    counters = app.own_keys(Count)
+    counters = app.own_keys(Count, replicas=0)
 
     @app.on("add")
     async def add(request: Request, by: int) -> int:
@@ -41,7 +41,7 @@ async def test_a_unit_test_calls_a_handler_with_a_state() -> None:
 
 
 def test_a_call_without_a_key_has_no_state() -> None:
-    counters = Service("counter").own_keys(Count)
+    counters = Service("counter").own_keys(Count, replicas=0)
     with pytest.raises(ConfigError, match="without a key") as caught:
         counters.of(Request(node=cast("NodeView", None)))
     assert caught.value.setting == "key of the call to counter"
@@ -50,9 +50,9 @@ def test_a_call_without_a_key_has_no_state() -> None:
 @pytest.mark.parametrize("keys", [..., "total", re.compile("^room:")])
 def test_a_key_has_one_kind_of_state(keys: KeyPattern) -> None:
     app = Service("counter")
-    app.own_keys(Count, keys=keys)
+    app.own_keys(Count, keys=keys, replicas=0)
     with pytest.raises(ConfigError, match="one kind of state"):
-        app.own_keys(Count, keys=keys)
+        app.own_keys(Count, keys=keys, replicas=0)
 
 
 @pytest.mark.parametrize(
@@ -65,10 +65,10 @@ def test_a_key_has_one_kind_of_state(keys: KeyPattern) -> None:
 def test_the_order_of_the_service_decides_between_states_of_a_key(order: str, found: dict[str, str]) -> None:
     app = Service("counter", order=order)
     kinds = {
-        app.own_keys(Count): "all",
-        app.own_keys(Count, keys=lambda key: key.endswith("vip")): "predicate",
-        app.own_keys(Count, keys=re.compile("^room:")): "regex",
-        app.own_keys(Count, keys="total"): "literal",
+        app.own_keys(Count, replicas=0): "all",
+        app.own_keys(Count, keys=lambda key: key.endswith("vip"), replicas=0): "predicate",
+        app.own_keys(Count, keys=re.compile("^room:"), replicas=0): "regex",
+        app.own_keys(Count, keys="total", replicas=0): "literal",
     }
     for key, kind in found.items():
         for same in (key, key.encode()):
@@ -79,8 +79,8 @@ def test_the_order_of_the_service_decides_between_states_of_a_key(order: str, fo
 
 def test_a_key_that_no_pattern_matches_has_no_state() -> None:
     app = Service("counter")
-    app.own_keys(Count, keys=re.compile("^room:"))
-    app.own_keys(Count, keys=bytes)
+    app.own_keys(Count, keys=re.compile("^room:"), replicas=0)
+    app.own_keys(Count, keys=bytes, replicas=0)
     assert app.owned.find("user:1") is None
     assert app.owned.find(b"user:1") is None
     assert app.owned.find(b"\xff") is not None, "bytes that are no text are asked about as bytes"
@@ -88,8 +88,8 @@ def test_a_key_that_no_pattern_matches_has_no_state() -> None:
 
 def test_the_state_of_another_kind_is_refused_by_name() -> None:
     app = Service("chat")
-    rooms = app.own_keys(Count, keys=re.compile("^room:"))
-    users = app.own_keys(str, keys=re.compile("^user:"))
+    rooms = app.own_keys(Count, keys=re.compile("^room:"), replicas=0)
+    users = app.own_keys(str, keys=re.compile("^user:"), replicas=0)
     request = Request(node=cast("NodeView", None), key="user:1", own=users.opened("ann", key="user:1"))
     assert users.of(request).state == "ann"
     with pytest.raises(ConfigError, match=r"own_keys of chat: found 'user:1'; .*room:"):
@@ -99,7 +99,7 @@ def test_the_state_of_another_kind_is_refused_by_name() -> None:
 
 
 def test_a_state_comes_back_as_it_was_kept_and_a_first_one_is_made() -> None:
-    counters = Service("counter").own_keys(Count, initial=lambda: Count(5))
+    counters = Service("counter").own_keys(Count, initial=lambda: Count(5), replicas=0)
     assert counters.make("k") == Count(5)
     assert counters.load(counters.dump(Count(9))) == (Count(9), ())
 
@@ -113,7 +113,7 @@ class Members:
 
 
 def test_a_first_state_may_come_from_an_init_of_the_application() -> None:
-    assert Service("room").own_keys(Members).make("k").names == []
+    assert Service("room").own_keys(Members, replicas=0).make("k").names == []
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,13 +157,13 @@ class NewBasket(TypedDict):
 def test_old_code_that_replaces_a_state_keeps_the_fields_of_new_code(
     new: Any, old: Any, first: object, changed: object, last: object
 ) -> None:
-    newer, older = (Service("carts").own_keys(kind, initial=lambda: None) for kind in (new, old))
+    newer, older = (Service("carts").own_keys(kind, initial=lambda: None, replicas=0) for kind in (new, old))
     _state, unknown = older.load(newer.dump(first))
     assert newer.load(older.dump(changed, unknown))[0] == last
 
 
 def test_a_stored_state_that_does_not_fit_is_refused_with_the_name_of_the_service() -> None:
-    old, new = Service("counter").own_keys(str), Service("counter").own_keys(Count)
+    old, new = Service("counter").own_keys(str, replicas=0), Service("counter").own_keys(Count, replicas=0)
     with pytest.raises(LocalProtocolError, match="own_keys of counter"):
         new.load(old.dump("text"))
 
@@ -178,12 +178,12 @@ def test_terms_are_bounded(terms: dict[str, float]) -> None:
 
 def test_idle_has_to_be_above_zero() -> None:
     with pytest.raises(ConfigError, match="idle"):
-        Service("counter").own_keys(Count, idle=0)
+        Service("counter").own_keys(Count, idle=0, replicas=0)
 
 
 @pytest.mark.loses_data_on_purpose
 async def test_a_checkpoint_without_await_is_an_error_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
-    own = Service("counter").own_keys(Count).opened(Count(3), key="ann")
+    own = Service("counter").own_keys(Count, replicas=0).opened(Count(3), key="ann")
     with pytest.warns(RuntimeWarning, match=r"KeyState\.checkpoint.*never awaited"):
         own.checkpoint()  # the mistake under test
     (record,) = caplog.records
@@ -207,7 +207,7 @@ def test_a_function_that_fails_has_no_state_for_members_that_know_no_deletions(e
     def initial() -> Count:
         raise error
 
-    assert Service("counter").own_keys(Count, initial=initial).first_state() == b""
+    assert Service("counter").own_keys(Count, initial=initial, replicas=0).first_state() == b""
 
 
 @pytest.mark.parametrize(
@@ -220,7 +220,7 @@ def test_a_function_that_fails_has_no_state_for_members_that_know_no_deletions(e
     ],
 )
 def test_a_state_that_is_a_map_has_the_same_missing_values_at_first_and_when_restored(kind, initial, missing):
-    owned = Service("app").own_keys(kind, initial=initial)
+    owned = Service("app").own_keys(kind, initial=initial, replicas=0)
     first = owned.make("k")
     first["a"] = first["a"]
     restored, _unknown = owned.load(owned.dump(first))
@@ -232,5 +232,5 @@ def test_restoring_a_map_does_not_run_an_initial_that_is_async():
     async def load():
         raise AssertionError
 
-    owned = Service("app").own_keys(dict[str, int], initial=load)
+    owned = Service("app").own_keys(dict[str, int], initial=load, replicas=0)
     assert owned.load(owned.dump({"a": 1}))[0] == {"a": 1}

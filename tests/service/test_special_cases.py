@@ -351,7 +351,7 @@ async def test_a_typed_call_runs_a_handler_with_a_pattern_of_keys_if_its_key_fit
 
 async def test_a_pattern_for_all_commands_takes_no_reminder(cluster):
     app = Service("plans")
-    plans = app.own_keys(int)
+    plans = app.own_keys(int, replicas=0)
     ran = []
 
     @plans.on_reminder("expire")

@@ -7,7 +7,7 @@ from swimring import ConfigError, HandlerFailed, InvalidRequest, Request, Servic
 pytestmark = pytest.mark.slow
 
 stock = Service("stock")
-counts = stock.own_keys(int)
+counts = stock.own_keys(int, replicas=0)
 
 
 @stock.on("add")
@@ -18,7 +18,7 @@ async def add(request: Request, amount: int = 1) -> None: ...
 async def test_the_state_of_another_service_is_reached_by_a_call(cluster, has_state):
     shop = Service("shop")
     if has_state:
-        shop.own_keys(int)
+        shop.own_keys(int, replicas=0)
 
     @shop.on("peek")
     async def peek(request: Request) -> int:

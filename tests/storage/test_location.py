@@ -166,6 +166,6 @@ async def test_without_psycopg_the_error_names_the_extra(monkeypatch):
 
 async def test_a_node_without_durable_keys_opens_no_file(tmp_path):
     app = Service("plain")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
     async with open_node(app, listen="127.0.0.1:0", join=["127.0.0.1:1"], storage=tmp_path / "new/states.sqlite"):
         assert not list(tmp_path.iterdir())

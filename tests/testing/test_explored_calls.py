@@ -500,7 +500,7 @@ def test_a_call_is_held_while_its_partner_polls_for_a_lease():
 
 def test_keys_that_wait_for_each_other_fail():
     app = Service("friends")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
 
     @app.on("greet")
     async def greet(request: Request, friend: str = "") -> None:
@@ -529,7 +529,7 @@ def test_a_stall_outlasts_the_lease_of_a_lock(lease, seconds):
 
     async def test(cluster):
         if lease:
-            await cluster.start(1, Locks("locks", lease=lease))
+            await cluster.start(1, Locks("locks", lease=lease, replicas=1))
         await cluster.run("a", program)
         await trio.sleep(1)
 
@@ -618,9 +618,13 @@ async def load(key: str) -> str | None:
     ],
 )
 def test_keys_in_memory_excuse_only_the_faults_that_can_harm_them(service, kind, hits_owner, count, is_excused):
-    app = {"keys": Service("app"), "cache": Cache("app", str, load=load, fresh_for=1), "locks": Locks("app")}[service]
+    app = {
+        "keys": Service("app"),
+        "cache": Cache("app", str, load=load, fresh_for=1),
+        "locks": Locks("app", replicas=1),
+    }[service]
     if service == "keys":
-        app.own_keys(int)
+        app.own_keys(int, replicas=0)
 
     async def test(cluster):
         owner = (await start(cluster, app, count=count)).ring("app").lookup("a")
@@ -634,7 +638,7 @@ def test_keys_in_memory_excuse_only_the_faults_that_can_harm_them(service, kind,
 @pytest.mark.usefixtures("short_recovery")
 def test_a_drain_follows_a_crash_that_keys_in_memory_excuse():
     app = Service("keys")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
 
     @app.on("touch", idempotent=True)
     async def touch(request: Request) -> None:

@@ -427,7 +427,7 @@ def test_a_poller_that_only_sleeps_in_a_loop_gets_slow_overlaps_and_a_test_witho
 @pytest.mark.parametrize(("is_called", "verdict"), [(False, "fails with a crash"), (True, "the test fails, but keys")])
 def test_keys_in_memory_excuse_a_failure_only_if_their_service_is_used(is_called, verdict):
     app, limits = Service("orders"), Service("limits")
-    limits.own_keys(int)
+    limits.own_keys(int, replicas=0)
     charges = []
 
     @limits.on("take")

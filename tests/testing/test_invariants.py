@@ -242,7 +242,7 @@ def test_a_fence_belongs_to_one_owner(steps: list[dict[str, list[tuple[str, int]
 def test_by_default_a_node_claims_its_open_keys() -> None:
     async def rule(cluster: SimCluster) -> None:
         owning = Service("owning")
-        owning.own_keys(int)
+        owning.own_keys(int, replicas=0)
 
         @owning.on("touch")
         async def touch(request: Request) -> str:

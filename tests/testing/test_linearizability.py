@@ -322,7 +322,7 @@ def test_every_fault_ends_and_durable_keys_stay_linearizable():
 
 
 async def test_each_further_kind_does_what_its_name_says(cluster):
-    one, two = await cluster.start(2, Sets("sets", int), profile=QUICK)
+    one, two = await cluster.start(2, Sets("sets", int, replicas=1), profile=QUICK)
     for kind, stays in (("crash", True), ("drain", True), ("wipe", False), ("replace", False)):
         await two.node.store.write("note", b"kept")
         await cluster.random_fault(kinds=[(kind, 0, 0)], among=two)

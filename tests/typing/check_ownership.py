@@ -65,10 +65,10 @@ async def follow(node: Node, mesh: Mesh, request: Request) -> None:
     node.follow(watch, "k", 5)  # type: ignore[call-arg]
 
 
-users = app.own_keys(str, keys=re.compile("^user:"))
-totals = app.own_keys(int, keys="total")
-binary = app.own_keys(int, keys=lambda key: isinstance(key, bytes))
-app.own_keys(int, keys=0.5)  # type: ignore[arg-type]
+users = app.own_keys(str, keys=re.compile("^user:"), replicas=0)
+totals = app.own_keys(int, keys="total", replicas=0)
+binary = app.own_keys(int, keys=lambda key: isinstance(key, bytes), replicas=0)
+app.own_keys(int, keys=0.5, replicas=0)  # type: ignore[arg-type]
 
 
 @app.on("rename")

@@ -39,9 +39,9 @@ class Profile:
     name: str
 
 
-store = KeyValue("kv", Profile)
-hits = KeyValue("hits", int)
-locks = Locks("locks")
+store = KeyValue("kv", Profile, replicas=1)
+hits = KeyValue("hits", int, replicas=1)
+locks = Locks("locks", replicas=1)
 news = Topics("news", Profile, keep=10)
 
 
@@ -75,8 +75,8 @@ async def cached_values_have_their_type(node: Node) -> None:
     assert_type(await pages.get(node, "/home"), Profile | None)
 
 
-people = Sets("people", Profile)
-scores = SortedSets("scores", Profile)
+people = Sets("people", Profile, replicas=1)
+scores = SortedSets("scores", Profile, replicas=1)
 
 
 async def members_have_their_type(node: Node, mesh: Mesh) -> None:
@@ -124,7 +124,7 @@ async def instances_have_their_type(node: Node, mesh: Mesh) -> None:
         await registry.find(node, "db", role=1)  # type: ignore[arg-type]
 
 
-jobs = Schedule("jobs")
+jobs = Schedule("jobs", replicas=1)
 
 
 @jobs.run("nightly", "0 3 * * *", missed="all", late=3600)

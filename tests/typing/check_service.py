@@ -164,7 +164,7 @@ async def resources_have_the_type_that_is_opened(request: Request) -> None:
     assert_type(Service("reports").resource(stock), Resource[Stock])
 
 
-@Service("shelves").own_keys(int).resource
+@Service("shelves").own_keys(int, replicas=0).resource
 @asynccontextmanager
 async def shelf(request: Request) -> AsyncGenerator[Stock]:
     yield Stock()

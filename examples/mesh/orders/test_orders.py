@@ -9,7 +9,7 @@ from swimring import Request, Service
 from swimring.testing import SimCluster
 
 fake = Service("inventory")
-fake.own_keys(int)  # a handler with once=True stores its answers with the state of the key
+fake.own_keys(int, replicas=0)  # a handler with once=True stores its answers with the state of the key
 
 
 @fake.implements(inventory_api.reserve)

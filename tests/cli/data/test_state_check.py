@@ -419,7 +419,7 @@ def test_a_check_is_a_plain_function():
     async def later(state): ...
 
     with pytest.raises(ConfigError, match="plain `def`"):
-        Service("bank").own_keys(int).on_check(later)
+        Service("bank").own_keys(int, replicas=0).on_check(later)
 
 
 def test_the_link_of_a_call_is_no_result_that_has_to_fit(check):

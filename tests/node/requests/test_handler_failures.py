@@ -126,7 +126,7 @@ async def test_an_exit_of_an_initial_state_fails_the_calls_of_its_key(network: S
     def initial() -> int:
         raise SystemExit("no licence")
 
-    app.own_keys(int, initial=initial)
+    app.own_keys(int, initial=initial, replicas=0)
 
     @app.on("get")
     async def get(request: Request) -> None: ...
@@ -169,7 +169,7 @@ async def test_an_undeclared_error_and_a_failed_cast_are_logged_with_the_frames_
 async def test_the_mistake_of_a_caller_is_no_error_of_the_node(
     network: SimulatedNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
-    news, store, jobs = Topics("news", str), KeyValue("kv", str), Schedule("jobs")
+    news, store, jobs = Topics("news", str), KeyValue("kv", str, replicas=1), Schedule("jobs", replicas=1)
     async with node_at(network, "a", news, store, jobs) as a, node_at(network, "b", join=["a"]) as b:
         for service in (news, store, jobs):
             await b.wait_ring(service, nodes=1)

@@ -38,7 +38,7 @@ class Bank:
 
     def __init__(self) -> None:
         self.service = service = Service("bank", errors=[SoldOut])
-        self.accounts = accounts = service.own_keys(Account)
+        self.accounts = accounts = service.own_keys(Account, replicas=0)
         self.runs = 0
 
         @service.on("pay")

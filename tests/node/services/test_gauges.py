@@ -38,7 +38,7 @@ async def test_what_a_service_reports_is_in_statistics_reports_and_metrics(netwo
 async def test_the_copies_of_each_service_with_state_are_counted(network: SimulatedNetwork) -> None:
     carts, notes = Service("carts"), Service("notes")
     states = carts.own_keys(int, replicas=1)
-    notes.own_keys(int)
+    notes.own_keys(int, replicas=0)
 
     @carts.on("add")
     async def add(request: Request) -> None:

@@ -145,7 +145,7 @@ async def test_a_resource_that_crashes_ends_the_node_in_good_order(
             yield
             nursery.cancel_scope.cancel()
 
-    states = shop.service.own_keys(int)
+    states = shop.service.own_keys(int, replicas=0)
 
     @shop.service.on("add")
     async def add(request: Request) -> int:

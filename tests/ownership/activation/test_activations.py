@@ -37,7 +37,7 @@ async def add_one(own: KeyState[int]) -> None:
 async def test_an_idle_key_has_few_objects_that_the_garbage_collector_visits(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a") as (a,):
         await a.ownership.run(owned, "first", do_nothing)
         gc.collect()
@@ -59,7 +59,7 @@ async def test_idle_keys_are_not_visited_while_no_ring_changes(
         walks.append(len(table))
         return iterate(table)
 
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a") as (a,):
         for number in range(10):
             await a.ownership.run(owned, f"k{number}", do_nothing)
@@ -71,7 +71,7 @@ async def test_idle_keys_are_not_visited_while_no_ring_changes(
 
 @pytest.mark.slow
 async def test_other_tasks_run_while_many_idle_keys_are_closed(autojump_clock: trio.testing.MockClock) -> None:
-    owned, open_keys = Service("kv").own_keys(int, idle=50.0), set[int]()
+    owned, open_keys = Service("kv").own_keys(int, idle=50.0, replicas=0), set[int]()
     async with open_nodes("a") as (a,):
         for number in range(KEYS):
             await a.ownership.run(owned, f"k{number}", do_nothing)
@@ -85,7 +85,7 @@ async def test_other_tasks_run_while_many_idle_keys_are_closed(autojump_clock: t
 
 @pytest.mark.slow
 async def test_nine_thousand_calls_of_one_key_wait_for_their_turns(autojump_clock: trio.testing.MockClock) -> None:
-    owned, counts = Service("kv").own_keys(int), list[int]()
+    owned, counts = Service("kv").own_keys(int, replicas=0), list[int]()
 
     async def read(own: KeyState[int]) -> None:
         await trio.lowlevel.checkpoint()
@@ -103,7 +103,7 @@ async def test_calls_of_one_key_past_the_bound_are_refused(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_call, "MAX_CALLS", 2)
-    owned, ended = Service("kv").own_keys(int), trio.Event()
+    owned, ended = Service("kv").own_keys(int, replicas=0), trio.Event()
 
     async def wait(_own: KeyState[int]) -> None:
         await ended.wait()
@@ -118,7 +118,7 @@ async def test_calls_of_one_key_past_the_bound_are_refused(
 
 
 async def test_a_call_that_is_cancelled_in_the_queue_passes_its_turn_on(autojump_clock: trio.testing.MockClock) -> None:
-    owned, ran = Service("kv").own_keys(int), list[int]()
+    owned, ran = Service("kv").own_keys(int, replicas=0), list[int]()
 
     async def call(number: int, limit: float) -> None:
         async def run(_own: KeyState[int]) -> None:

@@ -44,7 +44,7 @@ async def test_a_call_fails_if_it_leaves_a_durable_state_that_cannot_be_stored(c
 @pytest.mark.loses_data_on_purpose
 async def test_a_shared_handler_that_changes_its_state_is_logged_once(cluster, caplog):
     app = Service("lists")
-    app.own_keys(list[int])
+    app.own_keys(list[int], replicas=0)
 
     @app.on("append", shared=True)
     async def append(request: Request) -> int:
@@ -110,7 +110,7 @@ async def test_a_deleted_key_starts_its_workflow_run_without_loading_a_new_state
 
 async def test_a_follower_does_not_keep_its_key_from_expiring(cluster):
     app = Service("counters")
-    counters = app.own_keys(int, forget_after=3)
+    counters = app.own_keys(int, forget_after=3, replicas=0)
 
     @app.on("add", once=True)
     async def add(request: Request) -> None:
@@ -165,7 +165,7 @@ async def test_writes_fill_only_half_of_a_window_until_the_followers_of_a_lost_o
 
 async def test_a_key_with_a_reminder_does_not_expire_before_it(cluster):
     app = Service("counters")
-    counters = app.own_keys(int, forget_after=3)
+    counters = app.own_keys(int, forget_after=3, replicas=0)
 
     @app.on("add", once=True)
     async def add(request: Request) -> int:
@@ -186,7 +186,7 @@ async def test_a_key_with_a_reminder_does_not_expire_before_it(cluster):
 @pytest.mark.parametrize("shared", [False, True])
 async def test_the_stream_of_a_reply_keeps_its_key_open_beyond_the_idle_time(cluster, shared):
     app = Service("counters")
-    app.own_keys(int, idle=1)
+    app.own_keys(int, idle=1, replicas=0)
 
     async def count_slowly():
         await trio.sleep(3)
@@ -209,7 +209,7 @@ async def test_shared_handlers_get_the_same_object_only_if_it_is_immutable(autoj
     async def read(own):
         return own.state
 
-    owned = Service("kv").own_keys(kind, initial=lambda _key: kind([1, 2]))
+    owned = Service("kv").own_keys(kind, initial=lambda _key: kind([1, 2]), replicas=0)
     async with open_nodes("a") as (a,):
         _, second, third = [await a.ownership.run(owned, "k", read, access="shared") for _ in range(3)]
     assert (second is third) == is_shared
@@ -220,7 +220,7 @@ async def test_a_load_whose_callers_have_left_is_logged_if_it_has_taken_long(aut
     async def hang(_key_or_own):
         await trio.sleep_forever()
 
-    owned = Service("kv").own_keys(int, initial=hang)
+    owned = Service("kv").own_keys(int, initial=hang, replicas=0)
     async with open_nodes("a") as (a,):
         with trio.move_on_after(patience):
             await a.ownership.run(owned, "k", hang)
@@ -245,7 +245,7 @@ async def test_a_follower_does_not_use_the_budget_of_its_moving_key(autojump_clo
                 a.ownership._leases.release(a.ownership._leases.get(("kv", b"k")))
         await trio.sleep_forever()
 
-    owned = Service("kv").own_keys(int, budget=10)
+    owned = Service("kv").own_keys(int, budget=10, replicas=0)
     async with open_nodes("a") as (a,):
         await trio.sleep(100)
         began = trio.current_time()
@@ -269,7 +269,7 @@ async def test_a_block_that_waits_for_the_turn_goes_on_waiting_when_its_key_move
         await trio.sleep(STREAM_ENDS_WITHIN / 2)
         events.append("handler")
 
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         nursery.start_soon(a.ownership.run, owned, "k", take_turn_again)
         await trio.sleep(0.5)

@@ -33,7 +33,7 @@ def open_keys(node):
 
 
 async def test_idle_keys_close_with_their_changes_in_spite_of_pauses(autojump_clock, host):
-    owned = Service("kv").own_keys(int, idle=5)
+    owned = Service("kv").own_keys(int, idle=5, replicas=0)
     async with open_nodes("a", hosts={"a": host}) as (a,):
         for key in "xyz":
             await a.ownership.run(owned, key, add)
@@ -44,7 +44,7 @@ async def test_idle_keys_close_with_their_changes_in_spite_of_pauses(autojump_cl
 
 @pytest.mark.parametrize("cause", ["idle time", "lack of memory"])
 async def test_the_closing_goes_on_if_a_pause_ends_the_next_key_in_its_move(autojump_clock, monkeypatch, host, cause):
-    owned = Service("kv").own_keys(int, idle=5 if cause == "idle time" else 600, budget=60)
+    owned = Service("kv").own_keys(int, idle=5 if cause == "idle time" else 600, budget=60, replicas=0)
 
     async def wait(_own):
         await trio.sleep_forever()

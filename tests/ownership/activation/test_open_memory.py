@@ -77,13 +77,13 @@ def test_a_state_that_no_task_can_change_does_not_count_as_held(state):
 
 def test_copies_and_open_keys_together_bound_a_rescue():
     memory = OpenMemory(100_000, SimpleNamespace(size=50_000))
-    memory.add_key(Service("kv").own_keys(int))
+    memory.add_key(Service("kv").own_keys(int, replicas=0))
     left = int(RESCUE_SHARE * 100_000) - 50_000 - OPEN_KEY_BYTES
     assert (memory.can_rescue(left), memory.can_rescue(left + 1)) == (True, False)
 
 
 def test_the_memory_of_keys_is_the_sum_of_their_parts():
-    owned = Service("pages").own_keys(bytes)
+    owned = Service("pages").own_keys(bytes, replicas=0)
     memory = OpenMemory(2**30, SimpleNamespace(size=0))
     for keys in range(1, 20):
         memory.add_key(owned)

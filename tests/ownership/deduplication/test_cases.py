@@ -108,7 +108,7 @@ async def test_changed_bytes(autojump_clock, monkeypatch, one_at_a_time):
 )
 async def test_abandoned_call(cluster, caplog, name, then, is_logged):
     app = Service("bank", errors=[Declined])
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
     runs = []
 
     @app.on("credit", once=True)
@@ -136,7 +136,7 @@ async def test_abandoned_call(cluster, caplog, name, then, is_logged):
 
 async def test_calls_without_a_name_each_count_and_are_served_beside_named_ones(cluster):
     app = Service("bank")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
 
     @app.on("pay", once=True)
     async def pay(request: Request) -> int:

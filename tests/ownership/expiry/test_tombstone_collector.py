@@ -33,7 +33,7 @@ def place(node: One, *names: str) -> None:
 async def test_a_tombstone_waits_for_a_member_that_has_returned_and_is_not_in_the_rings_yet(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async def delete(own: KeyState[int]) -> None:
         await own.delete()

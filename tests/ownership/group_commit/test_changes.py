@@ -50,7 +50,7 @@ async def follow(own: KeyState[Any], seen: list[Any], *, pause: float = 0.0) -> 
 async def test_a_reader_begins_with_the_newest_kept_state_and_gets_each_later_one(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned, seen = Service("kv").own_keys(int), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, replicas=0), list[int | None]()
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         await run(a, owned, partial(write, state=1))
         nursery.start_soon(run, a, owned, lambda own: follow(own, seen))
@@ -63,7 +63,7 @@ async def test_a_reader_begins_with_the_newest_kept_state_and_gets_each_later_on
 
 
 async def test_a_checkpoint_without_a_change_is_no_change(autojump_clock: trio.testing.MockClock) -> None:
-    owned, seen = Service("kv").own_keys(int), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, replicas=0), list[int | None]()
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         nursery.start_soon(run, a, owned, lambda own: follow(own, seen))
         for state in (1, 1, 2, 2, 1):
@@ -75,7 +75,7 @@ async def test_a_checkpoint_without_a_change_is_no_change(autojump_clock: trio.t
 
 
 async def test_a_deletion_is_a_change_if_there_was_a_state(autojump_clock: trio.testing.MockClock) -> None:
-    owned, seen = Service("kv").own_keys(int), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, replicas=0), list[int | None]()
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         nursery.start_soon(run, a, owned, lambda own: follow(own, seen))
         for change in (KeyState.delete, partial(write, state=1), KeyState.delete, KeyState.delete):
@@ -87,7 +87,7 @@ async def test_a_deletion_is_a_change_if_there_was_a_state(autojump_clock: trio.
 
 
 async def test_a_key_without_a_kept_state_begins_with_none(autojump_clock: trio.testing.MockClock) -> None:
-    owned, seen = Service("kv").own_keys(int, initial=lambda: 7), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, initial=lambda: 7, replicas=0), list[int | None]()
 
     async def change_without_checkpoint(own: KeyState[int]) -> None:
         own.state += 1
@@ -108,7 +108,7 @@ async def test_a_key_without_a_kept_state_begins_with_none(autojump_clock: trio.
 async def test_a_slow_reader_skips_to_the_newest_state_and_delays_no_call(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned, seen = Service("kv").own_keys(int), list[int | None]()
+    owned, seen = Service("kv").own_keys(int, replicas=0), list[int | None]()
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         nursery.start_soon(run, a, owned, lambda own: follow(own, seen, pause=10))
         await trio.sleep(1)
@@ -122,7 +122,7 @@ async def test_a_slow_reader_skips_to_the_newest_state_and_delays_no_call(
 
 
 async def test_a_state_that_a_reader_changes_is_not_that_of_others(autojump_clock: trio.testing.MockClock) -> None:
-    carts, seen = Service("kv").own_keys(Cart), list[Any]()
+    carts, seen = Service("kv").own_keys(Cart, replicas=0), list[Any]()
 
     async def spoil(own: KeyState[Cart]) -> None:
         async for cart in own.changes():
@@ -144,7 +144,7 @@ async def test_a_state_that_a_reader_changes_is_not_that_of_others(autojump_cloc
 
 
 async def test_an_immutable_state_is_decoded_once_for_all_readers(autojump_clock: trio.testing.MockClock) -> None:
-    points, seen = Service("kv").own_keys(Point), list[Any]()
+    points, seen = Service("kv").own_keys(Point, replicas=0), list[Any]()
     async with open_nodes("a") as (a,), trio.open_nursery() as nursery:
         for _ in range(10):
             nursery.start_soon(run, a, points, lambda own: follow(own, seen))
@@ -175,7 +175,7 @@ def test_a_value_is_immutable_if_all_its_parts_are(value: object, expected: bool
 
 
 async def test_readers_end_as_soon_as_their_key_moves(autojump_clock: trio.testing.MockClock) -> None:
-    owned, ended = Service("kv").own_keys(int, budget=30), list[float]()
+    owned, ended = Service("kv").own_keys(int, budget=30, replicas=0), list[float]()
     async with open_nodes("a", "b") as nodes, trio.open_nursery() as nursery:
         a, _ = nodes
 
@@ -195,7 +195,7 @@ async def test_readers_end_as_soon_as_their_key_moves(autojump_clock: trio.testi
 
 
 async def test_a_turn_that_is_taken_again_excludes_other_calls(autojump_clock: trio.testing.MockClock) -> None:
-    owned, running = Service("kv").own_keys(int), list[str]()
+    owned, running = Service("kv").own_keys(int, replicas=0), list[str]()
 
     async def add(own: KeyState[int]) -> None:
         before = own.state
@@ -221,7 +221,7 @@ async def test_a_turn_that_is_taken_again_excludes_other_calls(autojump_clock: t
 
 
 async def test_a_handler_has_its_turn_until_it_reads_changes(autojump_clock: trio.testing.MockClock) -> None:
-    owned, order = Service("kv").own_keys(int), list[str]()
+    owned, order = Service("kv").own_keys(int, replicas=0), list[str]()
 
     async def handler(own: KeyState[int]) -> None:
         async with own.turn(), own.turn():
@@ -244,7 +244,7 @@ async def test_a_handler_has_its_turn_until_it_reads_changes(autojump_clock: tri
 async def test_a_call_from_a_block_with_the_turn_to_its_own_key_is_refused(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async with open_nodes("a") as (a,):
 
@@ -259,7 +259,7 @@ async def test_a_call_from_a_block_with_the_turn_to_its_own_key_is_refused(
 
 
 async def test_blocks_exclude_each_other_where_calls_take_no_turns(autojump_clock: trio.testing.MockClock) -> None:
-    owned, inside = Service("kv").own_keys(int, one_at_a_time=False), [0, 0]
+    owned, inside = Service("kv").own_keys(int, one_at_a_time=False, replicas=0), [0, 0]
 
     async def handler(own: KeyState[int]) -> None:
         async with own.turn():
@@ -275,6 +275,6 @@ async def test_blocks_exclude_each_other_where_calls_take_no_turns(autojump_cloc
 
 
 async def test_a_unit_test_of_a_reader_gets_the_state_and_an_end() -> None:
-    own = Service("kv").own_keys(int).opened(5)
+    own = Service("kv").own_keys(int, replicas=0).opened(5)
     async with own.turn():
         assert [state async for state in own.changes()] == [5]

@@ -56,7 +56,7 @@ async def delete(own: KeyState[Any]) -> None:
 
 
 async def test_the_next_call_starts_anew_and_so_do_those_that_wait(autojump_clock: trio.testing.MockClock) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async def delete_slowly(own: KeyState[int]) -> None:
         await own.delete()
@@ -81,7 +81,7 @@ async def test_a_checkpoint_after_the_deletion_stores_the_state_again(autojump_c
         await own.checkpoint()
 
     async with open_nodes("a") as (a,):
-        keys = Keys(a, Service("kv").own_keys(int))
+        keys = Keys(a, Service("kv").own_keys(int, replicas=0))
         await keys.call(write)
         await keys.call(renew)
         assert await keys.read() == 6
@@ -99,7 +99,7 @@ async def test_only_a_later_call_gives_a_deleted_key_a_state_without_a_checkpoin
         own.state += 1
 
     async with open_nodes("a") as (a,):
-        keys = Keys(a, Service("kv").own_keys(int, idle=5))
+        keys = Keys(a, Service("kv").own_keys(int, idle=5, replicas=0))
         for handle in (write, delete_and_change):
             await keys.call(handle)
             await trio.sleep(6)
@@ -123,7 +123,7 @@ async def test_a_slow_function_makes_the_new_state_once_for_all_that_wait(
         return len(made)
 
     async with open_nodes("a") as (a,):
-        keys = Keys(a, Service("kv").own_keys(int, initial=load))
+        keys = Keys(a, Service("kv").own_keys(int, initial=load, replicas=0))
         await keys.call(delete)
         async with trio.open_nursery() as nursery:
             for _ in range(10):
@@ -144,7 +144,7 @@ async def test_the_next_call_does_not_wait_for_a_handler_that_follows_the_key(
             seen.append(await anext(changes))
 
     async with open_nodes("a") as (a,):
-        keys = Keys(a, Service("kv").own_keys(int, one_at_a_time=one_at_a_time))
+        keys = Keys(a, Service("kv").own_keys(int, one_at_a_time=one_at_a_time, replicas=0))
         await keys.call(write)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(keys.call, follow)

@@ -8,7 +8,7 @@ from swimring.state import MAX_STATE_BYTES, NO_STATE, WriteLog
 
 
 def key_with(state):
-    key = SharedState(Service("pages").own_keys(bytes), "home", None)
+    key = SharedState(Service("pages").own_keys(bytes, replicas=0), "home", None)
     key.log = WriteLog(None, None, NO_STATE, lambda _name: False)
     key.set_state(state)
     return key

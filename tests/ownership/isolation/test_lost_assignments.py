@@ -29,7 +29,7 @@ def warnings_in(caplog):
 @pytest.mark.loses_data_on_purpose
 async def test_each_field_is_reported_once_and_other_attributes_stay_allowed(cluster, caplog, options):
     app = Service("posts")
-    posts = app.own_keys(Post)
+    posts = app.own_keys(Post, replicas=0)
 
     @app.on("assign", **options)
     async def assign(request: Request, name: str) -> str:
@@ -70,7 +70,7 @@ async def test_a_reminder_is_reported_but_not_the_assignment_of_a_whole_state(cl
 
 @pytest.mark.loses_data_on_purpose
 async def test_the_entry_of_a_key_value_store_is_watched_too(cluster, caplog):
-    store = KeyValue("posts", Post)
+    store = KeyValue("posts", Post, replicas=1)
 
     @store.on("rename", once=True)
     async def rename(request: Request) -> None:
@@ -87,7 +87,7 @@ async def test_a_node_in_production_watches_no_handle(autojump_clock):
         return type(own)
 
     async with open_nodes("a") as (a,):
-        assert await a.ownership.run(Service("kv").own_keys(Post), "k", class_of) is KeyState
+        assert await a.ownership.run(Service("kv").own_keys(Post, replicas=0), "k", class_of) is KeyState
 
 
 def test_the_fields_of_each_kind_of_state_are_found():

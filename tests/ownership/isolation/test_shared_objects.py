@@ -19,7 +19,7 @@ class Product:
 async def test_an_undo_under_a_follower_leaves_the_catalogue_alone(cluster, way):
     has_copy = way == "the state has a copy"
     app = Service("shop")
-    carts = app.own_keys(list[Product])
+    carts = app.own_keys(list[Product], replicas=0)
     tea = Product(3)
 
     @app.on("add", once=True)

@@ -24,7 +24,7 @@ class Scene:
 
     def __init__(self, nodes, host):
         self.a, self.b, self.c = nodes
-        self.owned = Service("kv").own_keys(int, budget=10)
+        self.owned = Service("kv").own_keys(int, budget=10, replicas=0)
         self._host = host
 
     def believe(self, node, **weights):

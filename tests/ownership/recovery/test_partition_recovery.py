@@ -46,7 +46,7 @@ async def lose(one: One, *names: str) -> None:
 
 @pytest.mark.slow
 async def test_keys_with_a_later_fence_on_the_other_side_are_closed(autojump_clock: trio.testing.MockClock) -> None:
-    owned, keys = Service("kv").own_keys(int), [f"k{number}" for number in range(MAX_KEYS + 100)]
+    owned, keys = Service("kv").own_keys(int, replicas=0), [f"k{number}" for number in range(MAX_KEYS + 100)]
     async with open_nodes("a", "b") as (a, b):
         await lose(a, "a")
         await open_keys(a, owned, keys)
@@ -62,7 +62,7 @@ async def test_keys_with_a_later_fence_on_the_other_side_are_closed(autojump_clo
 
 
 async def test_a_member_that_restarted_or_was_never_lost_is_not_asked(autojump_clock: trio.testing.MockClock) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b", "c") as (a, b, c):
         await lose(a, "a", "c")
         await open_keys(a, owned, ["k1"])
@@ -81,7 +81,7 @@ async def test_a_member_that_restarted_or_was_never_lost_is_not_asked(autojump_c
 async def test_a_checkpoint_waits_for_the_members_that_come_back_but_not_for_long(
     reaction: str, least: float, most: float, autojump_clock: trio.testing.MockClock
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b") as (a, b):
         await lose(a, "a")
         await open_keys(a, owned, ["k1"])
@@ -96,7 +96,7 @@ async def test_a_checkpoint_waits_for_the_members_that_come_back_but_not_for_lon
 async def test_a_member_that_comes_and_goes_delays_no_checkpoint_for_longer(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async def flap() -> None:
         while True:
@@ -118,7 +118,7 @@ async def test_a_member_that_comes_and_goes_delays_no_checkpoint_for_longer(
 
 
 async def test_a_node_that_was_declared_dead_asks_all_members(autojump_clock: trio.testing.MockClock) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b", "c") as (a, b, c):
         a.believe(a=1_000, b=1, c=1)
         await open_keys(a, owned, ["k1", "k2"])
@@ -131,7 +131,7 @@ async def test_a_node_that_was_declared_dead_asks_all_members(autojump_clock: tr
 
 async def test_the_questions_go_on_after_checkpoints_have_resumed(autojump_clock, monkeypatch):
     monkeypatch.setattr(messages, "MAX_KEYS", 1)
-    owned, keys = Service("kv").own_keys(int), [f"k{number}" for number in range(64)]
+    owned, keys = Service("kv").own_keys(int, replicas=0), [f"k{number}" for number in range(64)]
     async with open_nodes("a", "b") as (a, b):
         for one in (a, b):
             one.believe(a=1, b=0)
@@ -150,7 +150,7 @@ async def test_a_key_that_closes_while_its_question_waits_to_be_sent_stops_no_ot
     autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(messages, "MAX_KEYS", 1)
-    owned, keys = Service("kv").own_keys(int), [f"k{number}" for number in range(20)]
+    owned, keys = Service("kv").own_keys(int, replicas=0), [f"k{number}" for number in range(20)]
     async with open_nodes("a", "b") as (a, b):
         for node in (a, b):
             node.believe(a=1, b=0)

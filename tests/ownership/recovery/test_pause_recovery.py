@@ -40,7 +40,7 @@ def open_at(one: One) -> set[str]:
 async def test_members_that_had_the_node_all_along_are_asked_about_no_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b", "c", hosts={"a": host}) as (a, b, c):
         for one in (a, b, c):
             one.believe(a=1, b=0, c=0)
@@ -56,7 +56,7 @@ async def test_members_that_had_the_node_all_along_are_asked_about_no_key(
 async def test_a_member_that_lacked_the_node_is_asked_about_each_key_a_thousand_in_a_message(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     keys = [f"k{number}" for number in range(2 * MAX_KEYS + 1)]
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for one in (a, b):
@@ -72,7 +72,7 @@ async def test_a_member_that_lacked_the_node_is_asked_about_each_key_a_thousand_
 
 @pytest.mark.slow
 async def test_questions_about_the_longest_keys_fit_the_message_limit(autojump_clock: trio.testing.MockClock) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     keys = [f"{number:0{MAX_KEY_BYTES}}" for number in range(MAX_KEYS)]
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for one in (a, b):
@@ -89,7 +89,7 @@ async def test_questions_about_the_longest_keys_fit_the_message_limit(autojump_c
 async def test_members_that_joined_meanwhile_are_all_named_however_many_they_are(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     names = [f"m{number:03}" for number in range(150)]
     async with open_nodes("a", "b", "z", hosts={"a": host}) as (a, b, z):
         a.believe(a=1, b=0)
@@ -111,7 +111,7 @@ async def test_members_that_joined_meanwhile_are_all_named_however_many_they_are
 async def test_a_member_of_an_earlier_version_may_have_opened_every_key(
     autojump_clock: trio.testing.MockClock, unknown: str
 ) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for one in (a, b):
             one.believe(a=1, b=0)
@@ -126,7 +126,7 @@ async def test_a_member_of_an_earlier_version_may_have_opened_every_key(
 async def test_no_call_begins_and_none_is_answered_before_all_members_have_answered(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    host, owned, ended = PausingHost(), Service("kv").own_keys(int), list[float]()
+    host, owned, ended = PausingHost(), Service("kv").own_keys(int, replicas=0), list[float]()
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for one in (a, b):
             one.believe(a=1, b=0)
@@ -154,7 +154,7 @@ async def test_no_call_begins_and_none_is_answered_before_all_members_have_answe
 
 
 async def test_a_second_pause_during_the_recovery_begins_it_again(autojump_clock: trio.testing.MockClock) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int)
+    host, owned = PausingHost(), Service("kv").own_keys(int, replicas=0)
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for one in (a, b):
             one.believe(a=1, b=0)
@@ -171,7 +171,7 @@ async def test_a_second_pause_during_the_recovery_begins_it_again(autojump_clock
 async def test_a_later_fence_that_arrives_first_after_a_pause_ends_a_moving_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    host, owned = PausingHost(), Service("kv").own_keys(int, budget=10)
+    host, owned = PausingHost(), Service("kv").own_keys(int, budget=10, replicas=0)
 
     async def hold(_own: KeyState[int]) -> None:
         await trio.sleep_forever()
@@ -200,7 +200,7 @@ async def test_leases_are_confirmed_in_batches_between_which_other_tasks_run(aut
             seen.add(sum(lease.is_held for lease in a.ownership._activations.leases))
 
     monkeypatch.setattr(pauses, "_LEASES_PER_STEP", 4)
-    host, owned, seen = PausingHost(), Service("kv").own_keys(int), set()
+    host, owned, seen = PausingHost(), Service("kv").own_keys(int, replicas=0), set()
     async with open_nodes("a", "b", hosts={"a": host}) as (a, b):
         for node in (a, b):
             node.believe(a=1, b=0)

@@ -92,7 +92,7 @@ def test_other_tokens_stay_as_they_are(token, attempt):
 
 async def test_reminders_that_one_attempt_sets_for_the_same_moment_have_different_ids(cluster):
     app, ids = Service("accounts"), []
-    accounts = app.own_keys(int)
+    accounts = app.own_keys(int, replicas=0)
     moment = datetime(2020, 1, 1, tzinfo=UTC)
 
     @app.on("subscribe", once=True)

@@ -365,7 +365,7 @@ async def test_the_sender_of_a_hint_is_asked_for_its_copy_whatever_the_rings_say
         await trio.sleep(60)
         keep_far(far[0])
         service: Service = Service("kv")
-        service.own_keys(bytes)
+        service.own_keys(bytes, replicas=0)
         owner.ownership.serve(service.owned)
         (inherit,) = (one for one in owner.service.endpoints if one.cmd == "inherit")
         assert isinstance(inherit, Endpoint)

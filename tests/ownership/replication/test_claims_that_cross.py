@@ -127,7 +127,7 @@ async def test_a_state_that_cannot_be_encoded_when_its_key_moves_ends_only_its_l
 
     register(Moody, dump=dump, load=lambda _raw: Moody())
     app = Service("kv")
-    owned = app.own_keys(Moody)
+    owned = app.own_keys(Moody, replicas=0)
     async with open_nodes("a", "b") as (a, _b):
         a.believe(a=1, b=0)
         await a.ownership.run(owned, "k", _nothing)
@@ -146,7 +146,7 @@ async def _nothing(_own: KeyState[Any]) -> None:
 async def test_no_call_waits_for_one_that_runs_under_a_void_fence(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int)
+    owned = Service("kv").own_keys(int, replicas=0)
 
     async def call(one: One, handle: Callable[[KeyState[Any]], Awaitable[None]]) -> None:
         with contextlib.suppress(OwnershipLost):
@@ -178,7 +178,7 @@ async def _take_long(_own: KeyState[Any]) -> None:
 async def test_a_key_whose_callers_gave_up_before_it_opened_is_closed_when_idle(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    owned = Service("kv").own_keys(int, idle=JOURNEY)
+    owned = Service("kv").own_keys(int, idle=JOURNEY, replicas=0)
     async with open_nodes("a", "b") as (a, b):
         for one in (a, b):
             one.believe(a=1, b=0)

@@ -93,4 +93,4 @@ async def test_a_checkpoint_without_replicas_is_a_point_of_cancellation(autojump
                 await own.checkpoint()
 
     async with open_nodes("a") as (a,):
-        await a.ownership.run(Service("kv").own_keys(int), "k", write)
+        await a.ownership.run(Service("kv").own_keys(int, replicas=0), "k", write)

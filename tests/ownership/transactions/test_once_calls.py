@@ -115,7 +115,7 @@ async def test_a_handler_that_outlives_its_key_leaves_no_change(autojump_clock: 
 
 async def test_each_call_has_an_id_that_only_its_repetitions_share(autojump_clock: trio.testing.MockClock) -> None:
     async with open_nodes("a") as (a,):
-        owned, call_ids = Service("kv").own_keys(int), list[str]()
+        owned, call_ids = Service("kv").own_keys(int, replicas=0), list[str]()
 
         async def pay(own: KeyState[int]) -> None:
             call_ids.append(own.call_id)

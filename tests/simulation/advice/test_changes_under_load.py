@@ -189,7 +189,7 @@ async def test_an_outbox_in_the_state_is_replaced_by_a_shared_reminder_with_a_ne
 
 
 async def test_old_and_new_callers_of_a_store_keep_a_new_field_of_its_values(cluster):
-    old, new = KeyValue("letters", Bare), KeyValue("letters", Letter)
+    old, new = KeyValue("letters", Bare, replicas=1), KeyValue("letters", Letter, replicas=1)
     day = await Day.begin(cluster, old)
     deploy(day, new)
 

@@ -202,7 +202,7 @@ async def test_a_fence_lets_both_sides_write_for_one_due_time_unless_the_job_is_
 
 
 async def test_a_job_that_skips_duplicate_rows_finishes_although_it_moves_with_the_same_due_time(cluster):
-    jobs, attempts, unique_index = Schedule("jobs"), [], set()
+    jobs, attempts, unique_index = Schedule("jobs", replicas=1), [], set()
 
     @jobs.run("bill", every=10**7)
     async def bill(run: Run) -> None:

@@ -297,7 +297,7 @@ async def test_equal_calls_that_pass_on_a_missing_header_as_their_name_each_coun
 
 
 async def test_a_row_counts_in_each_run_of_a_job_only_if_its_name_includes_the_run(cluster):
-    poll, jobs, counts = new_poll(), Schedule("jobs"), []
+    poll, jobs, counts = new_poll(), Schedule("jobs", replicas=1), []
 
     @jobs.run("import", every=100)
     async def count_row(run: Run) -> None:

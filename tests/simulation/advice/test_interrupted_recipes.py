@@ -103,7 +103,7 @@ async def test_a_caller_that_keeps_its_last_list_has_the_address_of_a_program_th
 
 
 async def test_a_job_makes_up_for_each_missed_run_and_counts_named_rows_once_in_its_loop_of_retries(cluster):
-    jobs, hits, provider, finished = Schedule("jobs"), KeyValue("hits", int), Provider(), set()
+    jobs, hits, provider, finished = Schedule("jobs", replicas=1), KeyValue("hits", int, replicas=1), Provider(), set()
     mailer = resource_of(jobs, provider)
 
     @jobs.run("mails", every=2, missed="all")

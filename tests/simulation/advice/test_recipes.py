@@ -40,7 +40,7 @@ async def collect(block, items):
 
 
 async def test_conditional_writes_lose_nothing_and_watchers_end_with_the_newest_values(cluster):
-    store, keys = KeyValue("kv", list[str]), [f"settings/{number}" for number in range(4)]
+    store, keys = KeyValue("kv", list[str], replicas=1), [f"settings/{number}" for number in range(4)]
     day = await Day.begin(cluster, store, is_full=True)  # copies in memory move on to a third server
     values, groups = [], []
 
@@ -79,7 +79,7 @@ async def test_many_keys_are_written_changed_by_a_handler_listed_and_deleted(clu
 
 
 async def test_sets_are_combined_and_scores_count_once(cluster):
-    tags, scores = Sets("tags", str), SortedSets("scores", str)
+    tags, scores = Sets("tags", str, replicas=1), SortedSets("scores", str, replicas=1)
     day = await Day.begin(cluster, tags, scores)
 
     async def act(visit):
@@ -93,7 +93,7 @@ async def test_sets_are_combined_and_scores_count_once(cluster):
 
 
 async def test_a_cache_of_a_store_has_each_write_after_invalidate(cluster):
-    store = KeyValue("kv", int)
+    store = KeyValue("kv", int, replicas=1)
     cache = Cache("cache", int, load=store.get, fresh_for=60, stale_for=3600, near_for=5)
     day = await Day.begin(cluster, store, cache)
 
@@ -235,7 +235,7 @@ async def test_a_person_is_present_while_any_of_their_tabs_is_open(cluster):
 
 
 async def test_the_time_of_the_last_contact_shows_a_phone_as_gone_although_it_is_read(cluster):
-    contacts = KeyValue("contacts", float, forget_after=10)
+    contacts = KeyValue("contacts", float, forget_after=10, replicas=1)
     day = await Day.begin(cluster, contacts)
     await contacts.put(day.node, "silent phone", trio.current_time())
 
@@ -313,7 +313,7 @@ async def test_a_table_that_checks_fences_loses_no_answered_write_of_a_handler_u
 
 
 async def test_one_node_leads_at_a_time_and_others_find_it(cluster):
-    locks, app, writes = Locks("locks"), Service("app"), []
+    locks, app, writes = Locks("locks", replicas=1), Service("app"), []
 
     @app.task
     async def lead(node: NodeView) -> None:
@@ -361,7 +361,7 @@ async def test_a_job_that_moves_goes_on_from_its_progress_and_counts_each_named_
 
 
 async def test_the_timeout_of_a_job_starts_again_when_the_job_moves(cluster):
-    jobs, deadlines = Schedule("jobs"), []
+    jobs, deadlines = Schedule("jobs", replicas=1), []
 
     @jobs.run("import", every=864_000)
     async def hang(run: Run) -> None:
@@ -380,7 +380,7 @@ async def test_the_timeout_of_a_job_starts_again_when_the_job_moves(cluster):
 
 @pytest.mark.parametrize("lease", [22, 92])
 async def test_a_holder_with_a_much_longer_lease_than_the_owner_is_alone(cluster, lease):
-    old, new = Locks("locks"), Locks("locks", lease=lease)
+    old, new = Locks("locks", replicas=1), Locks("locks", lease=lease, replicas=1)
     [owner] = await cluster.start(1, old)
     [updated] = await cluster.start(1, new)
     await cluster.settled()
@@ -395,7 +395,7 @@ async def test_a_holder_with_a_much_longer_lease_than_the_owner_is_alone(cluster
 
 @pytest.mark.parametrize(("saves_every", "counts_once"), [(10, True), (1000, False)])
 async def test_named_rows_count_once_only_if_the_job_saves_often(cluster, saves_every, counts_once):
-    jobs, hits, done = Schedule("jobs"), KeyValue("hits", int), trio.Event()
+    jobs, hits, done = Schedule("jobs", replicas=1), KeyValue("hits", int, replicas=1), trio.Event()
 
     @jobs.run("rows", every=864_000)
     async def count(run: Run) -> None:
@@ -417,7 +417,7 @@ async def test_named_rows_count_once_only_if_the_job_saves_often(cluster, saves_
 
 
 async def test_rows_of_two_jobs_with_one_due_time_count_only_if_their_names_include_the_job(cluster):
-    jobs, hits = Schedule("jobs"), KeyValue("hits", int)
+    jobs, hits = Schedule("jobs", replicas=1), KeyValue("hits", int, replicas=1)
 
     @jobs.run("invoices", every=60)
     @jobs.run("receipts", every=60)

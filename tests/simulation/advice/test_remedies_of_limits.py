@@ -136,7 +136,7 @@ async def test_a_leaving_node_waits_for_its_sidecar_to_return_and_loses_no_state
 @pytest.mark.parametrize(("sleep", "outcome"), [(1, "cancelled"), (6, "done"), (9, "cancelled")])
 async def test_a_sleep_that_ends_within_the_work_shows_that_it_overwrites_a_cancellation(cluster, sleep, outcome):
     app = Service("jobs")
-    jobs = app.own_keys(str)
+    jobs = app.own_keys(str, replicas=0)
 
     @app.on("submit", once=True)
     async def submit(request: Request) -> None:

@@ -79,7 +79,7 @@ async def test_a_name_lets_the_call_of_a_reminder_count_again_after_a_minute(clu
 
 async def test_a_start_after_a_failed_run_counts_its_named_rows_again(cluster):
     app, _, add = counters()
-    jobs = Schedule("jobs")
+    jobs = Schedule("jobs", replicas=1)
 
     @jobs.run("bill", every=10**7)
     async def bill(run: Run) -> None:

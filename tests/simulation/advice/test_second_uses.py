@@ -91,7 +91,7 @@ async def test_a_near_copy_keeps_a_none_beyond_missing_for(cluster):
 
 
 async def test_the_lease_of_a_crashed_holder_starts_again_when_its_lock_moves(cluster):
-    locks, is_held = Locks("locks"), trio.Event()
+    locks, is_held = Locks("locks", replicas=1), trio.Event()
 
     async def lead(node):
         async with locks.hold(node, "leader"):

@@ -56,7 +56,7 @@ async def test_a_stream_with_a_given_key_refuses_several(cluster):
     async def key_of_ada(key: str) -> str:
         return f"ada/{key}"
 
-    _, site = await serve(cluster, KeyValue("prices", int), key=key_of_ada)
+    _, site = await serve(cluster, KeyValue("prices", int, replicas=1), key=key_of_ada)
     await site.post("/prices/put?key=tea", {"value": 1})
     await site.post("/prices/put?key=milk", {"value": 2})
     assert await items_of(site, "/prices/watch?key=milk") == [2]

@@ -22,7 +22,7 @@ class Chat:
 
     def __init__(self):
         app = self.app = Service("chat")
-        inboxes = app.own_keys(int)
+        inboxes = app.own_keys(int, replicas=0)
         self.attempts = defaultdict(list)
         self.refused = {}
         self.received = Counter()
@@ -240,7 +240,7 @@ class Shop:
 
     def __init__(self, race, *, asks_for=0.5):
         app = self.app = Service("shop")
-        keys = app.own_keys(int)
+        keys = app.own_keys(int, replicas=0)
         self.attempts = []
         self.is_refreshed = False
 

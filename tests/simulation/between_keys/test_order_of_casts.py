@@ -43,7 +43,7 @@ async def test_a_sender_finds_its_casts_in_their_order(cluster, seed, kind):
 @pytest.mark.parametrize("order", ["expire enter open", "enter expire open"])
 async def test_a_cast_waits_neither_for_an_expired_one_nor_for_an_earlier_handler(cluster, order):
     app = Service("doors")
-    app.own_keys(list[int], initial=load_slowly, one_at_a_time=False)
+    app.own_keys(list[int], initial=load_slowly, one_at_a_time=False, replicas=0)
     opened = trio.Event()
     ended = []
 

@@ -70,7 +70,7 @@ class Orders:
         self.form = form
         self.error = error
         self.stock = KeyValue("stock", int, durable=True)
-        self.locks = Locks("locks")
+        self.locks = Locks("locks", replicas=1)
         self.attempts = 0
 
     async def work(self, node):

@@ -152,7 +152,7 @@ async def test_it_cannot_write_and_a_lost_change_is_logged(cluster, caplog):
 async def test_it_has_the_budget_of_a_move_unless_it_may_wait_for_that_move(cluster, caplog, kind, calls):
     app, mail, attempts = Service("outbox"), Service("mail"), []
     keys = app.own_keys(int, budget=20, **KINDS[kind])
-    mail.own_keys(int)
+    mail.own_keys(int, replicas=0)
 
     @app.on("post", once=True)
     async def post(request: Request) -> None:
@@ -198,7 +198,7 @@ async def test_it_keeps_up_with_a_busy_key_in_order(cluster):
 
 async def test_a_reminder_of_the_same_name_in_other_keys_keeps_its_own_options(cluster):
     outbox = Outbox()
-    counters = outbox.app.own_keys(int, keys=re.compile(r"^counter"))
+    counters = outbox.app.own_keys(int, keys=re.compile(r"^counter"), replicas=0)
 
     @outbox.app.on("count")
     async def count(request: Request) -> int:

@@ -15,7 +15,7 @@ from swimring.testing import open_sim_cluster, run_simulation
 
 SEED_NAME = "ring:7979"
 app = Service("names")
-locks = Locks("locks")
+locks = Locks("locks", replicas=1)
 
 
 @app.on("name", idempotent=True)

@@ -151,7 +151,7 @@ def test_a_moved_limit_around_only_the_start_of_a_task_ends_the_handler(seed, pa
 @pytest.mark.parametrize("calls", [1, 50])
 def test_the_variables_of_a_cancelled_handler_need_no_garbage_collection(has_state, calls):
     app, alive, begun = Service("app"), weakref.WeakSet(), []
-    counters = app.own_keys(list[int]) if has_state else None
+    counters = app.own_keys(list[int], replicas=0) if has_state else None
 
     class Buffer:
         pass

@@ -199,7 +199,7 @@ class Program(Instrument):
             return await self.visit("step")
 
         keyed, flows = Service("keyed"), Workflows("flows")
-        states = keyed.own_keys(int, initial=initial)
+        states = keyed.own_keys(int, initial=initial, replicas=0)
 
         @states.on_reminder("ring")
         async def ring(request: Request, reminder: Reminder) -> None:
@@ -305,7 +305,7 @@ def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
         await trio.sleep(1)
         return _running_call(sys._getframe()).service
 
-    states = app.own_keys(str, initial=initial)
+    states = app.own_keys(str, initial=initial, replicas=0)
 
     @app.on("read")
     async def read(request: Request) -> str:
@@ -320,7 +320,7 @@ def test_a_stall_in_the_task_of_an_async_initial_is_reported_with_its_service():
 @pytest.mark.parametrize("in_child", [False, True])
 async def test_a_task_that_drops_a_generator_in_a_lock_restarts_and_frees_the_lock(cluster, in_child):
     app = Service("importer")
-    locks = Locks("locks")
+    locks = Locks("locks", replicas=1)
     dropped = trio.Event()
     restarted = trio.Event()
 

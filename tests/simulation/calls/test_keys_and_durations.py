@@ -86,7 +86,7 @@ def test_one_key_is_refused_where_many_are_meant():
 @pytest.mark.quick
 def test_the_state_of_one_key_can_be_declared_by_its_number():
     other = Service("other")
-    seventh = other.own_keys(int, keys=7)
+    seventh = other.own_keys(int, keys=7, replicas=0)
     assert other.owned.find("7") is seventh
 
 
@@ -120,4 +120,4 @@ def test_a_timedelta_counts_as_its_seconds():
 def test_another_duration_is_refused_with_its_name():
     assert to_seconds(None) is None
     with pytest.raises(ConfigError, match="idle: found '5m'; a number of seconds, or a timedelta"):
-        Service("other").own_keys(int, idle="5m")
+        Service("other").own_keys(int, idle="5m", replicas=0)

@@ -187,7 +187,7 @@ def test_a_node_that_cannot_hand_off_leaves_after_the_time_limit(seed: int, monk
 
 def test_an_interrupted_hand_off_continues_with_the_remaining_copies(seed: int) -> None:
     app = Service("blobs")
-    blobs = app.own_keys(bytes, idle=1.0)
+    blobs = app.own_keys(bytes, idle=1.0, replicas=0)
 
     @app.on("keep")
     async def keep(request: Request, size: int) -> None:

@@ -109,7 +109,7 @@ def test_a_call_that_is_cut_names_the_limit(
 @pytest.mark.parametrize("shared", [False, True])
 def test_a_follower_does_not_use_the_budget_even_if_it_is_busy(shared: bool) -> None:
     app = Service("s")
-    counts = app.own_keys(int, budget=20)
+    counts = app.own_keys(int, budget=20, replicas=0)
 
     @app.on("live", idempotent=True, shared=shared)
     async def live(request: Request) -> AsyncIterator[int]:
@@ -133,7 +133,7 @@ def test_a_follower_does_not_use_the_budget_even_if_it_is_busy(shared: bool) -> 
 
 def test_the_stream_of_a_reply_has_its_budget_if_the_key_moves_before_it_begins(seed: int) -> None:
     app = Service("files")
-    app.own_keys(int, budget=10)
+    app.own_keys(int, budget=10, replicas=0)
 
     @app.middleware
     async def audit(request: Request, call_next):
@@ -164,7 +164,7 @@ def test_the_stream_of_a_reply_has_its_budget_if_the_key_moves_before_it_begins(
 @pytest.mark.parametrize("seconds", [0, 8], ids=["before the move", "late in the move"])
 def test_a_reply_that_is_dropped_does_not_cost_the_hand_off(seconds: int, caplog: pytest.LogCaptureFixture) -> None:
     app = Service("files")
-    downloads = app.own_keys(int, budget=10)
+    downloads = app.own_keys(int, budget=10, replicas=0)
 
     @app.middleware
     async def drop_streams(request: Request, call_next):

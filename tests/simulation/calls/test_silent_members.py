@@ -8,7 +8,7 @@ from swimring.client import connect
 
 app = Service("shop")
 carts = Service("carts")
-carts.own_keys(int)
+carts.own_keys(int, replicas=0)
 
 
 @app.on("price", idempotent=True)

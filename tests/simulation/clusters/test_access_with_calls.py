@@ -160,7 +160,7 @@ def labels_of(metrics, name):
 
 async def test_names_that_a_caller_without_rights_invents_get_no_label_and_no_row(cluster, teams):
     teams.write(ACCESS + '[services.jobs]\nrun_by = "inventory"')
-    (owner,) = await cluster.start(1, inventory, Schedule("jobs"), tls=teams["inventory"])
+    (owner,) = await cluster.start(1, inventory, Schedule("jobs", replicas=1), tls=teams["inventory"])
     (batch,) = await cluster.start(1, tls=teams.unchecked("batch"))
     await cluster.settled()
     peer = batch.node.peer(owner.name)

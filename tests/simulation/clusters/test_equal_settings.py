@@ -9,7 +9,7 @@ from swimring.node.watches import equal_settings
 from swimring.swim.serving_state import CUSTOMIZED_LEVEL
 
 app, other = Service("counters"), Service("other")
-counters, notes = app.own_keys(int), other.own_keys(int)
+counters, notes = app.own_keys(int, replicas=0), other.own_keys(int, replicas=0)
 
 
 @app.on("add", once=True)

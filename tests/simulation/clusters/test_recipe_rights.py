@@ -25,13 +25,13 @@ async def load(key: str) -> int:
 def make_recipes():
     made = SimpleNamespace(
         cache=recipes.Cache("cache", int, load=load, fresh_for=1),
-        values=recipes.KeyValue("values", int),
-        locks=recipes.Locks("locks", lease=90),
+        values=recipes.KeyValue("values", int, replicas=1),
+        locks=recipes.Locks("locks", lease=90, replicas=1),
         room=recipes.Presence("room", str),
         registry=recipes.Registry("registry"),
-        jobs=recipes.Schedule("jobs"),
-        sets=recipes.Sets("sets", int),
-        scores=recipes.SortedSets("scores", int),
+        jobs=recipes.Schedule("jobs", replicas=1),
+        sets=recipes.Sets("sets", int, replicas=1),
+        scores=recipes.SortedSets("scores", int, replicas=1),
         news=recipes.Topics("news", str),
         flows=recipes.Workflows("flows"),
     )

@@ -141,7 +141,7 @@ async def test_calls_that_need_a_revoked_node_fail_at_once_and_go_on_after_its_e
 
 
 async def test_a_pause_and_the_collection_of_tombstones_end_beside_a_revoked_node(cluster, teams):
-    values = recipes.KeyValue("values", int)
+    values = recipes.KeyValue("values", int, replicas=1)
     owners, _ = await with_revoked(cluster, teams, 2, values)
     node, revoking = owners[0].node, teams.text
     for text in (revoking.replace(f'"{OLD_ID}"', f'["{OLD_ID}", "{NEW_ID}"]'), revoking):
@@ -173,8 +173,8 @@ async def test_no_block_of_a_recipe_waits_for_a_revoked_node(cluster, teams):
     made = news, room, values, locks = (
         recipes.Topics("news", str),
         recipes.Presence("room", str),
-        recipes.KeyValue("values", int),
-        recipes.Locks("locks"),
+        recipes.KeyValue("values", int, replicas=1),
+        recipes.Locks("locks", replicas=1),
     )
     (owner,), revoked = await with_revoked(cluster, teams, 1, *made)
     node = owner.node
@@ -245,7 +245,7 @@ async def test_a_member_whose_authority_was_removed_is_waited_for_only_a_while(c
 
 
 async def test_a_refusal_does_not_end_a_node_that_plans_jobs(cluster, teams):
-    jobs = recipes.Schedule("jobs")
+    jobs = recipes.Schedule("jobs", replicas=1)
 
     async def job(run: recipes.Run) -> None:
         pass

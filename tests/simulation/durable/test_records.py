@@ -551,7 +551,7 @@ def test_a_stored_record_passes_the_upgrades_of_its_class():
 
 def test_records_need_durable_keys_and_a_new_name():
     with pytest.raises(ConfigError, match="add durable=True"):
-        Service("s").own_keys(int).records("log", str)
+        Service("s").own_keys(int, replicas=0).records("log", str)
     keys = Service("s").own_keys(int, durable=True)
     keys.records("log", str)
     for name in ("log", "", "a b"):

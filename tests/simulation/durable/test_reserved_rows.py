@@ -119,7 +119,7 @@ def test_reads_leave_a_running_reminder_alone_and_an_idempotent_write_takes_its_
 def test_a_cycle_of_calls_through_a_reserved_row_is_refused_at_once():
     app, start, *_, attempts = ticker(again=3600, work=500)
     desk = Service("desk")
-    desk.own_keys(int)
+    desk.own_keys(int, replicas=0)
 
     @desk.on("enter")
     async def enter(request: Request) -> None:

@@ -161,7 +161,7 @@ def test_middleware_may_run_a_bounded_handler_twice_at_once():
 
 def test_a_call_that_takes_effect_once_does_so_after_refusals():
     work = Work(at_once=1, queue_for=0.01)
-    counts = work.service.own_keys(int)
+    counts = work.service.own_keys(int, replicas=0)
 
     @work.service.on("add", once=True)
     async def add(request: Request) -> int:
@@ -238,7 +238,7 @@ def test_a_rate_of_zero_blocks_calls_casts_and_streams_at_once():
 
 def test_reminders_pass_a_block():
     work, reminded = Work(), trio.Event()
-    keys = work.service.own_keys(int)
+    keys = work.service.own_keys(int, replicas=0)
 
     @keys.on_reminder("ring")
     async def ring(request: Request, reminder: Reminder) -> None:

@@ -102,7 +102,7 @@ class Workload:
         self._changes = []
         self._tokens = (f"t{number}" for number in itertools.count())
         self._ledgers = [Ledger("durable", durable=True), Ledger("memory", replicas=1)]
-        self._locks = Locks("locks")
+        self._locks = Locks("locks", replicas=1)
         self._holders = set()
         self._news = Topics("news", str)
         self._published = set()

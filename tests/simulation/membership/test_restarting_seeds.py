@@ -14,7 +14,7 @@ from swimring.node.settings import check_settings
 from swimring.recipes import KeyValue
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 
-store = KeyValue("kv", int)
+store = KeyValue("kv", int, replicas=1)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from tests.support.access.access_teams import logged
 @pytest.mark.parametrize("other", ["load", "key"])
 async def test_a_cycle_through_a_load_ends_after_some_seconds(cluster, caplog, other):
     app = Service("shop")
-    app.own_keys(int)
+    app.own_keys(int, replicas=0)
 
     @app.on("price", idempotent=True)
     async def price(request: Request) -> int | None:

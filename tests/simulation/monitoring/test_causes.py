@@ -28,7 +28,7 @@ from tests.support.monitoring.span_recorder import collecting
 from tests.support.monitoring.web_requests import send_request, web
 from tests.support.simulation.simulated_nodes import key_of, simulated
 
-app, locks = Service("app"), Locks("locks")
+app, locks = Service("app"), Locks("locks", replicas=1)
 texts = app.own_keys(str, durable=True)
 
 

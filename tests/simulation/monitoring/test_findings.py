@@ -147,7 +147,7 @@ async def test_overload_stands_before_the_faults_that_it_causes(cluster):
 
 
 async def test_a_failing_job_leads_to_its_runs(cluster):
-    jobs = Schedule("jobs")
+    jobs = Schedule("jobs", replicas=1)
 
     @jobs.run("tidy", every=10)
     async def tidy(run):
@@ -163,7 +163,7 @@ async def test_a_failing_job_leads_to_its_runs(cluster):
 
 async def test_a_failing_reminder_stays_a_finding_between_its_attempts_until_it_succeeds(cluster):
     mails = Service("mails")
-    outboxes = mails.own_keys(Cart)
+    outboxes = mails.own_keys(Cart, replicas=0)
     broken = {"ada"}
 
     @mails.on("post")

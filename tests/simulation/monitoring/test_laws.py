@@ -68,8 +68,8 @@ class BusyProgram:
     def __init__(self, *, durable):
         app = Service("app")
         counts = app.own_keys(int, **({"durable": True} if durable else {"replicas": 1}))
-        flows, jobs = Workflows("flows"), Schedule("jobs")
-        self.locks, self.values = Locks("locks"), KeyValue("values", int)
+        flows, jobs = Workflows("flows"), Schedule("jobs", replicas=1)
+        self.locks, self.values = Locks("locks", replicas=1), KeyValue("values", int, replicas=1)
         self.topics, self.presence = Topics("topics", int), Presence("presence", int)
         self.services = app, flows, jobs, self.locks, self.values, self.topics, self.presence
         self.seen = {}

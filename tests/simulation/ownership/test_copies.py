@@ -104,7 +104,7 @@ def test_no_copy_is_replaced_during_the_hold_of_a_restarting_node(seed: int) -> 
 
 def test_keys_and_states_of_any_size_are_transferred_in_several_messages(seed: int) -> None:
     app = Service("counter")
-    blobs = app.own_keys(bytes)
+    blobs = app.own_keys(bytes, replicas=0)
 
     @app.on("keep")
     async def keep(request: Request, size: int) -> None:
@@ -198,8 +198,8 @@ def test_a_state_that_was_not_checkpointed_is_handed_off_in_a_planned_move(seed:
 
 def test_a_service_can_have_a_type_of_state_for_each_pattern_of_keys(seed: int) -> None:
     app = Service("chat")
-    rooms = app.own_keys(list[str], keys=re.compile("^room:"))
-    users = app.own_keys(int, keys=re.compile("^user:"), idle=5.0)
+    rooms = app.own_keys(list[str], keys=re.compile("^room:"), replicas=0)
+    users = app.own_keys(int, keys=re.compile("^user:"), idle=5.0, replicas=0)
 
     @app.on("say")
     async def say(request: Request, text: str) -> list[str]:
@@ -259,8 +259,8 @@ def test_calls_past_the_bound_of_a_key_are_refused_unexecuted(seed: int, monkeyp
 
 def test_a_state_that_cannot_be_stored_or_loaded_fails_the_call(seed: int) -> None:
     app, later = Service("counter"), Service("counter")
-    texts = app.own_keys(str)
-    numbers = later.own_keys(int)
+    texts = app.own_keys(str, replicas=0)
+    numbers = later.own_keys(int, replicas=0)
 
     @app.on("keep")
     async def keep(request: Request, size: int) -> int:

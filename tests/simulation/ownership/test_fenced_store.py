@@ -67,7 +67,7 @@ class Bank:
     def __init__(self, store: Store) -> None:
         self.store = store
         self.service = Service("bank")
-        self.accounts = self.service.own_keys(Cached)
+        self.accounts = self.service.own_keys(Cached, replicas=0)
 
         @self.service.on("add")
         async def add(request: Request) -> int:

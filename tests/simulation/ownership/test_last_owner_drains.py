@@ -5,7 +5,7 @@ import trio
 from swimring import Request, Service
 
 app = Service("counters")
-app.own_keys(int)
+app.own_keys(int, replicas=0)
 
 
 @app.on("add")

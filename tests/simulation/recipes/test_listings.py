@@ -37,5 +37,5 @@ async def test_a_listing_does_what_an_async_generator_does(cluster, service):
 
 def test_a_listing_needs_no_event_loop_before_its_first_step():
     client = connect("n1:7979", lazy=True)
-    for listing in KeyValue("kv", int).keys(client), Workflows("flows").runs(client):
+    for listing in KeyValue("kv", int, replicas=1).keys(client), Workflows("flows").runs(client):
         trio.run(listing.aclose)

@@ -10,7 +10,7 @@ from swimring.recipes import KeyValue
 from swimring.recipes.key_value import prefix_watch
 from swimring.testing import current_seed, dice
 
-store = KeyValue("settings", int)
+store = KeyValue("settings", int, replicas=1)
 
 
 async def test_a_watcher_gets_all_values_and_then_each_change(cluster):
@@ -87,7 +87,7 @@ async def test_a_watcher_follows_writes_through_crashes_and_drains(cluster, seed
 
 
 async def test_a_key_whose_value_was_none_returns_with_its_next_value(cluster):
-    limits = KeyValue("limits", int | None)
+    limits = KeyValue("limits", int | None, replicas=1)
     node = (await cluster.start(1, limits))[0].node
     await limits.put(node, "app/a", None)
     with trio.fail_after(1):
@@ -109,7 +109,7 @@ async def test_a_key_that_is_created_as_bytes_joins_as_text(cluster):
 
 
 async def test_a_watcher_that_edits_and_stores_its_value_does_not_wake_itself(cluster):
-    jobs = KeyValue("jobs", dict[str, int])
+    jobs = KeyValue("jobs", dict[str, int], replicas=1)
     node = (await cluster.start(1, jobs))[0].node
     await jobs.put(node, "a", {"checks": 0})
     async with jobs.watch_prefix(node, "") as changes:

@@ -32,7 +32,7 @@ async def two_nodes(cluster, key, *services):
 
 @forms(["unnamed"], ["named, under a lock"], rare=["unnamed, and never moved"])
 async def test_a_resumed_job_is_warned_of_its_unnamed_calls(cluster, caplog, form, is_warned):
-    jobs, coins, locks = Schedule("jobs"), KeyValue("coins", int), Locks("locks")
+    jobs, coins, locks = Schedule("jobs", replicas=1), KeyValue("coins", int, replicas=1), Locks("locks", replicas=1)
     letters = Workflows("letters")
     midway, done = trio.Event(), trio.Event()
 
@@ -145,7 +145,7 @@ async def test_a_workflow_is_warned_of_an_argument_that_changes(cluster, caplog,
 
 
 def spending_store(form):
-    store = KeyValue("kv", dict[str, set[int]])
+    store = KeyValue("kv", dict[str, set[int]], replicas=1)
 
     @store.on("spend", once="transaction" in form)
     async def spend(request: Request, coin: int) -> None:

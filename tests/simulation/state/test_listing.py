@@ -155,7 +155,7 @@ def test_a_listing_begins_its_page_again_when_a_node_leaves_or_joins(seed: int) 
 def test_a_key_is_listed_from_its_first_checkpoint_on(seed: int) -> None:
     async def scenario() -> None:
         app = Links(replicas=0)
-        pages = app.service.own_keys(str, keys=re.compile("^/"))
+        pages = app.service.own_keys(str, keys=re.compile("^/"), replicas=0)
 
         @app.service.on("look", idempotent=True)
         async def look(request: Request) -> None:

@@ -31,7 +31,7 @@ class Pages:
         self.loaded: Counter[str] = Counter()
         self.most_at_once = 0
         self.fails = False
-        pages = self.service.own_keys(str, initial=self.load)
+        pages = self.service.own_keys(str, initial=self.load, replicas=0)
 
         @self.service.on("get", idempotent=True)
         async def get(request: Request) -> str:
@@ -162,7 +162,7 @@ def in_a_dict(prefix: str = "none") -> dict[str, str]:
 def test_only_a_function_with_a_required_parameter_gets_the_key(
     initial: Callable[..., dict[str, str]], made: dict[str, str]
 ) -> None:
-    assert Service("kv").own_keys(dict, initial=initial).make("k") == made
+    assert Service("kv").own_keys(dict, initial=initial, replicas=0).make("k") == made
 
 
 def test_a_load_that_calls_its_own_key_is_refused(seed: int) -> None:
@@ -172,7 +172,7 @@ def test_a_load_that_calls_its_own_key_is_refused(seed: int) -> None:
         async def load(key: str) -> int:
             return await cluster.awake[0].node.call(get, key)
 
-        numbers = app.own_keys(int, initial=load)
+        numbers = app.own_keys(int, initial=load, replicas=0)
 
         @app.on("get")
         async def get(request: Request) -> int:
@@ -190,7 +190,7 @@ def test_a_load_that_calls_its_own_key_is_refused(seed: int) -> None:
 def service_with(load: Callable[..., object]) -> tuple[Service, Any]:
     """Return a service whose keys begin with ``load``, and the handler that reads them."""
     app = Service("pages")
-    pages = app.own_keys(str, initial=load)
+    pages = app.own_keys(str, initial=load, replicas=0)
 
     @app.on("get", idempotent=True)
     async def get(request: Request) -> str:

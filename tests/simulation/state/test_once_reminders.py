@@ -186,4 +186,4 @@ def test_once_has_to_be_true_or_false():
         pass
 
     with pytest.raises(ConfigError, match="True or False"):
-        Service("bank").own_keys(int).on_reminder("interest", once="yes")(handler)
+        Service("bank").own_keys(int, replicas=0).on_reminder("interest", once="yes")(handler)

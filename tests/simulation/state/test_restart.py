@@ -24,7 +24,7 @@ class Shop:
         self.app = app = Service("shop")
         self.keys = keys = app.own_keys(int, **options)
         self.wallets = Service("wallets")
-        wallets = self.wallets.own_keys(int)
+        wallets = self.wallets.own_keys(int, replicas=0)
         self.hung, self.mailed = [], []
         self.thread_ended = trio.Event()
 

@@ -131,7 +131,7 @@ def test_the_log_names_a_handler_that_keeps_others_waiting_once(seed: int, caplo
 
 def test_the_log_advises_shared_for_a_reminder_that_keeps_others_waiting(seed: int, caplog) -> None:
     alarms = Service("alarms")
-    keys = alarms.own_keys(int)
+    keys = alarms.own_keys(int, replicas=0)
 
     @alarms.on("set")
     async def set_alarm(request: Request) -> None:

@@ -21,7 +21,7 @@ class Accounts:
     def __init__(self, *, one_at_a_time: bool = True) -> None:
         self.service = Service("accounts")
         self.relay = Service("relay")
-        balances = self.service.own_keys(int, one_at_a_time=one_at_a_time)
+        balances = self.service.own_keys(int, one_at_a_time=one_at_a_time, replicas=0)
         self.background: trio.Nursery | None = None
 
         @self.service.on("add")

@@ -151,7 +151,7 @@ async def read_while(cluster, writer, program):
     """Run ``program`` at ``writer``. Return the items of the other side and the time of their end, if that is clean."""
     app = Service("rows")
     if writer == "handler of a key":
-        app.own_keys(int)
+        app.own_keys(int, replicas=0)
     seen = []
 
     async def read(end):
@@ -326,9 +326,9 @@ async def import_in_a_handler(cluster, while_handling, *, has_state=False, keys=
     rows = Service("rows")
     app = Service("imports")
     if keys != "without states":
-        rows.own_keys(int, one_at_a_time=keys == "with turns")
+        rows.own_keys(int, one_at_a_time=keys == "with turns", replicas=0)
     if has_state:
-        app.own_keys(int)
+        app.own_keys(int, replicas=0)
     stored = []
 
     @rows.on("store")

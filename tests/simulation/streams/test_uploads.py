@@ -18,7 +18,7 @@ class Imports:
         self.is_committing = trio.Event()
         self._reports = reports
         if is_keyed:
-            self.app.own_keys(int)
+            self.app.own_keys(int, replicas=0)
 
         @self.app.on("upload")
         async def upload(request: Request) -> Reply[None]:

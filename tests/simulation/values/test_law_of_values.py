@@ -43,7 +43,7 @@ class Subject:
     def __init__(self, name, rng):
         self.stored, self.sent = draw_class(rng, 2), draw_type(rng, 2, hidden=False)
         kind = self.stored.hint
-        self.store = KeyValue(f"{name}-store", kind)
+        self.store = KeyValue(f"{name}-store", kind, replicas=1)
         self.error = type("Refused", (Exception,), {"__annotations__": {"about": kind}})
         self.app = app = Service(name, errors=[dataclass(self.error)])
         boxes = app.own_keys(Box[kind], replicas=1)

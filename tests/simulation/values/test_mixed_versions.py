@@ -170,7 +170,13 @@ def stores(profile: type[Any]) -> Stores:
         name: str = one.name  # type: ignore[attr-defined]
         return name
 
-    return Stores(KeyValue("kv", profile), Sets("sets", profile), Topics("topics", profile), profiles, save)
+    return Stores(
+        KeyValue("kv", profile, replicas=1),
+        Sets("sets", profile, replicas=1),
+        Topics("topics", profile),
+        profiles,
+        save,
+    )
 
 
 def test_old_nodes_take_stored_values_of_new_callers() -> None:

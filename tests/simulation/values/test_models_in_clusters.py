@@ -32,10 +32,10 @@ async def use_recipes():
     async def load(key):
         return visited(3)
 
-    cats, animals = KeyValue("cats", Cat), KeyValue("animals", Cat | Lion)
-    payments, counts = KeyValue("payments", Payment), KeyValue("counts", pydantic.PositiveInt)
+    cats, animals = KeyValue("cats", Cat, replicas=1), KeyValue("animals", Cat | Lion, replicas=1)
+    payments, counts = KeyValue("payments", Payment, replicas=1), KeyValue("counts", pydantic.PositiveInt, replicas=1)
     meetings, news, people = Topics("meetings", Meeting), Topics("news", Cat), Presence("people", User)
-    seats, homes = Sets("seats", Seat), SortedSets("homes", Address)
+    seats, homes = Sets("seats", Seat, replicas=1), SortedSets("homes", Address, replicas=1)
     users = Cache("users", User, load=load, fresh_for=60)
     async with open_sim_cluster() as cluster:
         services = (cats, animals, payments, counts, meetings, news, people, seats, homes, users)
@@ -73,7 +73,7 @@ def test_the_values_of_recipes_come_back_or_are_refused():
 
 
 app = Service("people")
-notes = app.own_keys(list[User])
+notes = app.own_keys(list[User], replicas=0)
 
 
 @app.on("later", once=True)

@@ -17,7 +17,7 @@ async def test_shared_reads_and_changes_check_no_constraint(cluster):
         count: Annotated[int, Predicate(lambda count: checked.append(count) or True)] = 0
 
     app = Service("stock")
-    stocks = app.own_keys(Stock)
+    stocks = app.own_keys(Stock, replicas=0)
 
     @app.on("add", once=True)
     async def add(request: Request) -> None:

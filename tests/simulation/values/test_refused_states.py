@@ -117,7 +117,7 @@ def test_a_reminder_that_leaves_a_bad_state_has_failed_and_is_not_parked() -> No
 
 def test_a_stored_state_that_its_type_refuses_can_be_deleted_or_replaced(seed: int) -> None:
     async def scenario() -> None:
-        old, new = KeyValue("kv", str), KeyValue("kv", int)
+        old, new = KeyValue("kv", str, replicas=1), KeyValue("kv", int, replicas=1)
 
         @new.on("reset", once=True)
         async def reset(request: Request, fails: bool) -> None:

@@ -266,7 +266,7 @@ async def test_models_and_fields_of_pydantic_work_as_arguments_and_results(clust
 
 async def test_a_start_by_a_handler_is_atomic_with_its_write(cluster):
     flows, carts, others = Workflows("flows"), Service("carts"), Service("others")
-    states, undeclared = carts.own_keys(int, durable=True), others.own_keys(int)
+    states, undeclared = carts.own_keys(int, durable=True), others.own_keys(int, replicas=0)
     flows.started_by(states)
 
     @flows.workflow("ship")

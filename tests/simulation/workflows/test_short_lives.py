@@ -120,7 +120,7 @@ async def test_a_cancelled_run_compensates_unless_forced_and_stays_for_keep(clus
 @pytest.mark.parametrize(("declines", "status"), [(2, "done"), (100, "stuck")])
 async def test_a_group_of_errors_reaches_a_run_only_if_none_may_have_been_left_out(cluster, declines, status):
     bank, flows = Service("bank", errors=[Declined]), Workflows("flows", tries=1)
-    bank.own_keys(int)
+    bank.own_keys(int, replicas=0)
 
     @bank.on("pay", once=True)
     async def pay(request: Request) -> None:

@@ -159,7 +159,7 @@ class JobRun(logging.Handler):
         app = Service(f"{home}{depth}")
         waits = self.job.waits if depth == 0 else "nowhere"
         if waits == "one key":
-            app.own_keys(int)
+            app.own_keys(int, replicas=0)
 
         async def work(request, rest):
             await trio.sleep(1 if request.key == "0" else 0.05)  # all others get ahead of the first

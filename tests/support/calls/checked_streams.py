@@ -11,7 +11,7 @@ from swimring.client import connect
 from swimring.mux import Limits
 
 app = Service("checked")
-uploads = app.own_keys(int, budget=10)  # a running upload may finish before its key moves
+uploads = app.own_keys(int, budget=10, replicas=0)  # a running upload may finish before its key moves
 
 WINDOWS = {
     "usual": Limits(),

@@ -14,10 +14,10 @@ from tests.support.suite.hanging import HANGS
 from tests.support.system.trio_thread import open_in_thread
 
 app = Service("lab")
-locks = Locks("locks")
+locks = Locks("locks", replicas=1)
 room = Presence("room", str)
 registry = Registry("registry")
-store = KeyValue("store", int)
+store = KeyValue("store", int, replicas=1)
 noted = []
 has_row = threading.Event()
 

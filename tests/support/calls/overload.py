@@ -37,7 +37,7 @@ class Work:
         self.running = self.most_running = self.begun = 0
         self.begun_late = 0
         if keyed:
-            self.service.own_keys(int)
+            self.service.own_keys(int, replicas=0)
 
         @self.service.on("work", idempotent=True, **(handler or {}))
         async def work(

@@ -100,7 +100,7 @@ async def serving(service, **settings):
 async def _calling(work, capacity, *, has_turns=False):
     app = Service("app")
     if has_turns:
-        app.own_keys(int)
+        app.own_keys(int, replicas=0)
 
     @app.on("work")
     async def handler(request: Request) -> None:

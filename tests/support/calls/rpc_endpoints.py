@@ -15,12 +15,12 @@ from swimring.instrument import Instrument, Instruments
 from swimring.mux import Limits
 from swimring.net import Binding, Network, SystemHost
 from swimring.rpc import IncomingCall, Pool, open_pool
-from swimring.rpc.pool.connection_pool import Peer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
 
     from swimring.rpc import Serve
+    from swimring.rpc.pool.connection_pool import Peer
 
 PATIENT = Limits(idle_interval=1e6)
 """Limits without pings, so that virtual time jumps from event to event of the test."""

@@ -8,7 +8,7 @@ from swimring import Request, Service, open_node
 from tests.support.suite.hanging import HANGS
 
 app = Service("visits")
-visits = app.own_keys(int)
+visits = app.own_keys(int, replicas=0)
 
 
 @app.on("visit", once=True)

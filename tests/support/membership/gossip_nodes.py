@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, ParamSpec
 import trio
 
 from swimring.gossip import Gossiper, open_gossiper
-from swimring.gossip.broadcasts import BroadcastEvent
 from swimring.identity import Address, NodeId
 from swimring.instrument import Instrument, Instruments
 from swimring.net import Datagrams
@@ -22,6 +21,7 @@ from swimring.testing import PASS, Packet, PacketKind, SimulatedNetwork, Verdict
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 
+    from swimring.gossip.broadcasts import BroadcastEvent
     from swimring.net import Binding
 
 P = ParamSpec("P")

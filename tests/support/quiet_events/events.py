@@ -183,7 +183,7 @@ class NewSettings(Event):
 class AnotherService(Event):
     async def happen(self):
         service = Service("another")
-        service.own_keys(int)
+        service.own_keys(int, replicas=0)
         await self.scene.on_each(lambda node: node.add_service(service))
         await self.scene.on_each(lambda node: node.remove_service(service))
 

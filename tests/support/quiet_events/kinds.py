@@ -15,7 +15,7 @@ USES = trio.lowlevel.RunVar("uses")
 """All uses of one simulation. A handler finds its own by the number in its message."""
 
 stateless, in_memory, durable = Service("stateless"), Service("memory"), Service("durable")
-locks, topics = Locks("locks"), Topics("topics", int)
+locks, topics = Locks("locks", replicas=1), Topics("topics", int)
 SERVICES = stateless, in_memory, durable, locks, topics
 
 

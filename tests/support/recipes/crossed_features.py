@@ -47,7 +47,7 @@ if IS_TODAY:
 else:
     Item = pydantic.create_model("Item", __base__=Named, euros=int)
 
-source = KeyValue("source", Item)
+source = KeyValue("source", Item, replicas=1)
 """Where the cache and the jobs get their values."""
 
 

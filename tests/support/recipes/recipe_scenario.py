@@ -33,7 +33,7 @@ async def disturb(cluster: SimCluster, paused: SimNode, isolated: SimNode, kille
 
 async def scenario(seed: int) -> str:
     """Run it; return a digest of all deliveries."""
-    news, values, jobs = Topics("news", int), KeyValue("values", int), Schedule("jobs")
+    news, values, jobs = Topics("news", int), KeyValue("values", int, replicas=1), Schedule("jobs", replicas=1)
     for number in range(8):
         jobs.run(f"job {number}", every=5 + number)(rest)
 

@@ -15,7 +15,7 @@ from swimring import Request, Service
 from swimring.client import connect
 
 app = Service("counters")
-counters = app.own_keys(int)
+counters = app.own_keys(int, replicas=0)
 
 
 def payload_of(count):

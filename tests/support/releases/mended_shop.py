@@ -91,7 +91,7 @@ cart_states = carts.own_keys(Cart, replicas=1)
 formula_states = formulas.own_keys(Formula, durable=True)
 flows = Workflows("flows", at_once=AT_ONCE)
 approved = flows.signal("approved", None)
-locks = Locks("locks", lease=600)
+locks = Locks("locks", lease=600, replicas=1)
 SERVICES = shop, carts, formulas, flows, locks
 
 

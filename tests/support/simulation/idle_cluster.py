@@ -55,10 +55,14 @@ async def every_recipe(cluster):
         return len(key)
 
     cache = Cache("cache", int, load=load, fresh_for=60, near_for=5)
-    store, rows = KeyValue("store", int), KeyValue("rows", int, durable=True)
-    locks, durable_locks = Locks("locks"), Locks("durable_locks", durable=True)
+    store, rows = KeyValue("store", int, replicas=1), KeyValue("rows", int, durable=True)
+    locks, durable_locks = Locks("locks", replicas=1), Locks("durable_locks", durable=True)
     presence, registry, topics = Presence("presence", str), Registry("registry"), Topics("topics", int, keep=5)
-    sets, scores, jobs = Sets("sets", int), SortedSets("scores", str), Schedule("jobs")
+    sets, scores, jobs = (
+        Sets("sets", int, replicas=1),
+        SortedSets("scores", str, replicas=1),
+        Schedule("jobs", replicas=1),
+    )
     flows, go_on, second_holders = Workflows("flows", step_within=100 * YEAR), trio.Event(), []
 
     async def stand_by(step) -> None:

@@ -67,7 +67,7 @@ class DurableCounters:
         self.runs = [] if runs is None else runs
         counters = app.own_keys(int, durable=durable, **options)
         if "keys" in options:
-            app.own_keys(int)
+            app.own_keys(int, replicas=0)
 
         self.add = app.on("add", once=True, pure=True)(add)
         self.add_with_checkpoint = app.on("add_with_checkpoint")(add_with_checkpoint)

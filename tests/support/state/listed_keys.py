@@ -4,7 +4,7 @@ from swimring import Request, Service
 from swimring.recipes import WorkflowRun, Workflows
 
 app, flows = Service("counts"), Workflows("flows")
-counts = app.own_keys(int)
+counts = app.own_keys(int, replicas=0)
 services = [app, flows]
 
 

@@ -42,4 +42,4 @@ def declare(kind=Order, **options):
 
 
 app = declare()
-with_prices = [app, KeyValue("prices", int)]
+with_prices = [app, KeyValue("prices", int, replicas=1)]

@@ -69,7 +69,7 @@ async def running(*task):
 
 def service_with(check):
     app = Service("shop")
-    carts = app.own_keys(int)
+    carts = app.own_keys(int, replicas=0)
 
     @app.resource
     @asynccontextmanager

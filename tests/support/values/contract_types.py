@@ -159,7 +159,7 @@ class Closed(ShopError):
 
 
 app = Service("everything", errors=[SoldOut, TooDear, Closed])
-app.own_keys(int)
+app.own_keys(int, replicas=0)
 
 
 @app.on("order", once=True)

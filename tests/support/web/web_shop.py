@@ -22,7 +22,7 @@ prices = KeyValue("prices", int, replicas=2)
 news = Topics("news", str, keep=5, replicas=2)
 people = Presence("people", str)
 registry = Registry("registry")
-offered = [shop, prices, news, people, registry, Sets("tags", str), SortedSets("scores", str)]
+offered = [shop, prices, news, people, registry, Sets("tags", str, replicas=1), SortedSets("scores", str, replicas=1)]
 ran = []
 """What the handlers of this process have done."""
 

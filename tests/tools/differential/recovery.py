@@ -19,7 +19,7 @@ KEYS = 12
 FAULTS = 3
 
 app = Service("counters")
-counters = app.own_keys(int)
+counters = app.own_keys(int, replicas=0)
 
 
 @app.on("add")

@@ -316,7 +316,7 @@ async def test_keys_that_wait_for_each_other(cluster, mended):
 
 
 async def test_a_lock_without_a_fence(cluster, mended):
-    locks = Locks("locks", lease=20)
+    locks = Locks("locks", lease=20, replicas=1)
     app = Service("petitions")
     versions = [frozenset()]
     fences = []
@@ -339,7 +339,7 @@ async def test_a_lock_without_a_fence(cluster, mended):
 
 async def test_a_timer_that_stays_on_its_node(cluster, mended):
     app = Service("lights")
-    lights = app.own_keys(bool)
+    lights = app.own_keys(bool, replicas=0)
 
     @app.resource
     @asynccontextmanager

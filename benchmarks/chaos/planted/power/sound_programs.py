@@ -418,7 +418,7 @@ async def test_a_lock_with_a_fence(cluster):
 @pytest.mark.parametrize("handler", ["waits", "does not wait"])
 async def test_keys_in_memory(cluster, handler):
     app = Service("laps")
-    laps = app.own_keys(int)
+    laps = app.own_keys(int, replicas=0)
 
     @app.on("lap")
     async def lap(request: Request) -> int:
