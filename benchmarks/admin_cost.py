@@ -1,6 +1,6 @@
 """Count the bytecodes of a call with and without the admin port, beside 0.10: ``python -m benchmarks.admin_cost``.
 
-The nodes run on a simulated network, so the counts repeat. They cover both sides, with the codec in Python.
+The nodes run on a simulated network, so the counts repeat. They cover both sides.
 """
 
 # ruff: noqa: T201 - a program that prints
@@ -63,7 +63,7 @@ async def count(observers: str) -> dict[str, int]:
 
 def counts_of(source: Path) -> dict[str, int]:
     """Return the counts with the package ``swimring`` that is in the folder ``source``."""
-    environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{ROOT}", "SWIMRING_NATIVE": "0"}
+    environment = {**os.environ, "PYTHONPATH": f"{source}{os.pathsep}{ROOT}"}
     return json.loads(subprocess.check_output([sys.executable, "-P", __file__, "--count"], env=environment))
 
 

@@ -1,8 +1,7 @@
 """Count the bytecodes of calls and items, on both sides, beside release 0.9: ``python -m benchmarks.call_bytecodes``.
 
 Three nodes run in one process, and one calls the others over loopback. Unlike a time, the count is the same on a busy
-machine. Both versions use the codec in Python, or the one in C would hide a part of the work. The counts
-for 3 and 30 nodes come from a simulation, and leave out the simulation's own code.
+machine. The counts for 3 and 30 nodes come from a simulation, and leave out the simulation's own code.
 
 ``--keys`` counts only the calls to a free open key, in memory and durable, beside release 0.12.
 """
@@ -183,7 +182,7 @@ def count_all() -> dict[str, int]:
 
 def counts_of(source: Path) -> dict[str, int]:
     """Return the counts with the package ``swimring`` that is in the folder ``source``."""
-    environment = {**os.environ, "PYTHONPATH": str(source), "SWIMRING_NATIVE": "0"}
+    environment = {**os.environ, "PYTHONPATH": str(source)}
     done = subprocess.run(
         [sys.executable, "-P", __file__, "--count", *sys.argv[1:]], env=environment, capture_output=True, check=True
     )

@@ -1,6 +1,6 @@
 """Count the machine instructions of a lone call, beside 0.8 and 0.9: ``python -m benchmarks.call_instructions``.
 
-Caller and handler share one process, and talk over loopback. The count includes the codec in C, which bytecodes miss,
+Caller and handler share one process, and talk over loopback. The count includes libraries in C, which bytecodes miss,
 and leaves out the kernel. It needs Valgrind with its headers, and a C compiler.
 """
 

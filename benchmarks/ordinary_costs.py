@@ -3,7 +3,7 @@
 Each operation is measured with one item and with 3,000. A cell above 1.2 times is flagged, and the status is then 1.
 For the declarations, an item is a handler. With a quoted alias, which can be slow to find, there are only 1 and 30.
 
-Each version runs in a process of its own, with its own codec in C, as a real node that calls itself. Durable keys are
+Each version runs in a process of its own, as a real node that calls itself. Durable keys are
 in SQLite. The two processes take turns, and the least processor time counts, because a busy machine only adds to it.
 A count of bytecodes would miss the work that is done in C. New processes measure a cell again before it is flagged.
 """

@@ -115,7 +115,7 @@ def count_all() -> dict[str, float]:
 
 
 def counts_of(source: Path) -> dict[str, float]:
-    environment = {**os.environ, "PYTHONPATH": str(source), "SWIMRING_NATIVE": "0"}
+    environment = {**os.environ, "PYTHONPATH": str(source)}
     return json.loads(subprocess.check_output([sys.executable, "-P", __file__, "--count"], env=environment))
 
 

@@ -96,7 +96,7 @@ async def count_room() -> dict[str, int]:
 
 def counts_of(source: Path, root: Path) -> dict[str, int]:
     """Return the counts with the package ``swimring`` that is in the folder ``source``."""
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(source), str(root)]), "SWIMRING_NATIVE": "0"}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(source), str(root)])}
     done = subprocess.run([sys.executable, "-P", __file__, "--count"], env=environment, capture_output=True, check=True)
     return json.loads(done.stdout)
 

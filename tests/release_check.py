@@ -64,7 +64,6 @@ PARTS = {
         "chaos -- sweep --seeds 1",
         "chaos -- rolling --quick",
         "fuzz -- --examples 20",
-        "sanitize -- --minutes 1",
         "mongodb -- --seeds 3 -k '(mongodb and (histories or seed)) or test_shards'",
         "bench -- state.million_keys --keys 40000 --called 1000",
         "bench -- bad_day --nodes 50 --seed 1",
@@ -76,7 +75,7 @@ PARTS = {
 """The steps of each part, as the arguments of `nox -s`."""
 _SAME_ENVIRONMENT = {"simulate": "tests", "chaos": "tests", "coverage": "matrix(3.15)"}
 """Sessions with the Python and the packages of another one. A test that has passed in either has passed in both."""
-_WITH_OTHER_CONDITIONS = ("mutants", "fuzz", "sanitize", "laptops")
+_WITH_OTHER_CONDITIONS = ("mutants", "fuzz", "laptops")
 """Sessions that run a test several times, or with changed code. They keep no record of tests."""
 
 

@@ -63,31 +63,29 @@ def extract_release(folder: Path, commit: str) -> str | None:
 
 
 def last_release_in(folder: str, commit: str = LAST_RELEASE) -> Path:
-    """Return a directory in which today's benchmarks import the last release or ``commit``, with its own codec in C."""
+    """Return a directory in which today's benchmarks import the last release or ``commit``."""
     release = Path(folder, commit)
     if (reason := extract_release(release, commit)) is not None:
         sys.exit(f"the history of this checkout does not reach {commit}: {reason}")
     (release / "benchmarks").symlink_to(ROOT / "benchmarks")
     hook = release / "swimring/codec/native_build_hook.py"
-    build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_ROOT'])"
-    reason = pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77", hatchling="hatchling")
-    if reason := reason or _try(sys.executable, "-c", build, str(hook)):
-        print(f"the codec in C cannot be compiled, so both use the one in Python: {reason}")  # noqa: T201
-        os.environ["SWIMRING_NATIVE"] = "0"
+    if hook.exists():  # 0.15 and earlier were fastest with a codec in C
+        build = "import runpy, sys; hook = runpy.run_path(sys.argv[1]); hook['compile_native'](hook['_ROOT'])"
+        reason = pip_install(Cython="Cython>=3.1", setuptools="setuptools>=77", hatchling="hatchling")
+        if reason := reason or _try(sys.executable, "-c", build, str(hook)):
+            print(f"{commit} runs without its codec in C, which cannot be compiled: {reason}")  # noqa: T201
     return release
 
 
 def versions(*packages: str) -> str:
-    """Describe the interpreter, the codec, those of ``packages`` that are installed, and the machine."""
-    from swimring.mux import FRAME_CODEC
-
+    """Describe the interpreter, those of ``packages`` that are installed, and the machine."""
     installed = [
         f"{one.name} {one.version}"
         for name in ("trio", *packages)
         for one in importlib.metadata.distributions(name=name)
     ]
     machine = f"{platform.system()} {platform.release()}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}"
-    return f"Python {platform.python_version()}, codec in {FRAME_CODEC}, {', '.join(installed)}; {machine}"
+    return f"Python {platform.python_version()}, {', '.join(installed)}; {machine}"
 
 
 def _try(*command: str) -> str | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import select
 import subprocess
 import sys
@@ -21,7 +20,6 @@ CLIENT, RELEASED = "swimring, within, client", "swimring, within, released"
 TITLES = {
     "swimring, within": "**swimring**",
     "swimring": "swimring, with `trio.fail_after`",
-    "swimring, within, Python": "swimring, codec in Python",
     CLIENT: "swimring, client on asyncio",
     RELEASED: "swimring 0.10",
     "tentacoli": "tentacoli",
@@ -46,7 +44,6 @@ class Pair:
         self.peer = peer
         self._processes: list[subprocess.Popen[str]] = []
         try:
-            self._environment = os.environ | ({"SWIMRING_NATIVE": "0"} if "Python" in peer else {})
             # The current directory comes first when Python looks for modules.
             self._folder = source
             address = self._start(_command(peer, folder, "serve"))["address"]
@@ -76,9 +73,7 @@ class Pair:
                 process.wait()
 
     def _start(self, command: Sequence[str]) -> dict[str, Any]:
-        process = subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=self._folder, env=self._environment
-        )
+        process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, cwd=self._folder)
         self._processes.append(process)
         return self._answer(process)
 

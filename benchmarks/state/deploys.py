@@ -131,12 +131,12 @@ async def time_calls_in_drain(source, given, options):
 
 
 def copy_sources(commit, folder):
-    """Return the folders of a release and of this checkout. Both lack the codec in C, which git does not have."""
+    """Return the folders of a release and of this checkout."""
     other, this = folder / "other", folder / "this"
     other.mkdir()
     archive = subprocess.check_output(["git", "archive", commit, "swimring"], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=other, check=True)
-    shutil.copytree(ROOT / "swimring", this / "swimring", ignore=shutil.ignore_patterns("*.so"))
+    shutil.copytree(ROOT / "swimring", this / "swimring")
     return {commit: other, "checkout": this}
 
 

@@ -30,7 +30,6 @@ from swimring.cli.cluster.call import fetch_schema, parse_arguments
 from swimring.cli.common.client import open_client
 from swimring.cli.common.output import format_duration, print_json, print_table, print_text
 from swimring.errors import ConfigError, NotJoined
-from swimring.mux import FRAME_CODEC
 from swimring.node import unwrap_single_error
 
 from .cluster import OBSERVERS, start_cluster
@@ -340,7 +339,7 @@ def _print_results(benchmark: _Benchmark, results: dict[str, LoadResult], *, as_
         about: dict[str, Any] = {
             "cluster": benchmark.cluster, "service": plan.service, "cmd": plan.cmd, "nodes": benchmark.nodes,
             "concurrency": plan.concurrency, "rate_asked": plan.rate, "keys": plan.keys,
-            "distribution": plan.distribution, "interrupted": benchmark.interrupted, "codec": FRAME_CODEC,
+            "distribution": plan.distribution, "interrupted": benchmark.interrupted,
         }  # fmt: skip
         documents = {name: _document(result) for name, result in results.items()}
         (first, *_) = documents.values()
@@ -382,7 +381,7 @@ def _rows(result: LoadResult) -> Iterator[tuple[str, str]]:
     for kind, count in result.stats.errors.most_common():
         yield f"  {kind}", f"{count:,}"
     yield "retries", f"{result.retries:,}"
-    yield "CPU here", f"{result.cpu_share:.0%} of a processor, codec in {FRAME_CODEC}"
+    yield "CPU here", f"{result.cpu_share:.0%} of a processor"
     if result.nodes_cpu is not None:
         yield "CPU of the nodes", f"{result.nodes_cpu * 1e6:,.0f} us a call"
 

@@ -88,9 +88,7 @@ def test_an_unanswered_relayed_ping_is_a_broken_path() -> None:
 def test_an_invalid_host_name_is_a_finding(run: Run) -> None:
     status, out, err = run("doctor", "--join", "ä_b:1", "--json")
     assert (status, err) == (1, "")
-    found, codec = json.loads(out)
-    assert (codec["check"], codec["verdict"]) == ("codec", "good")
-    assert codec["found"].startswith(("C", "Python ("))
+    (found,) = json.loads(out)
     assert (found["check"], found["subject"], found["verdict"]) == ("dns", "ä_b", "bad")
 
 

@@ -17,7 +17,7 @@ MACOS = HERE / "macos"
 WINDOWS = HERE / "windows"
 """With `MACOS`, the folders of the imitations that need only ``PYTHONPATH``."""
 _EXTRAS = ("--extra=cli", "--extra=client", "--extra=examples", "--extra=test")
-_TOOLS = ("nox", "hatchling", "editables", "Cython", "setuptools")
+_TOOLS = ("nox", "hatchling", "editables")
 """README's commands install these beside the dependencies."""
 _NOT_COPIED = shutil.ignore_patterns(".git", ".nox", ".venv", ".*_cache", ".hypothesis", "__pycache__", "_build")
 

@@ -55,7 +55,7 @@ _LOADED = (
     "cli.running.run", "cli.usage_errors", "admin.http.server", "client.event_loop", "client.on_asyncio",
     "observe.metrics",
 )  # fmt: skip
-_READ_AT_START = re.compile(r"PYTHON(?!PATH|UNBUFFERED|BREAKPOINT)|LANG|LC_|LD_|TZ$|SWIMRING_NATIVE")
+_READ_AT_START = re.compile(r"PYTHON(?!PATH|UNBUFFERED|BREAKPOINT)|LANG|LC_|LD_|TZ$")
 _PR_SET_CHILD_SUBREAPER = 36
 _MOST_DESCRIPTORS = 64
 

@@ -1,6 +1,0 @@
-from typing import Any, Final
-
-VERSION: Final[int]
-
-def encode(value: object) -> bytes: ...
-def decode(data: bytes) -> Any: ...
