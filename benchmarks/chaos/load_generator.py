@@ -54,7 +54,7 @@ class LoadGenerator:
     async def settled(self, nursery: trio.Nursery, *, names: list[str]) -> float:
         """Wait until exactly these members have their full share of keys; return the seconds."""
         began = time.monotonic()
-        async with self._node.member_events() as events:
+        async with self._node._wiring.member_events() as events:
             while not self._agrees(names):
                 with trio.move_on_after(0.5):  # the ring changes a moment after the membership
                     await events.__anext__()
@@ -75,7 +75,7 @@ class LoadGenerator:
 
     async def dead(self, nursery: trio.Nursery, *, name: str) -> float:
         """Wait until a member is declared dead or has left; return the time."""
-        async with self._node.member_events() as events:
+        async with self._node._wiring.member_events() as events:
             while any(m.name == name and m.status in (Status.ALIVE, Status.SUSPECT) for m in self._node.members):
                 await events.__anext__()
         return time.monotonic()

@@ -136,7 +136,7 @@ async def test_a_node_is_not_ready_while_a_service_is_withdrawn_but_while_its_ch
         await trio.sleep(10 * shop.every)
         reason = "it has withdrawn shop: stock_answers failed with ConnectionError"
         assert await probe(site) == ([200, 200, 503], reason)
-        assert b.health_checker.health[0].errors == {"stock_answers": "ConnectionError"}
+        assert b._wiring.health_checker.health[0].errors == {"stock_answers": "ConnectionError"}
         assert await probe(other) == ([200, 200, 200], "")
         assert b'swimring_service_withdrawn{service="shop"} 1.0' in (await get(site, "/metrics")).body
         shop.broken = set()

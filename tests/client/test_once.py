@@ -7,9 +7,7 @@ from typing import TYPE_CHECKING
 import pytest
 
 from swimring.client import connect
-from swimring.errors import ConnectionLost
 from swimring.identity import CallId
-from swimring.swim import STATE_LEVEL
 from tests.support.calls.minimal_nodes import ASK, key_of, never, tiny_cluster
 
 if TYPE_CHECKING:
@@ -38,8 +36,8 @@ async def test_a_lost_call_is_repeated_with_its_id() -> None:
         return "a"
 
     async with tiny_cluster() as cluster:
-        first = await cluster.start("a", level=STATE_LEVEL, handler=answer)
-        second = await cluster.start("b", level=STATE_LEVEL)
+        first = await cluster.start("a", handler=answer)
+        second = await cluster.start("b")
         die_after(second, cluster, ids)
         async with connect(first.address) as mesh:
             for key in (key_of(second, first), key_of(first, second)):
@@ -52,12 +50,3 @@ async def test_a_lost_call_is_repeated_with_its_id() -> None:
     assert repeated.age is not None
     assert (other.caller, other.age) == (lost.caller, None)
     assert other.number == other.lowest > lost.number
-
-
-async def test_a_lost_call_is_not_repeated_while_a_member_keeps_no_answers() -> None:
-    async with tiny_cluster() as cluster:
-        first, second = await cluster.start("a"), await cluster.start("b", level=STATE_LEVEL)
-        die_after(second, cluster, [])
-        async with connect(first.address) as mesh:
-            with pytest.raises(ConnectionLost):
-                await mesh.request({**ASK, "key": key_of(second, first)}, once=True)

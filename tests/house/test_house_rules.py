@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 import pytest
 
+from swimring._internal.version import PROTOCOL, __version__
+
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
@@ -29,6 +31,24 @@ def relative(path: Path) -> str:
 
 def test_module_names_are_specific() -> None:
     assert [relative(path) for path in MODULES if MEANINGLESS & set(path.stem.split("_"))] == []
+
+
+def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
+    """So raising `PROTOCOL` at a release lists the branches to delete."""
+    branches = [
+        (f"{relative(path)}:{node.lineno}", ast.unparse(node))
+        for path in MODULES
+        if "protocol" in path.read_text()
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Compare) and re.search(r"(^|[._])protocol$", ast.unparse(node.left))
+    ]
+    allowed = re.compile(rf".*protocol (<|>=) ({PROTOCOL}|OLDEST_PROTOCOL)")
+    assert branches
+    assert [branch for branch in branches if not allowed.fullmatch(branch[1])] == []
+
+
+def test_the_protocol_is_the_minor_number_of_the_release() -> None:
+    assert __version__.split(".")[:2] == ["0", str(PROTOCOL)]
 
 
 def test_folders_of_tests_hold_only_tests_and_programs() -> None:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from swimring._internal.version import PROTOCOL
 from swimring.codec import encode
 from swimring.errors import ConfigError
 from swimring.identity import Address
@@ -13,7 +14,7 @@ from swimring.node import NodeSettings, open_node
 from swimring.node.settings import DEFAULTS, Settings, changed_metadata, check_settings, name_of
 from swimring.security import Sealing
 from swimring.service import Service
-from swimring.swim import PROFILES, STATE_LEVEL, Details, Metadata, Profile
+from swimring.swim import PROFILES, Details, Metadata, Profile
 from swimring.swim.member import METADATA_LIMIT
 
 if TYPE_CHECKING:
@@ -233,14 +234,14 @@ def test_metadata_may_use_all_of_its_bytes(caplog: pytest.LogCaptureFixture) -> 
     most = METADATA_LIMIT - len(encode(Metadata(services=("kv",), tags={"a": "x" * 256}).to_wire())) + 256
     largest = {"a": "x" * most}
     small = check(tags={"a": "b"})
-    assert small.metadata.serving_state.level == STATE_LEVEL
+    assert small.metadata.serving_state.level == PROTOCOL
     assert not caplog.records
     assert check(tags=largest).metadata.serving_state.level == 0
     assert [record.event for record in caplog.records] == ["node.no_level"]
     kept = {"weight": None, "zone": None, "version": None, "details": Details.of({})}
     changed = changed_metadata(small.metadata, tags=largest, **kept)
     assert changed.serving_state.level == 0
-    assert changed_metadata(changed, tags={}, **kept).serving_state.level == STATE_LEVEL
+    assert changed_metadata(changed, tags={}, **kept).serving_state.level == PROTOCOL
     with pytest.raises(ConfigError, match="at most 512 bytes"):
         check(tags={"a": "x" * (most + 1)})
 

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import inspect
-
 import pytest
 
 from swimring import Node
-from swimring.node.wiring_aliases import WiringAliases
 from swimring.testing import open_sim_cluster, run_simulation
 
 pytestmark = pytest.mark.slow
@@ -30,9 +27,3 @@ def test_a_node_does_not_change_between_its_making_and_its_end(monkeypatch):
     assert len(made) == 2
     for node, first in made:
         assert {name: id(value) for name, value in vars(node).items()} == {name: id(first[name]) for name in first}
-
-
-def test_the_wiring_keeps_its_released_names_without_documentation():
-    names = [name for name in vars(WiringAliases) if not name.startswith("_")]
-    assert {"use", "shut_down", "say_farewell", "offered_services"} <= set(names)
-    assert [name for name in names if inspect.getdoc(getattr(Node, name))] == []

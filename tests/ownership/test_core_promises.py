@@ -23,7 +23,7 @@ def key_of(one):
 def assign_keys(nodes, *, to):
     """Let all ``nodes`` take one of them for the owner of every key."""
     for one in nodes:
-        one.believe(level=1, **{other.name: int(other is to) for other in nodes})
+        one.believe(**{other.name: int(other is to) for other in nodes})
 
 
 async def read(own):

@@ -333,7 +333,7 @@ async def test_each_further_kind_does_what_its_name_says(cluster):
         assert one.node.me.metadata.weight > 1
     assert one.node.me.metadata.weight == 1
     await cluster.random_fault(kinds=[("join", 0, 0)])
-    assert [node.name for node in cluster.running if "sets" in node.node.offered_services] == ["n1", "n2", "n3"]
+    assert [node.name for node in cluster.running if "sets" in node.node._wiring.offered_services] == ["n1", "n2", "n3"]
     assert [len(plan.steps) for plan in cluster.plans] == [1] * 5, "a reduction can leave each of them out"
 
 

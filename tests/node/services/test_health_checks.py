@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 
 
 def status(node: Node, service: str = "shop") -> OfferStatus:
-    return next(one.status for one in node.health_checker.health if one.service == service)
+    return next(one.status for one in node._wiring.health_checker.health if one.service == service)
 
 
 @simulated
@@ -52,12 +52,12 @@ async def test_calls_without_a_key_avoid_a_node_only_while_it_has_withdrawn_the_
     async with nodes_at(network, "abc", shop.service) as nodes:
         a, b, _c = nodes
         assert {await a.call(shop.where, None) for _ in range(10)} == {"a"}
-        await a.offered_services.withdraw("shop")
+        await a._wiring.offered_services.withdraw("shop")
         await b.wait_ring("shop", nodes=2)
         assert {await a.call(shop.where, None) for _ in range(10)} == {"b", "c"}
         assert "a" not in {await b.call(shop.where, None) for _ in range(10)}
-        await b.offered_services.withdraw("shop")
-        await nodes[2].offered_services.withdraw("shop")
+        await b._wiring.offered_services.withdraw("shop")
+        await nodes[2]._wiring.offered_services.withdraw("shop")
         await a.wait_ring("shop", nodes=0)
         assert await a.call(shop.where, None) == "a", "no other member offers it"
 
@@ -69,7 +69,7 @@ async def test_the_check_of_a_hanging_dependency_is_cancelled_and_counts_as_fail
         shop.hanging = {"a"}
         with trio.fail_after(5 * CheckedShop.every + 5):
             await b.wait_ring("shop", nodes=1)
-        (health,) = a.health_checker.health
+        (health,) = a._wiring.health_checker.health
         assert health.errors == {"stock_answers": "TimeoutError"}
 
 
@@ -122,7 +122,7 @@ async def test_a_check_that_exits_returns_false_or_fails_in_a_nursery_has_failed
 
     async with nodes_at(network, "a", service) as (a,):
         await trio.sleep(5)
-        (health,) = a.health_checker.health
+        (health,) = a._wiring.health_checker.health
         assert health.errors == {
             "exits": "SystemExit", "is_interrupted": "KeyboardInterrupt", "ends_a_generator": "GeneratorExit",
             "returns_false": "ValueError", "fails_in_a_nursery": "ConnectionError",
@@ -197,9 +197,9 @@ async def test_a_node_keeps_space_for_the_mark(network: SimulatedNetwork) -> Non
         with pytest.raises(ConfigError, match="health checks"):
             await a.update(tags=almost_full)
         await a.update(tags={"t": "x" * 455})
-        await a.offered_services.offer("shop", unwell=True)
+        await a._wiring.offered_services.offer("shop", unwell=True)
         with pytest.raises(ConfigError):
-            await a.offered_services.offer("another-one", checked=True)
+            await a._wiring.offered_services.offer("another-one", checked=True)
 
 
 @simulated

@@ -24,14 +24,14 @@ async def test_a_withdrawn_service_leaves_the_ring_of_all_members_and_comes_back
     async with nodes_at(network, "abc", shop.service, other.service) as nodes:
         a, b, _c = nodes
         owners = {key: b.lookup(key, "shop").name for key in (f"k{n}" for n in range(100))}
-        await a.offered_services.withdraw("shop")
-        assert "shop" not in a.offered_services
+        await a._wiring.offered_services.withdraw("shop")
+        assert "shop" not in a._wiring.offered_services
         assert not any(a.owns(key, "shop") for key in owners), "this node routes by its new record at once"
         with trio.fail_after(5):
             await b.wait_ring("shop", nodes=2)
         assert len(b.ring("other")) == 3
         assert {await a.call(shop.where, key) for key in owners} == {"b", "c"}
-        await a.offered_services.offer("shop")
+        await a._wiring.offered_services.offer("shop")
         with trio.fail_after(5):
             await b.wait_ring("shop", nodes=3)
         assert {key: b.lookup(key, "shop").name for key in owners} == owners
@@ -41,27 +41,27 @@ async def test_a_withdrawn_service_leaves_the_ring_of_all_members_and_comes_back
 async def test_services_change_beside_other_changes_of_the_metadata(network: SimulatedNetwork) -> None:
     shop = Shop()
     async with nodes_at(network, "a", shop.service) as (a,), trio.open_nursery() as nursery:
-        nursery.start_soon(a.offered_services.offer, "books")
+        nursery.start_soon(a._wiring.offered_services.offer, "books")
         nursery.start_soon(lambda: a.update(tags={"rack": "7"}))
-        nursery.start_soon(a.offered_services.withdraw, "shop")
+        nursery.start_soon(a._wiring.offered_services.withdraw, "shop")
         nursery.start_soon(a.cordon)
         await trio.testing.wait_all_tasks_blocked()
         assert a.me.metadata.services == ("books",)
         assert a.me.metadata.tags == {"rack": "7", HANDOFF_TAG: "shop"}, "others ask it for states"
         assert a.me.metadata.serving_state.phase == 1
-        await a.offered_services.finish_handoff("shop")
+        await a._wiring.offered_services.finish_handoff("shop")
         assert a.me.metadata.tags == {"rack": "7"}
 
 
 @simulated
 async def test_a_service_without_space_in_the_metadata_is_refused(network: SimulatedNetwork) -> None:
     async with nodes_at(network, "a", Shop().service, tags={"t": "x" * 440}) as (a,):
-        await a.offered_services.offer("fits")
+        await a._wiring.offered_services.offer("fits")
         with pytest.raises(ConfigError, match="512 bytes"):
-            await a.offered_services.offer("s" * 60)
+            await a._wiring.offered_services.offer("s" * 60)
         assert a.me.metadata.services == ("fits", "shop")
         await a.update(tags={"t": "x" * 465})
-        await a.offered_services.withdraw("shop")
+        await a._wiring.offered_services.withdraw("shop")
         assert a.me.metadata.services == ("fits",), "also without room for the tag"
 
 

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 import trio
 import trio.testing
 
+from swimring._internal.version import PROTOCOL
 from swimring.ownership.expiry.tombstone_collector import INTERVAL
 from swimring.service import KeyState, Service
-from swimring.swim import STATE_LEVEL, ServingState
+from swimring.swim import ServingState
 from tests.support.state.ownership_nodes import member, open_nodes
 
 if TYPE_CHECKING:
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 def present(name: str) -> Member:
     found = member(name, 1)
-    return replace(found, metadata=found.metadata.with_standing(ServingState(level=STATE_LEVEL)))
+    return replace(found, metadata=found.metadata.with_serving_state(ServingState(level=PROTOCOL)))
 
 
 def place(node: One, *names: str) -> None:

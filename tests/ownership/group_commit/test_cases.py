@@ -162,7 +162,7 @@ async def test_hand_off(autojump_clock, monkeypatch):
     async with open_key(monkeypatch) as key:
         await key.run(add)
         for node in key.owner, key.replica:
-            node.believe(level=1, a=0, b=1)
+            node.believe(a=0, b=1)
         assert await key.replica.ownership.run(key.owned, key.key, add) == 12
 
 

@@ -8,9 +8,8 @@ import pytest
 import trio
 import trio.testing
 
-from swimring.codec import decode
 from swimring.service import KeyState, OwnedKeys, Service
-from swimring.state import NO_STATE, read_copy, to_state_key
+from swimring.state import to_state_key
 from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
@@ -155,21 +154,3 @@ async def test_the_next_call_does_not_wait_for_a_handler_that_follows_the_key(
             nursery.cancel_scope.cancel()
     assert seen == [5, None, 5]
     assert keys.found == [0, 5, 5, 0, 0]
-
-
-async def test_a_member_of_the_first_release_gets_an_initial_state_for_a_deleted_key(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
-    service = Service("kv")
-    owned = service.own_keys(int, replicas=1)
-    async with open_nodes("a", "b") as nodes:  # their records have no level
-        nodes.sort(key=lambda one: one.name == one.rings.owner("kv", b"k").name)
-        replica, owner = nodes
-        owner.ownership.serve(service.owned)
-        await Keys(owner, owned).call(delete)
-        (asked,) = (decode(fields) for cmd, fields, _answer in replica.said if cmd == "replicate")
-        kept = replica.ownership.store.get(KEY)
-    assert read_copy(asked["copies"][0]).is_deleted
-    assert asked["copies"][0][6] == owned.dump(0)
-    assert kept is not None
-    assert (kept.is_deleted, kept.state) == (True, NO_STATE), "a member that knows deletions needs no state"

@@ -11,7 +11,6 @@ from swimring.errors import InvalidRequest
 from swimring.identity import Fence
 from swimring.ownership.queries import key_listing
 from swimring.state import CopyFlag, StateCopy
-from swimring.swim import STATE_LEVEL
 from tests.support.state.ownership_nodes import open_nodes
 
 if TYPE_CHECKING:
@@ -47,7 +46,7 @@ async def test_a_listing_waits_for_a_member_that_has_restarted(autojump_clock: t
         other.forgets.clear()
 
     async with open_nodes("n1", "n2") as (one, other), trio.open_nursery() as nursery:
-        one.believe(level=STATE_LEVEL, n1=1, n2=1)
+        one.believe(n1=1, n2=1)
         put(one, b"k", 1)
         other.forgets.add("list_keys")
         nursery.start_soon(form_cluster)

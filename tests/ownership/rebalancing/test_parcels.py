@@ -19,8 +19,7 @@ from swimring.ownership.rebalancing.transfer_queue import LATER
 from swimring.service import Service, StateForm, StateOptions
 from swimring.state import MAX_FENCE, CopyFlag, StateCopy, StoredReminder, copy_table
 from swimring.state.packed_copies import LARGE
-from swimring.swim import PARCEL_LEVEL, STATE_LEVEL, Phase
-from tests.support.state import ownership_nodes
+from swimring.swim import Phase
 from tests.support.state.ownership_nodes import JOURNEY, PausingHost, member, open_nodes
 from tests.support.state.slow_transfers import shrink_parcels
 
@@ -31,8 +30,7 @@ ANSWERED = HEAD_START + 1.5 * JOURNEY
 
 
 @pytest.fixture(autouse=True)
-def _on_this_release(monkeypatch):
-    monkeypatch.setattr(ownership_nodes, "LEVEL", STATE_LEVEL)
+def _small_parcels(monkeypatch):
     shrink_parcels(monkeypatch)
 
 
@@ -242,18 +240,6 @@ async def test_few_keys(autojump_clock, monkeypatch, count, parcels):
         unseat(a, b)
         await trio.sleep(1)
         assert (len(a.ownership.store), len(b.ownership.store), b.asked["parcel"]) == (0, count, parcels)
-
-
-async def test_earlier_release(autojump_clock):
-    async with open_nodes("a", "b", "c") as (a, new, old):
-        fill(a, 20)
-        a.believe(a=1)
-        for node in a, new, old:
-            node.view.members = member("a", 0), member("b", 1), member("c", 1, level=PARCEL_LEVEL - 1)
-            node.rings.update(node.view.members)
-            node.rings.flush()
-        await trio.sleep(1)
-        assert (len(a.ownership.store), set(new.asked), set(old.asked)) == (0, {"parcel"}, {"offer", "replicate"})
 
 
 async def test_earlier_release_that_has_replaced_a_member(autojump_clock):

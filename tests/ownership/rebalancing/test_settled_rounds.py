@@ -13,16 +13,14 @@ from swimring.ownership.peers.client import ask_each
 from swimring.ownership.replication import peer_handlers
 from swimring.service import StateOptions
 from swimring.state import CLOSE, StateCopy
-from swimring.swim import STATE_LEVEL
 from tests.support.state.ownership_nodes import open_nodes
 
 
 class Group:
     """Nodes with the same rings. Neither ``asker`` nor ``other`` leads the rounds."""
 
-    def __init__(self, nodes, level):
+    def __init__(self, nodes):
         self.nodes = nodes
-        self._level = level
         self._keys = (str(number).encode() for number in count())
         self.believe()
         leader = nodes[0].rings.owner("kv", "swimring.settled").name
@@ -30,7 +28,7 @@ class Group:
 
     def believe(self, *some, **weights):
         for one in some or self.nodes:
-            one.believe(level=self._level, **{one.name: 1 for one in self.nodes} | weights)
+            one.believe(**{one.name: 1 for one in self.nodes} | weights)
 
     def new_key(self, one):
         return "kv", next(key for key in self._keys if one.rings.owner("kv", key).name == one.name)
@@ -49,15 +47,15 @@ class Group:
 
 
 @asynccontextmanager
-async def open_group(size=10, *, level=STATE_LEVEL):
+async def open_group(size=10):
     async with open_nodes(*"abcdefghijkl"[:size]) as nodes:
-        yield Group(nodes, level)
+        yield Group(nodes)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size", "level", "requests"), [(9, 3, 8), (8, 3, 8 * 7), (9, 2, 9 * 8)])
-async def test_more_than_eight_members_of_this_release_share_a_round(size, level, requests, autojump_clock):
-    async with open_group(size, level=level) as group:
+@pytest.mark.parametrize(("size", "requests"), [(9, 8), (8, 8 * 7)])
+async def test_more_than_eight_members_share_a_round(size, requests, autojump_clock):
+    async with open_group(size) as group:
         assert await group.round()
         before = group.asked("settled")
         async with trio.open_nursery() as nursery:

@@ -25,7 +25,7 @@ from swimring.state.packed_copies import LARGE
 from swimring.swim import Status
 from tests.support.state.ownership_nodes import JOURNEY, One, member, open_nodes
 
-pytestmark = pytest.mark.usefixtures("takes_parcels")
+pytestmark = pytest.mark.usefixtures("both_ways")
 
 STATE_KEY = ("kv", b"k")
 
@@ -107,7 +107,7 @@ def lose_for_a_while(one: One, absent: str) -> None:
     """Let ``one`` take that member for dead, and hold its place for a restart."""
     records = []
     for record in one.view.members:
-        metadata = record.metadata.with_standing(replace(record.metadata.serving_state, hold=300))
+        metadata = record.metadata.with_serving_state(replace(record.metadata.serving_state, hold=300))
         records.append(replace(record, metadata=metadata) if record.name == absent else record)
     one.rings.update(records)
     one.rings.flush()

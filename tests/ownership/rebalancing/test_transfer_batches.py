@@ -15,7 +15,7 @@ from swimring.state import CopyFlag, StateCopy
 from tests.support.state import ownership_nodes
 from tests.support.state.ownership_nodes import JOURNEY, open_nodes
 
-pytestmark = pytest.mark.usefixtures("takes_parcels")
+pytestmark = pytest.mark.usefixtures("both_ways")
 
 STATE_KEY = "kv", b"k"
 

@@ -12,7 +12,6 @@ from swimring.ownership.recovery.messages import KeyQuestion, Presence
 from swimring.ownership.recovery.partition_recovery import CHECKPOINTS_WAIT_FOR
 from swimring.service import Service
 from swimring.state import StateCopy
-from swimring.swim import REMINDER_DATA_LEVEL
 from tests.support.state.ownership_nodes import JOURNEY, PausingHost, open_nodes
 
 LATER = Fence(2**62, "b")
@@ -28,7 +27,7 @@ class Scene:
         self._host = host
 
     def believe(self, node, **weights):
-        node.believe(level=REMINDER_DATA_LEVEL, **weights)
+        node.believe(**weights)
 
     async def call(self, key, handler=None):
         async def read(own):

@@ -240,7 +240,7 @@ async def test_after_a_partition_all_members_are_asked_even_if_an_older_copy_was
         newer = StateCopy(state_key=place, fence=Fence(2, "late"), sequence=1, replicas=0, state=encode(b"newer"))
         far[0].ownership.store.put(newer)
         stateful = member(far[0].name, 1)
-        stateful = replace(stateful, metadata=stateful.metadata.with_standing(ServingState(stateful=True)))
+        stateful = replace(stateful, metadata=stateful.metadata.with_serving_state(ServingState(stateful=True)))
         owner.rings.update((*owner.view.members, stateful))
         owner.rings.flush()
         held = Held(owner)

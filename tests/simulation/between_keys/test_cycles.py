@@ -10,10 +10,7 @@ import trio
 from trio_util import AsyncValue, wait_any
 
 from swimring import InvalidRequest, Reminder, Request, Service
-from swimring.node import settings
 from swimring.ownership.peers.client import PeerClient
-from swimring.swim import SHARED_WORK_LEVEL
-from swimring.swim.serving_state import EARLY_PROBES_LEVEL, PROBE_GRACE_LEVEL
 from tests.support.state.between_keys import logged, start
 
 
@@ -210,19 +207,6 @@ async def test_a_slow_reminder_probes_often_only_for_ten_seconds(cluster, caplog
     assert "shared=True" in logged(caplog, "turn.slow")[0]
 
 
-async def test_an_earlier_release_gets_no_early_probes_and_its_cycles_still_end(cluster, monkeypatch, probes):
-    chat = Chat()
-    with monkeypatch.context() as patch:
-        patch.setattr(settings, "STATE_LEVEL", SHARED_WORK_LEVEL)
-        old = await start(cluster, 1, chat.app)
-    node = await start(cluster, 1, chat.app)
-    keys = {cluster.owner_of(key, service="chat").name: key for key in "abcdefghijkl"}
-    await chat.post_in_rings(node, [*keys.values()])
-    await trio.sleep(15)
-    assert old.name not in {name for _, name in probes}
-    assert (len(chat.refused), chat.received.total()) == (1, 2)
-
-
 async def test_slow_reminders_share_their_messages(cluster, probes):
     chat = Chat()
     node = await start(cluster, 1, chat.app)
@@ -296,17 +280,13 @@ async def test_a_reminder_completes_beside_handlers_whose_races_last_seven_secon
     assert (shop.is_refreshed, len(shop.attempts)) == (True, 7)
 
 
-@pytest.mark.parametrize(
-    ("level", "asks_for", "lasts"),
-    [(PROBE_GRACE_LEVEL, 0.5, 8.1), (PROBE_GRACE_LEVEL, 7, 8.1), (EARLY_PROBES_LEVEL, 0.5, 0.5)],
-)
-async def test_a_reminder_that_has_lost_often_still_loses_a_true_cycle(cluster, monkeypatch, level, asks_for, lasts):
-    monkeypatch.setattr(settings, "STATE_LEVEL", level)
+@pytest.mark.parametrize("asks_for", [0.5, 7])
+async def test_a_reminder_that_has_lost_often_still_loses_a_true_cycle(cluster, asks_for):
     shop = Shop(race=math.inf, asks_for=asks_for)
     node = await start(cluster, 1, shop.app)
     await node.call(shop.plan, "prices")
     await shop.order_in_attempts(node, *range(1, 8))
-    assert trio.current_time() - shop.attempts[-1] == pytest.approx(lasts, abs=0.1)
+    assert trio.current_time() - shop.attempts[-1] == pytest.approx(8.1, abs=0.1)
     assert not shop.is_refreshed
 
 

@@ -167,7 +167,7 @@ def test_a_death_that_was_refuted_before_it_was_acted_on_costs_no_call(seed: int
 
 async def _told(node: Node, kind: type[MemberFailed | MemberJoined], name: str) -> float:
     """Wait until a node has that status for a member; return the time."""
-    async with node.member_events() as events:
+    async with node._wiring.member_events() as events:
         async for event in events:
             if isinstance(event, kind) and event.member.name == name:
                 return trio.current_time()

@@ -109,7 +109,6 @@ async def test_the_resources_of_an_added_service_get_the_variables_of_any_code_b
 
     (host,) = await cluster.start(1, admin)
     await host.node.call(by_call)
-    host.node.allow_calls_while_leaving()  # that does not make the program a call
     await add(host.node, here="program")
     await trio.sleep(1)
     assert seen == [expected]

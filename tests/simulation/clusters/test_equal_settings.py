@@ -4,9 +4,7 @@ import pytest
 import trio
 
 from swimring import ConfigError, Request, Service
-from swimring.node import settings
 from swimring.node.watches import equal_settings
-from swimring.swim.serving_state import CUSTOMIZED_LEVEL
 
 app, other = Service("counters"), Service("other")
 counters, notes = app.own_keys(int, replicas=0), other.own_keys(int, replicas=0)
@@ -61,11 +59,8 @@ async def test_a_cluster_that_is_mixed_already_accepts_a_node_that_agrees_with_o
     await cluster.start(1, app, points=256)
 
 
-async def test_a_member_of_an_earlier_release_is_asked_although_it_announces_nothing(cluster, monkeypatch):
-    with monkeypatch.context() as earlier_release:
-        earlier_release.setattr(settings, "STATE_LEVEL", CUSTOMIZED_LEVEL - 1)
-        earlier_release.setattr(settings, "EQUAL_SETTINGS", ())
-        await cluster.start(1, app, points=256)
+async def test_a_member_with_full_metadata_is_asked_although_it_announces_nothing(cluster):
+    await cluster.start(1, app, points=256, tags={"a": "x" * 492})
     refusal = pytest.RaisesExc(ConfigError, match="n2 has 128, but n1 has 256")
     with pytest.RaisesGroup(refusal, flatten_subgroups=True, allow_unwrapped=True):
         await cluster.start(1, app)

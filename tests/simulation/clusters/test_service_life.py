@@ -108,8 +108,8 @@ class Scenario:
             ) if "counter" not in node.node._wiring.serving.services else None
         if "counter" not in node.node._wiring.serving.services:
             await node.node.add_service(self.counters.service)
-        elif "counter" not in node.node.offered_services:
-            await node.node.offered_services.offer("counter")
+        elif "counter" not in node.node._wiring.offered_services:
+            await node.node._wiring.offered_services.offer("counter")
 
     async def _ask_for_the_forbidden(self, cluster: SimCluster) -> None:
         while True:

@@ -40,7 +40,7 @@ async def stateful(cluster: SimCluster, count: int, kv: Service, *, restart_hold
     nodes = await cluster.start(count, kv, restart_hold=restart_hold)
     await cluster.settled()
     for node in nodes:
-        await node.node.hold_state()
+        await node.node._wiring.serving_state.change(stateful=True)
     await trio.sleep(2)
     return nodes
 
@@ -175,7 +175,7 @@ def test_a_node_that_restarts_within_its_hold_takes_its_full_share_at_once(seed:
                     await second.drain()
                 await cluster.settled()
                 for node in (first, third):
-                    assert node.node.places_kept("n2") > 25
+                    assert node.node._wiring.ranges_held_for("n2") > 25
                     away = owners(node)
                     assert all(away[key] == before[key] for key in KEYS if before[key] != "n2")
                     assert "n2" not in away.values(), "the other nodes serve its keys"
@@ -185,7 +185,7 @@ def test_a_node_that_restarts_within_its_hold_takes_its_full_share_at_once(seed:
                 await trio.sleep(0.7)
                 assert share(second) == FULL_SHARE
                 assert owners(first) == owners(second) == before
-                await second.node.hold_state()
+                await second.node._wiring.serving_state.change(stateful=True)
                 await trio.sleep(31)
 
     run_simulation(scenario, seed=seed)
@@ -210,7 +210,7 @@ def test_a_node_that_restarts_after_its_hold_or_was_drained_for_good_joins_like_
             second.crash()
             await cluster.settled()
             await trio.sleep(25)
-            assert first.node.places_kept("n2") == 0
+            assert first.node._wiring.ranges_held_for("n2") == 0
             await second.restart()
             await trio.sleep(0.7)
             assert share(second) == 4
@@ -220,7 +220,7 @@ def test_a_node_that_restarts_after_its_hold_or_was_drained_for_good_joins_like_
             await third.drain()
             await cluster.settled()
             assert {member.name: member.status for member in first.node.members}["n3"] is Status.LEFT
-            assert first.node.places_kept("n3") == 0
+            assert first.node._wiring.ranges_held_for("n3") == 0
 
     run_simulation(scenario, seed=seed)
 

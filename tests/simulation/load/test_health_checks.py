@@ -34,7 +34,7 @@ class Outages:
 
 
 def withdrawn(cluster: SimCluster) -> list[str]:
-    return [one.name for one in cluster.running if "counter" not in one.node.offered_services]
+    return [one.name for one in cluster.running if "counter" not in one.node._wiring.offered_services]
 
 
 async def lose_the_shared_dependency(nodes: int) -> int:
@@ -119,7 +119,7 @@ async def withdraw_under_load(*, forget: bool = False) -> list[str]:
     async def forget_withdrawn(node: Node) -> None:
         async with node.events() as events:
             async for _ in events:
-                if forget and "counter" not in node.offered_services:
+                if forget and "counter" not in node._wiring.offered_services:
                     for copy in [*node.ownership.store]:
                         node.ownership.store.drop(copy.state_key)
 

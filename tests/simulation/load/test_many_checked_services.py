@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from swimring import NodeView, Service
-from swimring.swim import STATE_LEVEL
+from swimring._internal.version import PROTOCOL
 
 
 def make_services(count, sick, *, checked):
@@ -31,7 +31,7 @@ async def test_nodes_start_and_outlive_an_outage_of_what_they_all_check(cluster,
     for _ in range(20):
         await trio.sleep(1)
         assert len(offered_by(first) | offered_by(second)) == count
-        assert first.node.me.metadata.serving_state.level == STATE_LEVEL
+        assert first.node.me.metadata.serving_state.level == PROTOCOL
     sick.clear()
     await trio.sleep(20)
     for one in first, second:
@@ -64,4 +64,4 @@ async def test_such_a_node_can_update_its_metadata(cluster):
     await one.node.update(zone="north")
     metadata = one.node.me.metadata
     assert (metadata.weight, metadata.tags, metadata.zone) == (2, {"rack": "12"}, "north")
-    assert (metadata.serving_state.level, metadata.serving_state.zoned) == (STATE_LEVEL, True)
+    assert (metadata.serving_state.level, metadata.serving_state.zoned) == (PROTOCOL, True)

@@ -10,9 +10,8 @@ import trio
 
 from swimring import ConfigError, NodeView, Request, Service
 from swimring.gossip.push_pull import PushPull
-from swimring.node import settings
 from swimring.recipes import Locks, Schedule, Topics, Workflows
-from swimring.swim import MANIFEST_LEVEL, Profile, Status, plain_size
+from swimring.swim import Profile, Status, plain_size
 from swimring.testing import open_sim_cluster, run_simulation
 
 
@@ -104,18 +103,6 @@ async def test_a_node_that_changes_large_tags_and_drains_has_left_at_once(cluste
     assert {seen.status for one in others for seen in one.node.members if seen.name == last.name} == {Status.LEFT}
 
 
-@pytest.mark.parametrize("expect", [None, 2])
-async def test_a_node_that_gets_the_setting_too_early_evicts_no_member(cluster, monkeypatch, expect):
-    service = Service("shop")
-    (current,) = await cluster.start(1, service)
-    with monkeypatch.context() as patch:
-        patch.setattr(settings, "STATE_LEVEL", MANIFEST_LEVEL - 1)
-        (old,) = await cluster.start(1, service)
-    assert f"{old.name} runs a release before" in await refusal(cluster, service, large_metadata=True, expect=expect)
-    await trio.sleep(10)
-    assert {member.name for member in current.node.members if member.status.active} == {current.name, old.name}
-
-
 async def test_a_current_node_with_full_metadata_is_not_taken_for_an_old_one(cluster, caplog):
     service, full = Service("shop"), {"a": "x" * 492}
     (before,) = await cluster.start(1, service, tags=full)
@@ -124,7 +111,7 @@ async def test_a_current_node_with_full_metadata_is_not_taken_for_an_old_one(clu
     await trio.sleep(10)
     assert [one.node.me.metadata.serving_state.level for one in (before, after)] == [0, 0]
     assert [member.status for member in large.node.members] == [Status.ALIVE] * 3
-    assert re.search(r"state level.* needs 5\d\d bytes.*large_metadata", caplog.text)
+    assert re.search(r"its release.* needs 5\d\d bytes.*large_metadata", caplog.text)
 
 
 @pytest.mark.parametrize(

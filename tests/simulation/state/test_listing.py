@@ -123,10 +123,10 @@ def test_a_listing_has_the_keys_of_nodes_that_have_just_withdrawn_the_service(se
                 await asker.node.call(app.save, key)
             with cluster.latency(0.02, 0.5):
                 for one in nodes * 3:
-                    await one.node.offered_services.withdraw("links", unwell=rng.random() < 0.5)
+                    await one.node._wiring.offered_services.withdraw("links", unwell=rng.random() < 0.5)
                     await trio.sleep(rng.uniform(0, 0.6))
                     assert {key async for key in asker.node.keys(app.links)} == set(KEYS)
-                    await one.node.offered_services.offer("links")
+                    await one.node._wiring.offered_services.offer("links")
                     await trio.sleep(2)
 
     run_simulation(scenario, seed=seed)

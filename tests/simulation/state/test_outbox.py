@@ -12,7 +12,6 @@ import pytest
 import trio
 
 from swimring import CallError, ConfigError, LocalProtocolError, NodeClosed, Reminder, Request, Service
-from swimring.node import settings
 from swimring.recipes import KeyValue
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.simulation.quick_profile import QUICK
@@ -104,33 +103,6 @@ def test_a_key_has_a_thousand_reminders_within_the_size_of_its_state() -> None:
             await cluster.owner_of("show").drain()
             await trio.sleep(15)
             assert [one.id for one in seats.ran[:3]] == ["0", "1", "2"]
-
-    run_simulation(scenario, seed=1)
-
-
-@pytest.mark.parametrize("end", ["drain", "crash"])
-def test_ids_data_and_a_ninth_reminder_wait_for_the_last_member_of_an_earlier_release(end, monkeypatch) -> None:
-    async def scenario() -> None:
-        seats = Seats()
-        async with open_sim_cluster() as cluster:
-            with monkeypatch.context() as patch:
-                patch.setattr(settings, "STATE_LEVEL", 1)
-                (old,) = await cluster.start(1, seats.app)
-            (new,) = await cluster.start(1, seats.app)
-            await cluster.settled()
-            await new.node.call(seats.plain, "show", 8)
-            calls = [lambda: new.node.call(seats.plain, "show", 9), lambda: new.node.call(seats.hold, "b", {"A7": 1})]
-            for call in calls:
-                with pytest.raises(CallError, match=f"ConfigError.*{old.name} runs an earlier release"):
-                    await call()
-            await old.drain() if end == "drain" else old.crash()
-            await cluster.settled()
-            if end == "crash":  # it may restart with the same release, and drop them
-                with pytest.raises(CallError, match=f"swimring evict {old.name}"):
-                    await calls[1]()
-                await new.node.evict(old.name)
-            for call in calls:
-                await call()
 
     run_simulation(scenario, seed=1)
 

@@ -11,6 +11,7 @@ from typing import Any
 import anyio
 from anyio.abc import SocketAttribute, SocketStream, TaskGroup
 
+from swimring._internal.version import PROTOCOL
 from swimring.codec import encode
 from swimring.errors import CallError, LocalProtocolError, NoSuchHandler, RemoteProtocolError
 from swimring.identity import Address
@@ -102,18 +103,14 @@ class TinyCluster:
         weight: int = 1,
         joined: bool = True,
         told: bool = True,
-        level: int = 0,
     ) -> TinyNode:
-        """Start a node. With ``joined`` it is a member, and with ``told`` the nodes announce it at once.
-
-        ``level`` says which rules for copies of state it follows.
-        """
+        """Start a node. With ``joined`` it is a member, and with ``told`` the nodes announce it at once."""
         listener = await anyio.create_tcp_listener(local_host="127.0.0.1")
         address = Address("127.0.0.1", listener.extra(SocketAttribute.local_port))
         member = Member(
             name=name, address=address, generation=1, incarnation=0, status=Status.ALIVE,
             metadata=Metadata(services=services or ("hello",), weight=weight).with_serving_state(
-                ServingState(level=level)
+                ServingState(level=PROTOCOL)
             ),
         )  # fmt: skip
         node = TinyNode(self, member, handler)

@@ -91,9 +91,9 @@ async def roll(stage):
 
 
 @scenario(bandwidths=[3_000, 10_000])
-async def upgrade(stage):
-    """The last members at the level of 0.6 leave, and rounds become possible."""
-    old = await stage.start(2, is_old=True)
+async def growth(stage):
+    """Two members grow into a cluster with rounds, and then leave."""
+    old = await stage.start(2)
     await _join(stage, 10, 2, within=4)
     for one in old:
         stage.after(0, one.drain)

@@ -17,13 +17,11 @@ from swimring import CallError, Request, Service
 from swimring._internal.upkeep import Upkeep
 from swimring.codec import encode
 from swimring.errors import NodeClosed
-from swimring.node import settings
 from swimring.ownership.activation import open_memory
 from swimring.ownership.fencing import next_fence
 from swimring.ownership.rebalancing import single_transfer
 from swimring.placement import ring_history
 from swimring.state import DEFAULT_CAPACITY, StateCopy, copy_table
-from swimring.swim import REMINDER_DATA_LEVEL, STATE_LEVEL
 from swimring.testing import dice, open_sim_cluster, run_simulation
 from swimring.testing.clusters import time_skipper
 from swimring.testing.runtime.task_gate import belonging_to
@@ -53,9 +51,9 @@ class Stage:
     """The cluster of one seed, and the steps of which scenarios consist.
 
     Odd seeds have a replica, and every other one of these has zones. Half of the seeds have so little memory that keys
-    rest. In every fifth, a third of the nodes announce the level of release 0.6.
+    rest.
 
-    With ``resting`` keys, parcels have their true size, and all nodes take them.
+    With ``resting`` keys, parcels have their true size.
     """
 
     def __init__(
@@ -72,7 +70,6 @@ class Stage:
         self._acknowledged = Counter()
         self._resting_samples = []
         self.make_room(resting=resting)
-        self._has_old_nodes = seed % 5 == 4 and not resting
         self.remember(rings)
         count_memory(monkeypatch, further=single_transfer.VERSION_SIZE)
         if not resting:
@@ -120,12 +117,9 @@ class Stage:
         # A tiny memory then holds all copies, but no open key. A still smaller one would refuse the transfers.
         self._monkeypatch.setattr(open_memory, "OPEN_KEY_BYTES", self._tiny_memory)
 
-    async def start(self, count=1, *, service=None, is_old=False, **given):
+    async def start(self, count=1, *, service=None, **given):
         nodes = []
         for _ in range(count):
-            is_drawn_old = self._has_old_nodes and self.rng.random() < 1 / 3
-            level = REMINDER_DATA_LEVEL if is_old or is_drawn_old else STATE_LEVEL
-            self._monkeypatch.setattr(settings, "STATE_LEVEL", level)
             usual = {
                 "gradual": False,
                 "zone": self.rng.choice(self.zones),
@@ -153,7 +147,6 @@ class Stage:
 
     async def tell(self, one, method, *args, **fields):
         """Call a method of a node as a task of that node."""
-        self._monkeypatch.setattr(settings, "STATE_LEVEL", one.node.me.metadata.serving_state.level)
         with belonging_to(one.name):
             await getattr(one.node, method)(*args, **fields)
 

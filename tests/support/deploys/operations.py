@@ -41,7 +41,7 @@ class Operator:
 
     async def _admit(self, one, *, probes):
         if probes:  # as /readyz does
-            await one.node.settling.wait_full()
+            await one.node._wiring.settling.wait_full()
         self.serving.append(one)
 
     async def _stop(self, one):

@@ -32,7 +32,7 @@ async def host(other):
             await caller.wait_ring(app, nodes=1)
             assert await visit_all(caller) == {(1, other)}
             async with open_node(app, name="host") as node:
-                await node.settling.wait_full()
+                await node._wiring.settling.wait_full()
                 assert await visit_all(node) == {(2, other), (2, sys.platform)}
             assert await visit_all(caller) == {(3, other)}
 

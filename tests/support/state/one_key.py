@@ -102,7 +102,7 @@ async def open_key(monkeypatch, **options):
     monkeypatch.setattr(ReplicatedBackend, "commit", commit)
     async with open_nodes("a", "b") as nodes:
         for node in nodes:
-            node.believe(level=1, a=1, b=1)
+            node.believe(a=1, b=1)
         key = OneKey(*nodes, Service("kv").own_keys(Account, replicas=1, **options))
         await key.run(_open_with_10)
         key.commits.clear()

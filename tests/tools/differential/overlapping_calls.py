@@ -112,7 +112,7 @@ async def races_for_commits(seed: int) -> list[str]:
 
     async with open_nodes("a", "b") as (owner, replica), trio.open_nursery() as nursery:
         for node in owner, replica:
-            node.believe(level=1, a=1, b=0)
+            node.believe(a=1, b=0)
         for key in map(str, range(KEYS)):
             await call(key, 0, "once", ["add"], 60)
             for number in range(1, 7):
