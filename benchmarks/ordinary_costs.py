@@ -126,7 +126,7 @@ class Shop:
         self.produce, self.consume = produce, consume
 
     def _add_state(self, options: dict[str, Any]) -> None:
-        carts = self.app.own_keys(Cart, **options)
+        carts = self.app.own_keys(Cart, **{"replicas": 0} | options)
 
         @self.app.on("fill")
         async def fill(request: Request, size: int) -> None:

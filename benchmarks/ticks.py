@@ -38,7 +38,7 @@ class Games:
     def __init__(self, loop: str, **options) -> None:
         self.ticks = 0
         self.app = Service("games")
-        worlds = self.app.own_keys(World, **options)
+        worlds = self.app.own_keys(World, **{"replicas": 0} | options)
 
         @self.app.on("start", once=True)
         async def start(request: Request) -> None:

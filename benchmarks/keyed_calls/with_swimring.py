@@ -12,7 +12,7 @@ from swimring.observe.metrics import Metrics
 from .rounds import TIME_LIMIT, wall_time
 from .states import STATES, count_of, incremented
 
-SYSTEMS = {"memory": {}, "replicated": {"replicas": 1}, "durable": {"durable": True}}
+SYSTEMS = {"memory": {"replicas": 0}, "replicated": {"replicas": 1}, "durable": {"durable": True}}
 IDLE = 0.5
 RING_AGE = 70
 """Seconds after which a node opens a key without asking its earlier owners."""

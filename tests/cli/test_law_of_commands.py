@@ -102,7 +102,7 @@ class Cart:
     total: int = 0
 
 app = Service("shop")
-carts = app.own_keys(Cart)
+carts = app.own_keys(Cart, replicas=0)
 
 @app.on("total", idempotent=True)
 async def total(request: Request, code: str = "") -> int:

@@ -323,7 +323,7 @@ def test_members_of_sets_registered_types_and_plain_errors_have_no_upgrades():
     member = upgrade(2, dict)(make_dataclass("Member", [], frozen=True))
     for declare in Sets, SortedSets:
         with pytest.raises(ConfigError, match="a member of Sets"):
-            declare("members", tuple[member, int])
+            declare("members", tuple[member, int], replicas=1)
     register(member, dump=vars, load=lambda _fields: member())
     with pytest.raises(ConfigError, match="a registered type"):
         Serializer(member)

@@ -21,7 +21,7 @@ class Refused(Exception): ...
 class Empty(Refused): ...
 
 app = Service("posts", errors=[Refused, Empty])
-counts = app.own_keys(int)
+counts = app.own_keys(int, replicas=0)
 
 @dataclass
 class Comment:

@@ -44,7 +44,7 @@ PROGRAM = """
 from swimring import Request, Service
 
 app = Service("app")
-numbers = app.own_keys(int, initial=lambda: 7)
+numbers = app.own_keys(int, initial=lambda: 7, replicas=0)
 
 @app.on("keep")
 async def keep(request: Request) -> None:

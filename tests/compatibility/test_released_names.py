@@ -170,7 +170,18 @@ def test_a_call_that_would_fail_is_found(old: dict[str, str], new: dict[str, str
     assert bool(found) == bool(broken)
 
 
+PLACED = (
+    "service.service.Service.own_keys",
+    "recipes._shared.typed_store.TypedStore.__init__",
+    "recipes.locks.Locks.__init__",
+    "recipes.schedule.Schedule.__init__",
+)
 SAME_MEANING = {
+    **{
+        f"swimring.{function}({option}): Parameter default was changed": "as before, if the other one is given"
+        for function in PLACED
+        for option in ("durable", "replicas")
+    },
     "swimring.service.service.Service.own_keys(budget): Parameter default was changed": "None is 1 s, as before",
     "swimring.asgi.node.lifespan(workers): Parameter default was changed": "None is 1, unless settings are read",
     "swimring.testing.clusters.real_lifetime.open_real_cluster(name): Parameter default was changed": (

@@ -35,7 +35,7 @@ PROJECT = {
     "tests/test_shop.py": """
 from .prices import gross
 app = Service("shop")
-keys = app.own_keys(int)
+keys = app.own_keys(int, replicas=0)
 SIZES = [1, 2]
 @app.on("buy")
 def buy(): pass
@@ -162,7 +162,7 @@ def test_a_long_step_repeats_only_the_tests_that_have_not_passed_or_have_changed
         ("A page", "Another page", {"page"}),
         ("hello", "bye", {"process"}),
         ('"buy"', '"sell"', TESTS),
-        ("own_keys(int)", "own_keys(str)", TESTS),
+        ("own_keys(int, replicas=0)", "own_keys(str, replicas=0)", TESTS),
         ("fixture\ndef port", "fixture(autouse=True)\ndef port", TESTS),
     ],
 )

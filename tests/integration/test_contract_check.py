@@ -26,7 +26,7 @@ class Empty(Exception):
     pass
 
 app = Service("inventory", errors=[Empty])
-shelves = app.own_keys(int)
+shelves = app.own_keys(int, replicas=0)
 
 @dataclass
 class Stock:

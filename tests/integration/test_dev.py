@@ -281,7 +281,7 @@ SCRIBBLER = """
 from swimring import Request, Service
 
 app = Service("notes")
-notes = app.own_keys(list[str])
+notes = app.own_keys(list[str], replicas=0)
 
 @app.on("scribble", shared=True)
 async def scribble(request: Request) -> None:
@@ -291,7 +291,7 @@ GRID = """
 from swimring import Request, Service
 
 app = Service("grids")
-grids = app.own_keys(list[list[int]])
+grids = app.own_keys(list[list[int]], replicas=0)
 
 @app.on("clear", once=True)
 async def clear(request: Request) -> None:

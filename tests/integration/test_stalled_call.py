@@ -23,7 +23,7 @@ def pass_through(place, key):
     return 0
 
 app = Service("shop")
-counts = app.own_keys(int, initial=lambda key: pass_through("initial", key))
+counts = app.own_keys(int, initial=lambda key: pass_through("initial", key), replicas=0)
 
 @app.middleware
 async def log_in(request, call_next):

@@ -39,7 +39,7 @@ class Collector(sentry_sdk.Transport):
 sentry_sdk.init = partial(sentry_sdk.init, transport=Collector(), auto_enabling_integrations=False)
 from shop import app
 
-keys, begun, all_begun = app.own_keys(int), [], trio.Event()
+keys, begun, all_begun = app.own_keys(int, replicas=0), [], trio.Event()
 
 
 @app.on("fail")

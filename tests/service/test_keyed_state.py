@@ -199,7 +199,7 @@ async def test_a_checkpoint_without_await_is_an_error_in_the_log(caplog: pytest.
 )
 def test_limits_of_states_are_checked(options: dict[str, Any], named: str) -> None:
     with pytest.raises(ConfigError, match=f"service kv: {named}"):
-        Service("kv").own_keys(int, **options)
+        Service("kv").own_keys(int, **{"replicas": 0} | options)
 
 
 @pytest.mark.parametrize("error", [ValueError("no default"), SystemExit(2)])

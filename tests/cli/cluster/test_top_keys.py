@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 def files(**options):
     app = Service("files")
-    contents = app.own_keys(bytes, **options)
+    contents = app.own_keys(bytes, **{"replicas": 0} | options)
 
     @app.on("write")
     async def write(request: Request, size: int | None, *, saves: bool = True) -> None:

@@ -52,14 +52,14 @@ class TooPoor(Exception):
 
 bank = Service("bank", errors=[TooPoor])
 wallets = bank.own_keys(Wallet, keys=re.compile("^w"), durable=True)
-cards = bank.own_keys(list[Card], keys=re.compile("^c"))
-pages = bank.own_keys(Page, keys=re.compile("^p"))
+cards = bank.own_keys(list[Card], keys=re.compile("^c"), replicas=0)
+pages = bank.own_keys(Page, keys=re.compile("^p"), replicas=0)
 
 @dataclass
 class Ticket:
     id: UUID = field(default_factory=uuid4)
 
-tickets = bank.own_keys(Ticket, keys=re.compile("^t"))
+tickets = bank.own_keys(Ticket, keys=re.compile("^t"), replicas=0)
 
 class User(BaseModel):
     name: str
@@ -71,7 +71,7 @@ class Admin(User):
 class Team(BaseModel):
     leader: User | Admin
 
-teams = bank.own_keys(Team, keys=re.compile("^g"))
+teams = bank.own_keys(Team, keys=re.compile("^g"), replicas=0)
 
 @wallets.on_reminder("pay")
 async def pay(request, reminder: Reminder[Wallet]): ...
@@ -116,8 +116,9 @@ async def spend(run, wallet: Wallet) -> None:
     await run.call(debit, "w1", wallet)
 
 app = [
-    bank, orders, KeyValue("kv", Wallet), Cache("cache", Wallet, load=load, fresh_for=1),
-    Topics("news", Wallet, keep=1), Presence("room", Wallet), Sets("tags", Card), SortedSets("scores", Card),
+    bank, orders, KeyValue("kv", Wallet, replicas=1), Cache("cache", Wallet, load=load, fresh_for=1),
+    Topics("news", Wallet, keep=1), Presence("room", Wallet),
+    Sets("tags", Card, replicas=1), SortedSets("scores", Card, replicas=1),
 ]
 """
 GOOD, BAD, FINE = {"euros": 2}, {"dollars": 2}, {"cents": 150, "$upgraded": 2}
@@ -500,7 +501,7 @@ from pydantic import BaseModel
     sold: int = 0
 
 app = Service("stock")
-app.own_keys({stored}, auto_create=False)
+app.own_keys({stored}, auto_create=False, replicas=0)
 """
     (tmp_path / "checked_bank.py").write_text(PROGRAM + program)
     item = {"title": "tea", "left": 43}

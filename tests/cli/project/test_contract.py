@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from swimring import Request, Service
 
 app = Service("inventory")
-app.own_keys(int)
+app.own_keys(int, replicas=0)
 
 @dataclass
 class Stock:

@@ -36,7 +36,7 @@ class Page:
             await request.own.delete()
             await trio.sleep(takes)
 
-        app.own_keys(int, initial=load, **options)
+        app.own_keys(int, initial=load, **{"replicas": 0} | options)
         self.handlers = {
             "write": app.on("write")(work),
             "read": app.on("read", shared=True)(work),
@@ -126,7 +126,7 @@ async def load_slowly(_key):
 )
 async def test_casts_keep_their_order_behind_deletions(cluster, options, one_at_a_time):
     app = Service("carts")
-    app.own_keys(int, one_at_a_time=one_at_a_time, **options)
+    app.own_keys(int, one_at_a_time=one_at_a_time, **{"replicas": 0} | options)
     begun = []
 
     @app.on("event")

@@ -68,7 +68,7 @@ def own(node):
 
 
 def sessions(**options):
-    return Service("kv").own_keys(int, forget_after=1000, **options)
+    return Service("kv").own_keys(int, forget_after=1000, **{"replicas": 0} | options)
 
 
 # ------------------------------------------------------------------------------------------------------ the named cases

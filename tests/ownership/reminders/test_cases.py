@@ -14,7 +14,7 @@ class Alarms:
 
     def __init__(self, work=None, *, name="alarms", **options):
         self.app = Service(name)
-        self.keys = self.app.own_keys(int, **options)
+        self.keys = self.app.own_keys(int, **{"replicas": 0} | options)
         self.begun, self.times, self.ended = [], [], []
 
         @self.app.on("plan", once=True)

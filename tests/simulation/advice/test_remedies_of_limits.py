@@ -85,7 +85,7 @@ async def test_runs_that_are_cancelled_by_force_after_a_restore_neither_charge_n
 
 def counters(name="counters", **options):
     app = Service(name)
-    app.own_keys(int, **options)
+    app.own_keys(int, **{"replicas": 0} | options)
 
     @app.on("add")
     async def add(request: Request, count: int) -> int:

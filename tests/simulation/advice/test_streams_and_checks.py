@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.costly, pytest.mark.usefixtures("seed")]
 
 def new_counter(**options):
     app = Service("counter")
-    counts = app.own_keys(int, **options)
+    counts = app.own_keys(int, **{"replicas": 0} | options)
 
     @app.on("add", once=True)
     async def add(request: Request, count: int) -> int:

@@ -15,7 +15,7 @@ async def load_slowly(key) -> list[int]:
 KINDS = {
     "durable": {"durable": True},
     "in memory": {"replicas": 1},
-    "loaded": {"initial": load_slowly},
+    "loaded": {"replicas": 0, "initial": load_slowly},
     "without turns": {"durable": True, "one_at_a_time": False},
 }
 

@@ -324,7 +324,7 @@ async def reused_address(prometheus, tasks):
 class Carts:
     def __init__(self, **options):
         self.app = Service("carts")
-        self.keys = self.app.own_keys(bytes, **options)
+        self.keys = self.app.own_keys(bytes, **{"replicas": 0} | options)
 
         @self.app.on("fill", once=True)
         async def fill(request: Request, size: int = 1) -> None:

@@ -73,7 +73,7 @@ class Ledger:
     def __init__(self, name, **options):
         self.app = Service(name)
         self.acknowledged = set()
-        lists = self.app.own_keys(list[str], **options)
+        lists = self.app.own_keys(list[str], **{"replicas": 0} | options)
 
         @self.app.on("add", once=True)
         async def add(request: Request, token: str) -> None:

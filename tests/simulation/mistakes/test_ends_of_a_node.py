@@ -33,7 +33,7 @@ async def bug():
 
 def counters(**options):
     app = Service("counters")
-    app.own_keys(int, **options)
+    app.own_keys(int, **{"replicas": 0} | options)
 
     @app.on("add")
     async def add(request: Request) -> int:

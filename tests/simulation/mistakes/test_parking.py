@@ -16,7 +16,7 @@ class Jobs:
 
     def __init__(self, work, **options):
         app = self.app = Service("jobs")
-        keys = app.own_keys(int, idle=1, **options)
+        keys = app.own_keys(int, idle=1, **{"replicas": 0} | options)
         self.begun, self.done, self.delays = [], [], []
 
         @app.on("plan", once=True)

@@ -18,7 +18,7 @@ KEYS = [f"cart {number}" for number in range(12)]
 class Carts:
     def __init__(self, **options):
         self.app = app = Service("carts")
-        self.carts = carts = app.own_keys(str, **{"idle": 30, **options})
+        self.carts = carts = app.own_keys(str, **{"idle": 30, "replicas": 0, **options})
         self.reminded = []
 
         @app.on("put", once=True)

@@ -10,7 +10,7 @@ from swimring.mux import Limits
 class Pages:
     def __init__(self, **options):
         self.app = app = Service("pages")
-        pages = app.own_keys(str, **options)
+        pages = app.own_keys(str, **{"replicas": 0} | options)
 
         @app.on("put", once=True)
         async def put(request: Request, text: str) -> None:

@@ -15,7 +15,7 @@ def make_rooms(*, exit_takes=1.7, **options):
     """Return a service whose lines reach the state only by a slow exit, and its handler."""
     app = Service("rooms")
 
-    @app.own_keys(list[int], **options).resource
+    @app.own_keys(list[int], **{"replicas": 0} | options).resource
     @asynccontextmanager
     async def room(request: Request):
         lines = list(request.own.state)

@@ -64,7 +64,7 @@ class Program:
     def __init__(self, options, *, has_resource):
         self.results = []
         self.app = Service("program")
-        keys = self.app.own_keys(Ledger, **options)
+        keys = self.app.own_keys(Ledger, **{"replicas": 0} | options)
 
         @asynccontextmanager
         async def empty(_request):
@@ -233,7 +233,7 @@ class Hotel:
     def __init__(self, **options):
         self.rooms = {}
         self.app = app = Service("hotel")
-        keys = app.own_keys(Ledger, **options)
+        keys = app.own_keys(Ledger, **{"replicas": 0} | options)
         keys.resource(lambda request: self.rooms[request.key_text].open(request.own))
 
         async def stay(request: Request) -> None:

@@ -14,7 +14,7 @@ BOTH = pytest.mark.parametrize("durable", [False, True])
 class Games:
     def __init__(self, *, has_reminder=True, **options):
         self.app = Service("games")
-        self.keys = self.app.own_keys(list[str], **options)
+        self.keys = self.app.own_keys(list[str], **{"replicas": 0} | options)
 
         @self.app.on("join")
         async def join(request: Request, player: str) -> None:
@@ -153,7 +153,7 @@ class Accounts:
         self.table = {"ada": 100}
         self.loads = 0
         self.app = Service("accounts")
-        self.keys = self.app.own_keys(int, initial=self.load, **options)
+        self.keys = self.app.own_keys(int, initial=self.load, **{"replicas": 0} | options)
 
         @self.app.on("close", once=True)
         async def close(request: Request) -> int:

@@ -37,7 +37,7 @@ class Program:
     def __init__(self, **options):
         self.options = {"idle": 100, **options}
         self.app = app = Service("bank")
-        self.accounts = accounts = app.own_keys(Account, **self.options)
+        self.accounts = accounts = app.own_keys(Account, **{"replicas": 0} | self.options)
         self.waits = Counter()
         self.reminding = Counter()
         self.most_reminding = 0

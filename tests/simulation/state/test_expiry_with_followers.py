@@ -15,7 +15,7 @@ class Sessions:
 
     def __init__(self, **options):
         app = self.app = Service("sessions")
-        app.own_keys(int, **options)
+        app.own_keys(int, **{"replicas": 0} | options)
         self.fences = set()
 
         @app.on("add", once=True)

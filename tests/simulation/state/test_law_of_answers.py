@@ -134,7 +134,7 @@ class Theatre:
     def __init__(self, *, durable, one_at_a_time, middleware):
         self.app = Service("theatre")
         options = {"durable": True} if durable else {"replicas": 1}
-        self.shows = self.app.own_keys(Show, one_at_a_time=one_at_a_time, **options)
+        self.shows = self.app.own_keys(Show, one_at_a_time=one_at_a_time, **{"replicas": 0} | options)
         self.parts = {}
         """The container of the state that the handler of each key has answered with."""
         self.is_changed_later = middleware != "edits"

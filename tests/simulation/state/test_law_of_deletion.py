@@ -94,7 +94,9 @@ class Bank:
         self.app = Service("bank")
         options = {"durable": True} if durable else {"replicas": 1}
         options |= {"initial": self.load} if auto_create else {"auto_create": False}
-        self.wallets = self.app.own_keys(Wallet, one_at_a_time="without turns" not in kind, idle=1, **options)
+        self.wallets = self.app.own_keys(
+            Wallet, one_at_a_time="without turns" not in kind, idle=1, **{"replicas": 0} | options
+        )
         self.ledger = self.wallets.records("ledger", str) if durable else None
         self.declare_helpers()
         self.act = self.declare_act()

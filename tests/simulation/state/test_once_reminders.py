@@ -31,7 +31,7 @@ class Bank:
     def __init__(self, then, *, once=True, **options):
         """The reminder "interest" pays 5, makes a checkpoint, sets a further reminder, and awaits ``then``."""
         self.app = app = Service("bank")
-        self.accounts = accounts = app.own_keys(Account, **options)
+        self.accounts = accounts = app.own_keys(Account, **{"replicas": 0} | options)
         self.bookings = accounts.records("bookings", str) if options.get("durable") else None
         self.ran = []
 
@@ -116,7 +116,7 @@ async def test_a_deletion_is_committed_with_the_end_and_undone_by_an_error(clust
 @BOTH
 async def test_it_can_set_itself_anew_without_changing_the_state(cluster, options):
     app, ids = Service("clock"), []
-    clocks = app.own_keys(int, **options)
+    clocks = app.own_keys(int, **{"replicas": 0} | options)
 
     @clocks.on_reminder("tick", once=True)
     async def tick(request: Request, reminder: Reminder) -> None:
@@ -156,7 +156,7 @@ async def test_its_calls_count_once_however_late_it_is_repeated(cluster, caplog)
 @BOTH
 async def test_it_writes_nothing_if_another_call_has_deleted_its_key(cluster, options, caplog):
     app = Service("bank")
-    accounts = app.own_keys(int, one_at_a_time=False, **options)
+    accounts = app.own_keys(int, one_at_a_time=False, **{"replicas": 0} | options)
 
     @accounts.on_reminder("interest", once=True)
     async def interest(request: Request, reminder: Reminder) -> None:

@@ -14,7 +14,7 @@ from swimring.service import builtin_api
 class Alarms:
     def __init__(self, **options):
         self.app = app = Service("alarms")
-        alarms = app.own_keys(int, **options)
+        alarms = app.own_keys(int, **{"replicas": 0} | options)
         self.rung = []
         """The name and id of each reminder that has run, and the time by the clock of its node."""
 

@@ -163,7 +163,7 @@ async def test_the_next_reminder_of_an_outbox_waits_for_the_turn_that_the_first_
 class Shows:
     def __init__(self, **options):
         self.app = Service("shows")
-        keys = self.app.own_keys(int, **options)
+        keys = self.app.own_keys(int, **{"replicas": 0} | options)
 
         @keys.on_reminder("release")
         async def release(request: Request, reminder: Reminder) -> None:

@@ -22,7 +22,7 @@ both = pytest.mark.parametrize("durable", [False, True], ids=["in memory", "dura
 class Shop:
     def __init__(self, **options):
         self.app = app = Service("shop")
-        self.keys = keys = app.own_keys(int, **options)
+        self.keys = keys = app.own_keys(int, **{"replicas": 0} | options)
         self.wallets = Service("wallets")
         wallets = self.wallets.own_keys(int, replicas=0)
         self.hung, self.mailed = [], []

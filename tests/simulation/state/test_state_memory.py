@@ -20,7 +20,7 @@ class Texts:
 
     def __init__(self, name: str = "texts", **options: object) -> None:
         self.service = Service(name)
-        self.owned = self.service.own_keys(str, **options)  # type: ignore[call-overload]
+        self.owned = self.service.own_keys(str, **{"replicas": 0} | options)  # type: ignore[call-overload]
         self.handled: list[str | bytes | None] = []
 
         @self.service.on("keep")

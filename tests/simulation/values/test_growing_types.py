@@ -62,7 +62,7 @@ class Stolen(Refused): card: Card
 class Unrelated(Exception): ...
 """
 PAY = """
-app.own_keys(int)
+app.own_keys(int, replicas=0)
 @app.on("pay", once=True)
 async def pay(request: Request, error: str) -> None: raise eval(error)
 """

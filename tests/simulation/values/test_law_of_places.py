@@ -131,7 +131,7 @@ def keeper(place, trips, **options):
     """Return a service whose state has a field for each trip, with a handler that fills one and one that judges it."""
     app = Service(place)
     fields = [(trip.name, list[trip.hint], field(default_factory=list)) for trip in trips]
-    keys = app.own_keys(make_dataclass("Shelf", fields), **options)
+    keys = app.own_keys(make_dataclass("Shelf", fields), **{"replicas": 0} | options)
 
     @app.on("put", once=True)
     async def put(request: Request, number: int) -> None:

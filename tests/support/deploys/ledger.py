@@ -51,7 +51,7 @@ class Pages(Service):
 
     def __init__(self, state_class, *, padding, on_reminder, name="pages", **options):
         super().__init__(name)
-        pages = self.own_keys(state_class, **options)
+        pages = self.own_keys(state_class, **{"replicas": 0} | options)
 
         @self.on("append", once=True)
         async def append(request: Request, entry: int) -> list[int]:

@@ -80,7 +80,7 @@ class Lists:
         self.traffic = traffic
         self.app = Service(type(self).__name__.lower())
         self.services = [self.app]
-        self.states = self.app.own_keys(list[int], **options)
+        self.states = self.app.own_keys(list[int], **{"replicas": 0} | options)
 
         @self.app.on("append", once=True)
         async def append(request: Request, number: int) -> None:
@@ -250,7 +250,7 @@ class HeldLocks:
 
     def __init__(self, traffic, options):
         self.traffic = traffic
-        self.locks = Locks("locks", **options)
+        self.locks = Locks("locks", **{"replicas": 1} | options)
         self.services = [self.locks]
 
     async def use(self, mesh, key):

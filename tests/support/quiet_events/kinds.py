@@ -138,7 +138,7 @@ async def cancelled_call(caller, use):
 
 def keyed_kinds(service, **options):
     """Return a call with ``once=True`` and a series of casts, to keys with state."""
-    counters = service.own_keys(int, **options)
+    counters = service.own_keys(int, **{"replicas": 0} | options)
 
     @service.on("add", once=True)
     async def add(request: Request, number: int) -> int:

@@ -193,8 +193,10 @@ class Feature:
         takes = inspect.signature(self._make).parameters
         options = {one: value for one, value in {"kind": self.kind, **self.options}.items() if one in takes}
         made = []
-        if "durable" not in takes or takes["durable"].default is False:
+        if "durable" not in takes:
             made.append(self._make(f"{name}-memory", **options))
+        elif takes["durable"].default in (False, None):
+            made.append(self._make(f"{name}-memory", **options, durable=False))
         if "durable" in takes:
             made.append(self._make(f"{name}-durable", **options, durable=True))
         return made

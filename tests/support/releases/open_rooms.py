@@ -22,7 +22,9 @@ async def open_room(request: Request) -> AsyncIterator[list[int]]:
 
 
 rooms = {
-    kind: app.own_keys(list[int], keys=re.compile(f"^{kind}"), budget=20, **options).resource(open_room)
+    kind: app.own_keys(list[int], keys=re.compile(f"^{kind}"), budget=20, **{"replicas": 0} | options).resource(
+        open_room
+    )
     for kind, options in {"durable": {"durable": True}, "memory": {"replicas": 1}}.items()
 }
 app.own_keys(int, keys=re.compile("^counter"), durable=True)  # plain keys, with the default budget

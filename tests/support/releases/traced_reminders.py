@@ -6,7 +6,7 @@ from swimring.tracing import Trace, use_trace
 
 def declare(name, **options):
     service = Service(name)
-    keys = service.own_keys(int, **options)
+    keys = service.own_keys(int, **{"replicas": 0} | options)
 
     @service.on("post", once=True)
     async def post(request: Request) -> None:

@@ -14,7 +14,7 @@ class Trip:
 class Trips:
     def __init__(self, name="trips", kind=Trip, **options):
         app = self.app = Service(name)
-        trips = self.keys = app.own_keys(kind, **{"auto_create": False} | options)
+        trips = self.keys = app.own_keys(kind, **{"auto_create": False, "replicas": 0} | options)
         self.notes = trips.records("notes", str) if options.get("durable") else None
         self.reminded = []
 

@@ -30,7 +30,7 @@ def draw_service(rng: random.Random, lines: list[str]) -> Service:
     options |= rng.choice([{"durable": True}, {"replicas": 0}, {"replicas": 1}])
     options |= rng.choice([{}, {"initial": load}]) | rng.choice([{}, {"budget": 1}])
     options |= rng.choice([{}, {"forget_after": 2}])
-    app.own_keys(int, **options)
+    app.own_keys(int, **{"replicas": 0} | options)
 
     async def add(request: Request, takes: float) -> int:
         lines.append(f"{trio.current_time():.3f} {request.node.name} adds to {request.key}")

@@ -32,7 +32,9 @@ class Program:
         self.lines: list[str] = []
         self.app = Service("alarms")
         options = {"durable": True} if seed % 2 else {"replicas": 2}
-        keys = self.app.own_keys(int, idle=2, one_at_a_time=rng.random() < 0.6, reminders_at_once=2, **options)
+        keys = self.app.own_keys(
+            int, idle=2, one_at_a_time=rng.random() < 0.6, reminders_at_once=2, **{"replicas": 0} | options
+        )
 
         @self.app.on("edit")
         async def edit(request: Request, name: str, reminder_id: int | None, after: float | None) -> None:
