@@ -19,7 +19,7 @@ import tempfile
 from collections import defaultdict
 from pathlib import Path
 
-from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.compatibility.conftest import PREVIOUS, ROOT, extract
 
 GROWTH = 1.2
 SERVICE = """
@@ -79,7 +79,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as place:
         folder = Path(place)
         (folder / "starts.py").write_text(SERVICE)
-        release = extract(RELEASES[-1], folder / "release", "swimring")
+        release = extract(PREVIOUS, folder / "release", "swimring")
         for _ in range(1 + rounds):
             for name, arguments in PROGRAMS.items():
                 seconds["trio"].append(measure(("-c", "import trio"), ROOT, folder))

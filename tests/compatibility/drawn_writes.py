@@ -1,7 +1,6 @@
-"""A program that 0.10 runs too: it draws models with rules and calls that change them, and prints what is stored.
+"""Draws models with rules and calls that change them, and prints what is stored. The previous release runs it too.
 
-Its arguments are a range of seeds. With ``spelled-out``, the first rule of each model stands behind no alias.
-With ``deletes-unchanged``, a transaction that ends with its key deleted assigns nothing.
+Its arguments are a range of seeds.
 """
 
 import copy
@@ -139,9 +138,9 @@ READ_BACK = [
 CONFIGS = [*[{}] * 8, {"strict": True}, {"str_strip_whitespace": True}, {"extra": "allow"}, {"use_enum_values": True}]
 
 
-def draw_field(rng, depth, *, hides_rules, in_model):
+def draw_field(rng, depth, *, in_model):
     if depth and rng.random() < 0.35:
-        inner, fields = draw_class(rng, depth - 1, hides_rules=hides_rules)
+        inner, fields = draw_class(rng, depth - 1)
         values = [inner(), type("Subclass", (inner,), {})()]
         values += [changed(inner(), name, value) for name, one in fields.items() for value in one.values]
         return rng.choice([Drawn(inner, values), Drawn(list[inner], [[one] for one in values])])
@@ -150,21 +149,19 @@ def draw_field(rng, depth, *, hides_rules, in_model):
     return rng.choice(rng.choice([PLAIN, PLAIN, BOUNDED, BOUNDED, VALIDATED]))
 
 
-def draw_class(rng, depth, *, hides_rules):
-    """Return a class and its fields. Unless it ``hides_rules``, its first rule stands behind no alias."""
+def draw_class(rng, depth):
+    """Return a class and its fields."""
     is_model = rng.random() < 0.75
     names = "abc"[: rng.randint(1, 3)]
-    fields = {name: draw_field(rng, depth, hides_rules=hides_rules, in_model=is_model) for name in names}
+    fields = {name: draw_field(rng, depth, in_model=is_model) for name in names}
     has_hook = rng.random() < 0.2
-    may_hide = hides_rules or has_hook or not is_model
     declared = {}
     for name, drawn in fields.items():
         hint = drawn.hint
         has_rule = any(drawn is one for one in BOUNDED + VALIDATED)
         alias = rng.choice([None, None, TypeAliasType, NewType])
-        if has_rule and alias and may_hide:
+        if has_rule and alias:
             hint = alias(f"Alias{name}", hint)
-        may_hide = may_hide or has_rule
         first = drawn.values[0]
         is_scalar = type(first) in (int, float, str, Decimal)
         default = {"default": first} if is_scalar else {"default_factory": lambda first=first: copy.deepcopy(first)}
@@ -180,9 +177,9 @@ def draw_class(rng, depth, *, hides_rules):
 class Series:
     """The service of one seed, and its calls."""
 
-    def __init__(self, seed, *, hides_rules):
+    def __init__(self, seed):
         self._rng = random.Random(seed)
-        kind, self._fields = draw_class(self._rng, 2, hides_rules=hides_rules)
+        kind, self._fields = draw_class(self._rng, 2)
         self.app = Service(f"drawn{seed}")
         keys = self.app.own_keys(kind, durable=True, idle=IDLE)
 
@@ -205,9 +202,6 @@ class Series:
         finds_key_closed = self._rng.random() < 0.1
         steps = [self._draw_step() for _ in range(self._rng.choice([0, 1, 1, 1, 2, 3]))]
         handler = self._rng.choice(self._handlers)
-        writes = [step for step, _, _ in steps if step in ("checkpoint", "delete")]
-        if handler.once and writes[-1:] == ["delete"] and "deletes-unchanged" in sys.argv:
-            steps = [(step, name, number) for step, name, number in steps if step != "assign"]
         return finds_key_closed, handler, steps
 
     def _draw_step(self):
@@ -240,6 +234,6 @@ async def run_all(all_series):
 if __name__ == "__main__":
     logging.disable()
     first, end = map(int, sys.argv[1:3])
-    drawn = [Series(seed, hides_rules="spelled-out" not in sys.argv) for seed in range(first, end)]
+    drawn = [Series(seed) for seed in range(first, end)]
     batches = [run_simulation(run_all, drawn[start : start + 10], seed=0) for start in range(0, len(drawn), 10)]
     json.dump([outcomes for batch in batches for outcomes in batch], sys.stdout)

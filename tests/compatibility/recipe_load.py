@@ -1,4 +1,4 @@
-"""A node with all recipes that keeps using them, and checks each answer. It runs on 4d231db5 and on today.
+"""A node with all recipes that keeps using them, and checks each answer. The previous release runs it too.
 
 ``python recipe_load.py NAME SEED`` serves until SIGTERM. A failed call or a wrong answer ends it with status 1.
 """

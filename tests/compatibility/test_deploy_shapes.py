@@ -4,13 +4,11 @@ import itertools
 import random
 import signal
 from contextlib import AsyncExitStack
-from pathlib import Path
 
 import pytest
 import trio
 
 from swimring.client import connect
-from tests.compatibility.conftest import extract
 from tests.compatibility.test_rolling_upgrade import ROOT
 from tests.support.releases import open_rooms
 from tests.support.suite.hanging import HANGS
@@ -18,7 +16,6 @@ from tests.support.system.processes import environment, started
 
 pytestmark = pytest.mark.release
 
-RELEASE_0_13 = "6e51d0c9"
 ROOMS = [f"{kind} {number}" for kind in open_rooms.rooms for number in range(6)]
 COUNTERS = [f"counter {number}" for number in range(24)]
 
@@ -102,12 +99,12 @@ async def out_and_in(fleet):
 
 
 @pytest.mark.parametrize(
-    ("nodes", "release", "deploy"),
-    [(3, None, blue_green), (2, None, out_and_in), (3, RELEASE_0_13, blue_green)],
-    ids=["blue-green", "2 to 6 to 2 nodes", "blue-green from 0.13"],
+    ("nodes", "is_upgrade", "deploy"),
+    [(3, False, blue_green), (2, False, out_and_in), (3, True, blue_green)],
+    ids=["blue-green", "2 to 6 to 2 nodes", "blue-green from the previous release"],
 )
-async def test_no_call_fails_and_no_change_is_lost_or_doubled(nodes, release, deploy, postgres, tmp_path: Path):
-    version = ROOT if release is None else extract(release, tmp_path, "swimring")
+async def test_no_call_fails_and_no_change_is_lost_or_doubled(nodes, is_upgrade, deploy, postgres, previous):
+    version = previous if is_upgrade else ROOT
     with trio.fail_after(3 * HANGS):
         async with AsyncExitStack() as stack:
             fleet = Fleet(stack, postgres.url(postgres.new_database()))

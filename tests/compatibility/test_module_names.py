@@ -1,7 +1,4 @@
-"""A module can move, because no contract and no failure record depends on its place.
-
-`test_value_bytes` and `test_changed_values` show the same for stored values and for the ids of calls.
-"""
+"""A module can move, because no contract and no failure record depends on its place."""
 
 import subprocess
 import sys
@@ -11,8 +8,7 @@ import pytest
 from swimring.codec import ShapeError
 from swimring.mux import decode_failure, encode_failure
 from swimring.storage.postgres.primary import LockTimeout
-from tests.compatibility.conftest import RELEASES, ROOT
-from tests.support.suite.tiers import all_but_last
+from tests.compatibility.conftest import ROOT
 from tests.support.system.processes import environment
 
 PROGRAM = """
@@ -33,8 +29,7 @@ async def order(request: Request, order: Annotated[Order, KeepUnknown]) -> Reply
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("each_release", all_but_last(pytest.mark.release, RELEASES[4:]), indirect=True)
-def test_a_contract_of_a_release_that_names_classes_of_swimring_imports(each_release, tmp_path_factory):
+def test_a_contract_of_the_previous_release_that_names_classes_of_swimring_imports(previous, tmp_path_factory):
     folder = tmp_path_factory.mktemp("program")
     (folder / "shop.py").write_text(PROGRAM)
 
@@ -42,7 +37,7 @@ def test_a_contract_of_a_release_that_names_classes_of_swimring_imports(each_rel
         environ = {**environment(), "PYTHONPATH": str(version)}
         return subprocess.check_output([sys.executable, *arguments], cwd=folder, env=environ, text=True)
 
-    contract = python(each_release, "-m", "swimring", "contract", "write", "shop:app")
+    contract = python(previous, "-m", "swimring", "contract", "write", "shop:app")
     (folder / "shop_api.py").write_text(contract)
 
     assert "ShapeError" in contract

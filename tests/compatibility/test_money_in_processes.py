@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from swimring.client import connect
-from tests.compatibility.conftest import ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.releases import stalled_transfers as program
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
@@ -90,16 +90,15 @@ async def test_a_payment_with_a_set_counts_once_through_kills_and_a_deploy_that_
         assert await bank.finish() == dict.fromkeys(bank.names, (-100, 100))
 
 
-async def test_a_roll_from_0_4_and_back_loses_and_doubles_nothing(tmp_path):
-    release = extract("90218719", tmp_path / "release", "swimring")
+async def test_a_roll_from_the_previous_release_and_back_loses_and_doubles_nothing(previous, tmp_path):
     async with open_bank(tmp_path) as bank:
-        old = await bank.start(release)
+        old = await bank.start(previous)
         await bank.begin_transfers()
         new = await bank.start(ROOT)
         await bank.begin_transfers()
         await kill(old)
         await bank.begin_transfers()
-        await bank.start(release)
+        await bank.start(previous)
         await bank.begin_transfers()
         await kill(new)
         assert await bank.finish() == dict.fromkeys(bank.names, (-100, 100))

@@ -1,11 +1,11 @@
-"""A deadline that a client lifts, between real processes. With release 0.7 at either end the first one holds."""
+"""A deadline that a client lifts, between real processes of today and of the previous release."""
 
 import sys
 
 import pytest
 import trio
 
-from tests.compatibility.conftest import ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.calls import gateway_service
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
@@ -35,11 +35,9 @@ trio.run(main)
 """
 
 
-@pytest.mark.parametrize(
-    ("caller", "node", "expected"), [("today", "today", "lifted"), ("today", "0.7", "kept"), ("0.7", "today", "kept")]
-)
-async def test_a_deadline_moves_only_if_both_ends_can_move_it(tmp_path, caller, node, expected):
-    sources = {"today": ROOT, "0.7": extract("d8daa3a5", tmp_path / "release", "swimring")}
+@pytest.mark.parametrize(("caller", "node"), [("today", "previous"), ("previous", "today")])
+async def test_a_lifted_deadline_moves_at_the_node(previous, tmp_path, caller, node):
+    sources = {"today": ROOT, "previous": previous}
     variables = {name: {**environment(), "PYTHONPATH": str(source)} for name, source in sources.items()}
     (tmp_path / "lines.py").symlink_to(gateway_service.__file__)
     options = "--listen", "127.0.0.1:0", "--admin", "off", "--join", "127.0.0.1:1"
@@ -47,4 +45,4 @@ async def test_a_deadline_moves_only_if_both_ends_can_move_it(tmp_path, caller, 
         async with started("run", "lines:app", *options, cwd=tmp_path, environ=variables[node]) as running:
             command = sys.executable, "-c", CALLER, await running.wait_address()
             done = await trio.run_process(command, cwd=tmp_path, env=variables[caller], capture_stdout=True)
-    assert done.stdout.decode().strip() == expected
+    assert done.stdout.decode().strip() == "lifted"

@@ -1,4 +1,4 @@
-"""A connection between a process of today and one of 0.10 is replaced and closed, and loses no call, cast or row."""
+"""A connection between processes of two releases is replaced and closed, and loses no call, cast or row."""
 
 import re
 import signal
@@ -9,7 +9,7 @@ from functools import partial
 import pytest
 import trio
 
-from tests.compatibility.conftest import ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.releases import uploading_peer
 from tests.support.suite.hanging import HANGS
 from tests.support.suite.tiers import all_but_first
@@ -19,14 +19,12 @@ CASES = [("client", "server"), ("client", "client"), ("node", "server"), ("node"
 
 
 @pytest.mark.parametrize(("caller_role", "old_role"), all_but_first(pytest.mark.release, CASES))
-async def test_a_rotation_and_a_leaving_caller_lose_nothing_beside_0_10(caller_role, old_role, tmp_path):
-    release = extract("41cf08f3", tmp_path, "swimring")
-
+async def test_a_rotation_and_a_leaving_caller_lose_nothing(caller_role, old_role, previous):
     async def start(role, *arguments):
         run = partial(
             trio.run_process,
             [sys.executable, "-P", uploading_peer.__file__, role, *arguments],
-            env={**environment(), "PYTHONPATH": str(release if role == old_role else ROOT)},
+            env={**environment(), "PYTHONPATH": str(previous if role == old_role else ROOT)},
             check=False,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,

@@ -1,4 +1,4 @@
-"""A cluster with certificates is rolled from 0.4 to an enforced access file and back, under load."""
+"""A cluster with certificates is rolled from the previous release to an enforced access file and back, under load."""
 
 import signal
 import subprocess
@@ -9,9 +9,9 @@ import pytest
 import trio
 
 from swimring.client import connect
-from tests.compatibility.conftest import ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.access.access_teams import ACCESS, SECRET, teams  # noqa: F401 - a fixture
-from tests.support.system.processes import Running, environment, started
+from tests.support.system.processes import Running, environment
 
 pytestmark = pytest.mark.release
 
@@ -36,15 +36,15 @@ async def place(request: Request) -> int:
 """
 
 
-async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_back(teams, tmp_path):  # noqa: F811
-    release, counts, addresses = extract("90218719", tmp_path / "release", "swimring"), [0] * 20, ["127.0.0.1:1"]
+async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_back(teams, previous, tmp_path):  # noqa: F811
+    counts, addresses = [0] * 20, ["127.0.0.1:1"]
     (tmp_path / "app.py").write_text(APP)
     teams.write("enforce = false\n" + ACCESS)
 
     async def start(team, name, *, is_old):
         tls = teams.unchecked(team) if is_old else teams[team]
         files = {f"SWIMRING_TLS_{one.upper()}": getattr(tls, one) for one in ("cert", "key", "ca", "access")}
-        environ = {**environment(), "PYTHONPATH": release if is_old else ROOT, "SWIMRING_SECRET": SECRET, **files}
+        environ = {**environment(), "PYTHONPATH": previous if is_old else ROOT, "SWIMRING_SECRET": SECRET, **files}
         options = ["--cluster", "shop", "--name", name, "--listen", "127.0.0.1:0", "--join", addresses[-1]]
         run = partial(
             trio.run_process,
@@ -86,9 +86,6 @@ async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_bac
                 found += 1
         return found
 
-    environ = {**environment(), "PYTHONPATH": str(release), "SWIMRING_TLS_ACCESS": str(teams.file)}
-    async with started("run", "app:orders", cwd=tmp_path, environ=environ) as unable:
-        assert (await unable.wait_ended(), "SWIMRING_TLS_ACCESS" in unable.said) == (2, True)
     rounds = trio.lowlevel.ParkingLot()
     async with trio.open_nursery() as nursery:
         stock = [await start("inventory", f"old{number}", is_old=True) for number in range(2)]
@@ -107,7 +104,7 @@ async def test_no_call_fails_while_a_cluster_is_rolled_to_enforced_rules_and_bac
                     await node.wait_said("the access file has changed")
                 assert await refused() == len(counts)
                 await replace(stock[0], "inventory", "back", is_old=True)
-                assert 0 < await refused() < len(counts), "a node of 0.4 serves every certificate"
+                assert 0 < await refused() < len(counts), "a node without the file serves every certificate"
                 await next_round()
                 loading.cancel_scope.cancel()
         nursery.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Nodes of each release from 0.2 on serve all recipes beside those of today, while a cluster is rolled and back."""
+"""Nodes of the previous release and of today serve all recipes, while a cluster is rolled forth and back."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-import pytest
 import trio
 
 from swimring import open_node
 from tests.compatibility import recipe_load
-from tests.compatibility.conftest import RELEASES, ROOT, extract
-from tests.support.suite.tiers import all_but_last
+from tests.compatibility.conftest import ROOT
 from tests.support.system.processes import Running, environment
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
     from pathlib import Path
+
+    import pytest
 
 
 @asynccontextmanager
@@ -47,12 +47,10 @@ async def loaded_node(version: Path, name: str, seed: str) -> AsyncIterator[Runn
             sys.stderr.write(f"The output of {name}:\n{output}\n")  # pytest shows it if the test fails
 
 
-@pytest.mark.parametrize("commit", all_but_last(pytest.mark.release, RELEASES[1:]))
 async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is_rolled(
-    commit: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    previous: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "swimring")  # a failure then shows who had joined, left or become a suspect
-    release = extract(commit, tmp_path, "swimring")
     async with AsyncExitStack() as stack:
         caller = await stack.enter_async_context(open_node(name="caller", cluster="rolled", listen="127.0.0.1:0"))
 
@@ -65,15 +63,15 @@ async def test_no_call_of_a_recipe_fails_and_no_state_is_lost_while_a_cluster_is
             assert "lost what" not in node.said
             assert "not handed over" not in node.said
 
-        nodes = [await start(stack, release, f"old{number}") for number in range(2)]
+        nodes = [await start(stack, previous, f"old{number}") for number in range(2)]
         await caller.wait_ring("counts", nodes=2)
-        await caller.set_for_all("queue_for/counts", 30)  # nodes of 0.2 pass its tag on, and ignore it
+        await caller.set_for_all("queue_for/counts", 30)
         load, ticks = recipe_load.Load(caller, pause=0.4), 0
         async with trio.open_nursery() as nursery, AsyncExitStack() as later:
             nursery.start_soon(load.run)
-            for version, name in ((ROOT, "new0"), (ROOT, "new1"), (release, "back0"), (release, "back1")):
+            for version, name in ((ROOT, "new0"), (ROOT, "new1"), (previous, "back0"), (previous, "back1")):
                 nodes.append(await start(later, version, name))
-                assert ("queue_for/counts: set to 30" in nodes[-1].said) == (version == ROOT or commit != RELEASES[1])
+                assert "queue_for/counts: set to 30" in nodes[-1].said
                 await stop(nodes.pop(0))
                 before, ticks = ticks, await recipe_load.counts.get(caller, "ticks") or 0
                 assert ticks >= before

@@ -1,14 +1,14 @@
-"""A roll from release 0.12 and back, while rooms have guests and lines that only their exits store."""
+"""A roll from the previous release and back, while rooms have guests and lines that only their exits store."""
 
 import itertools
 from contextlib import AsyncExitStack
 from pathlib import Path
 
-import pytest
 import trio
 
 import swimring
 from swimring.client import connect
+from tests.compatibility.conftest import PREVIOUS_VERSION
 from tests.compatibility.test_rolling_upgrade import ROOT, roll, start
 from tests.support.releases import open_rooms
 from tests.support.suite.hanging import HANGS
@@ -16,8 +16,7 @@ from tests.support.suite.hanging import HANGS
 KEYS = [f"{kind} {number}" for kind in open_rooms.rooms for number in range(4)]
 
 
-@pytest.mark.parametrize("each_release", ["b1597b4a"], indirect=True)
-async def test_open_rooms_keep_their_lines_and_guests_in_a_roll_and_back(each_release, tmp_path):
+async def test_open_rooms_keep_their_lines_and_guests_in_a_roll_and_back(previous, tmp_path):
     versions = {}
     said = dict.fromkeys(KEYS, 0)
     changed = trio.lowlevel.ParkingLot()
@@ -43,16 +42,15 @@ async def test_open_rooms_keep_their_lines_and_guests_in_a_roll_and_back(each_re
 
     how = {"program": Path(open_rooms.__file__), "storage": tmp_path / "rooms.sqlite"}
     async with AsyncExitStack() as stack:
-        nodes = [await start(stack, each_release, "n00", "127.0.0.1:1", **how)]
+        nodes = [await start(stack, previous, "n00", "127.0.0.1:1", **how)]
         mesh = await stack.enter_async_context(connect(await nodes[0].wait_address(), cluster="rolled"))
         nursery = await stack.enter_async_context(trio.open_nursery())
         for key in KEYS:
             nursery.start_soon(talk, key)
             nursery.start_soon(attend, key)
-        await wait_served_by("0.12.0")
+        await wait_served_by(PREVIOUS_VERSION)
         nodes = await roll(stack, nodes, ROOT, turn=1, **how)
         await wait_served_by(swimring.__version__)
-        # A new node of 0.12 waits only for an old one that holds copies, as this one does of the rooms in memory.
-        await roll(stack, nodes, each_release, turn=2, **how)
-        await wait_served_by("0.12.0")
+        await roll(stack, nodes, previous, turn=2, **how)
+        await wait_served_by(PREVIOUS_VERSION)
         nursery.cancel_scope.cancel()

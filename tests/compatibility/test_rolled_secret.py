@@ -1,4 +1,4 @@
-"""A cluster with a secret is rolled from 4d231db5 to today, and then to required encryption, under load."""
+"""A cluster with a secret is rolled from the previous release, and then to required encryption, under load."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import trio
 
 from swimring import open_node
 from swimring.client import connect
-from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.system.processes import Running, environment
 
 pytestmark = pytest.mark.release
@@ -49,8 +49,8 @@ trio.run(main)
 """
 
 
-async def test_no_call_fails_while_a_cluster_with_a_secret_is_rolled_to_encryption(tmp_path):
-    release, answered = extract(RELEASES[1], tmp_path, "swimring"), set()
+async def test_no_call_fails_while_a_cluster_with_a_secret_is_rolled_to_encryption(previous):
+    answered = set()
     async with (
         open_node(name="seed", cluster="rolled", listen="127.0.0.1:0", join=["127.0.0.1:1"], secret=KEY) as seed,
         connect(seed.me.address, secret=KEY) as mesh,
@@ -77,7 +77,7 @@ async def test_no_call_fails_while_a_cluster_with_a_secret_is_rolled_to_encrypti
                     answered.add((caller, await caller.request({"ns": "rolled", "cmd": "where", "key": f"k{number}"})))
                     await trio.sleep(0.005)
 
-        nodes = [await start(release, "old0"), await start(release, "old1")]
+        nodes = [await start(previous, "old0", "off"), await start(previous, "old1", "off")]
         for caller in (seed, mesh):
             nursery.start_soon(load, caller)
         plain_peers = []

@@ -1,4 +1,4 @@
-"""Nodes of the first release and of today serve one cluster while it is rolled from one to the other and back."""
+"""Nodes of the previous release and of today serve one cluster while it is rolled forth and back."""
 
 from __future__ import annotations
 
@@ -9,12 +9,9 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import pytest
 import trio
 
-from examples.ticker import prices
 from swimring.client import connect
-from swimring.errors import InvalidRequest
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import Running, environment, started
 
@@ -67,14 +64,11 @@ async def start(
     name: str,
     join: str,
     *,
-    example: str = "",
     program: Path = COUNTER,
     storage: Path | None = None,
     options: tuple[str, ...] = (),
 ) -> Running:
-    """Run a node with the code in ``version``, and wait until it serves: an example of its own, or ``program``."""
-    if example or (version != ROOT and (version / "examples").exists()):
-        program = version / f"examples/{example or 'counter'}.py"
+    """Run ``program`` with the package in ``version``, and wait until it serves."""
     arguments = ("--name", name, "--cluster", "rolled", "--listen", "127.0.0.1:0", "--join", join, *options)
     arguments += () if storage is None else ("--storage", str(storage))
     environ = {**environment(), "PYTHONPATH": str(version)}
@@ -83,29 +77,28 @@ async def start(
     return node
 
 
-async def test_no_call_fails_and_no_state_is_lost_while_a_cluster_is_rolled(release: Path) -> None:
+async def test_no_call_fails_and_no_state_is_lost_while_a_cluster_is_rolled(previous: Path) -> None:
     async with AsyncExitStack() as stack:
-        nodes = [await start(stack, release, "n00", "127.0.0.1:1")]
-        nodes += [await start(stack, release, f"n0{number}", await nodes[0].wait_address()) for number in (1, 2)]
+        nodes = [await start(stack, previous, "n00", "127.0.0.1:1")]
+        nodes += [await start(stack, previous, f"n0{number}", await nodes[0].wait_address()) for number in (1, 2)]
         mesh = await stack.enter_async_context(connect(await nodes[2].wait_address(), cluster="rolled"))
         load = Load(mesh)
         nursery = await stack.enter_async_context(trio.open_nursery())
         for number in range(BUSY_KEYS):
             nursery.start_soon(load.run, f"k{number}")
         nodes = await roll(stack, nodes, ROOT, turn=1)
-        nodes = await roll(stack, nodes, release, turn=2)
+        nodes = await roll(stack, nodes, previous, turn=2)
         nursery.cancel_scope.cancel()
         assert load.failed == []
         assert min(load.added.values()) > 10
 
 
-@pytest.mark.parametrize("each_release", ["4d231db5"], indirect=True)
-async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(each_release: Path, tmp_path: Path) -> None:
+async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(previous: Path, tmp_path: Path) -> None:
     durable = {"program": tmp_path / "durable_counter.py", "storage": tmp_path / "states.sqlite"}
     durable["program"].write_text(COUNTER.read_text().replace("replicas=2", "replicas=2, durable=True"))
     async with AsyncExitStack() as stack:
-        nodes = [await start(stack, each_release, "n00", "127.0.0.1:1")]
-        nodes += [await start(stack, each_release, "n01", await nodes[0].wait_address())]
+        nodes = [await start(stack, previous, "n00", "127.0.0.1:1")]
+        nodes += [await start(stack, previous, "n01", await nodes[0].wait_address())]
         mesh = await stack.enter_async_context(connect(await nodes[1].wait_address(), cluster="rolled"))
         load = Load(mesh)
         nursery = await stack.enter_async_context(trio.open_nursery())
@@ -128,35 +121,3 @@ async def test_a_roll_turns_keys_durable_and_they_outlast_all_nodes(each_release
     assert load.failed == []
     assert [found[f"idle{number}"] for number in range(KEYS)] == [1] * KEYS
     assert {found[key] - count for key, count in load.added.items()} <= {0, 1}  # the last call of each was cancelled
-
-
-async def test_a_handler_on_nodes_of_the_first_release_can_be_followed(release: Path) -> None:
-    async with AsyncExitStack() as stack:
-        nodes = {"old1": await start(stack, release, "old1", "127.0.0.1:1", example="ticker")}
-        address = await nodes["old1"].wait_address()
-        nodes["old2"] = await start(stack, release, "old2", address, example="ticker")
-        mesh = await stack.enter_async_context(connect(address, await nodes["old2"].wait_address(), cluster="rolled"))
-        await mesh.wait_ring("ticker", nodes=2)
-        with trio.fail_after(HANGS):
-            async with mesh.follow(prices, "ACME", every=0.01) as followed:
-                first = await anext(followed)
-                assert followed.gaps == 0
-                nodes[first.node].signal(signal.SIGKILL)
-                while (await anext(followed)).node == first.node:
-                    pass
-                assert followed.gaps == 1
-
-
-async def test_keys_are_listed_as_soon_as_no_node_of_the_first_release_has_any(release: Path) -> None:
-    async with AsyncExitStack() as stack:
-        old = await start(stack, release, "old", "127.0.0.1:1")
-        new = await start(stack, ROOT, "new", await old.wait_address())
-        mesh = await stack.enter_async_context(connect(await new.wait_address(), cluster="rolled"))
-        await mesh.wait_ring("counter", nodes=2)
-        for number in range(KEYS):
-            await mesh.request({"ns": "counter", "cmd": "add", "key": f"k{number}"})
-        with pytest.raises(InvalidRequest, match="old runs an earlier release, which cannot list keys"):
-            await anext(aiter(mesh.keys("counter")))
-        old.signal(signal.SIGTERM)
-        assert await old.wait_ended() == 0, old.said
-        assert sorted([key async for key in mesh.keys("counter")]) == sorted(f"k{number}" for number in range(KEYS))

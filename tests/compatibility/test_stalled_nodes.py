@@ -1,11 +1,11 @@
-"""A node that has stalled asks for the deadlines of its calls, between real processes of all releases."""
+"""A node that has stalled asks for the deadlines of its calls, between real processes of two releases."""
 
 import sys
 
 import pytest
 import trio
 
-from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.compatibility.conftest import ROOT
 from tests.support.suite.hanging import HANGS
 from tests.support.system.processes import environment, started
 
@@ -66,24 +66,15 @@ async def main(address, kind):
 
 anyio.run(main, *sys.argv[1:], backend="asyncio" if sys.argv[2] == "asyncio" else "trio")
 """
-LAST_WITHOUT = "3b4de153"
 
 
 @pytest.mark.parametrize(
     ("kind", "caller", "node"),
-    [
-        ("node", RELEASES[0], "today"),
-        ("asyncio", RELEASES[0], "today"),
-        ("node", LAST_WITHOUT, "today"),
-        ("asyncio", LAST_WITHOUT, "today"),
-        ("asyncio", "today", LAST_WITHOUT),
-        ("trio", "today", "today"),
-        ("asyncio", "today", "today"),
-    ],
+    [("node", "previous", "today"), ("asyncio", "today", "previous"), ("trio", "today", "today")],
 )
-async def test_a_call_gets_back_the_time_of_a_stall_only_if_both_ends_can_do_that(tmp_path, kind, caller, node):
+async def test_a_call_gets_back_the_time_of_a_stall(previous, tmp_path, kind, caller, node):
     def variables(release):
-        source = ROOT if release == "today" else extract(release, tmp_path / release, "swimring")
+        source = ROOT if release == "today" else previous
         return {**environment(), "PYTHONPATH": str(source)}
 
     (tmp_path / "clock.py").write_text(SERVICE)
@@ -92,5 +83,4 @@ async def test_a_call_gets_back_the_time_of_a_stall_only_if_both_ends_can_do_tha
         async with started("run", "clock:app", *options, cwd=tmp_path, environ=variables(node)) as running:
             command = sys.executable, "-c", CALLER, await running.wait_address(), kind
             done = await trio.run_process(command, cwd=tmp_path, env=variables(caller), capture_stdout=True)
-    lacks_the_stall = float(done.stdout) > 2.5
-    assert lacks_the_stall == (caller != node)
+    assert float(done.stdout) <= 2.5, "the stall has lasted for three seconds"

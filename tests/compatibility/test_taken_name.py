@@ -1,4 +1,4 @@
-"""A second node under the name of a node of the first release."""
+"""A second node under the name of a node of the previous release."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ if TYPE_CHECKING:
     from pathlib import Path
 
 
-async def test_a_second_node_of_today_stops_and_the_released_one_goes_on(release: Path) -> None:
+async def test_a_second_node_of_today_stops_and_the_released_one_goes_on(previous: Path) -> None:
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(HANGS))
-        first = await start(stack, release, "one", "127.0.0.1:1")
-        living = await start(stack, release, "two", await first.wait_address())
+        first = await start(stack, previous, "one", "127.0.0.1:1")
+        living = await start(stack, previous, "two", await first.wait_address())
         second = await stack.enter_async_context(
             started(
                 "run", str(ROOT / "tests/support/releases/memory_counter.py:app"), "--name", "two",

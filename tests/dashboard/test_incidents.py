@@ -18,12 +18,11 @@ from examples.shop import services as shop
 from swimring import CallError
 from swimring.client import connect
 from swimring.tracing import Trace, use_trace
-from tests.compatibility.conftest import ROOT, extract
 from tests.support.databases.postgres_server import run_postgres
 from tests.support.monitoring.dashboard_cluster import TOKEN
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
-from tests.support.system.processes import environment, started
+from tests.support.system.processes import started
 from tests.support.web.webdriver import ENTER, open_browser
 
 MARKUP = "<img src=x onerror=\"document.title='hit'\">"
@@ -85,7 +84,7 @@ class OnCall:
 
 
 @asynccontextmanager
-async def open_shop(folder, *, storage=None, source_of_birch=ROOT, options_of_birch=()):
+async def open_shop(folder, *, storage=None, options_of_birch=()):
     """Run the shop on two nodes. Yield a client, the engineer at the dashboard of amber, and the process of birch."""
     token = folder / "token"
     token.touch(mode=0o600)
@@ -97,10 +96,8 @@ async def open_shop(folder, *, storage=None, source_of_birch=ROOT, options_of_bi
             options = "--name", "amber", "--join", "127.0.0.1:1", "--admin-inspect", "--admin-token-file", str(token)
             amber = await stack.enter_async_context(started(*command, *options, cwd=folder))
             address = await amber.wait_address()
-            variables = environment()
-            variables["PYTHONPATH"] = os.pathsep.join([str(source_of_birch), variables["PYTHONPATH"]])
             options = "--name", "birch", "--join", address, *options_of_birch
-            birch = await stack.enter_async_context(started(*command, *options, cwd=folder, environ=variables))
+            birch = await stack.enter_async_context(started(*command, *options, cwd=folder))
             browser = await stack.enter_async_context(open_browser())
             await birch.wait_address()
             mesh = await stack.enter_async_context(connect(address))
@@ -256,26 +253,3 @@ async def test_a_slow_commit_and_then_a_dead_database_are_named(tmp_path):
                 postgres.crash()
                 await engineer.is_alerted("storage", "bad", "connection")
                 await engineer.checks_looks("overview")
-
-
-async def test_a_node_of_0_10_leaves_gaps_and_no_errors(tmp_path):
-    release = extract("41cf08f3", tmp_path / "release", "swimring")
-    async with open_shop(tmp_path, source_of_birch=release) as (mesh, engineer, _):
-        keys = (f"k{number}" for number in range(1000))
-        key = next(
-            key for key in keys if mesh.lookup(key, "wallets").name == mesh.lookup(key, "orders").name == "birch"
-        )
-        await mesh.call(shop.credit, key, 4711)
-        await mesh.request({"ns": "orders", "cmd": "refund", "key": key, "customer": "ada", "currency": "XTS"})
-        await engineer.is_alerted("failed", "bad", "refund")
-        await engineer.opens(f"#/run?service=orders&id={key}")
-        await engineer.enters_token()
-        await engineer.sees("#problem", "XTS")
-        for address, selector, words in (
-            ("#/node?name=birch", "#tasks", "heartbeat"),
-            (f"#/key?service=wallets&key={key}", "#state", "4711"),
-            ("#/handler?service=wallets&handler=credit", "#slowest", ""),
-        ):
-            await engineer.opens(address)
-            await engineer.sees(selector, words)
-            await engineer.sees(".gap", "birch: its release")

@@ -1,4 +1,4 @@
-"""Pages with `live.js` of 0.14 or of today read event streams from web servers and owners of both releases."""
+"""Pages with `live.js` of the previous release or of today read event streams from servers and owners of both."""
 
 import itertools
 from contextlib import AsyncExitStack
@@ -7,15 +7,13 @@ import httpx
 import pytest
 import trio
 
-from tests.compatibility.conftest import ROOT, extract
+from tests.compatibility.conftest import PREVIOUS, ROOT, extract
 from tests.compatibility.test_rolling_upgrade import start
 from tests.support.suite.hanging import HANGS
 from tests.support.system.free_ports import free_port
 from tests.support.web.relay import Relay
 from tests.support.web.webdriver import open_browser
 
-WITHOUT_NOTICES = "de5912fa"
-"""The last release whose nodes do not report that a handler keeps its turn."""
 PROGRAM = ROOT / "tests/support/releases/live_pages.py"
 
 LOAD = """
@@ -80,7 +78,7 @@ async def test_live_pages_go_on_and_a_question_counts_once_in_a_mixed_cluster(tm
         for page in pages[2:]:
             assert [item for item in seen[page] if item] == [1, 2], "each record arrives once"
 
-    versions = {"old": extract(WITHOUT_NOTICES, tmp_path / "old", "swimring"), "new": ROOT}
+    versions = {"old": extract(PREVIOUS, tmp_path / "old", "swimring"), "new": ROOT}
     webs = {name: f"127.0.0.1:{free_port()}" for name in versions}
     unused_keys = map(str, itertools.count())
     async with AsyncExitStack() as stack:

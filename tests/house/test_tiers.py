@@ -6,7 +6,6 @@ import sys
 
 import pytest
 
-from tests.compatibility.conftest import RELEASES
 from tests.support.suite.tiers import ROOT, has_no_quick_test
 
 CONFTEST = f"""
@@ -39,21 +38,17 @@ class Listing:
 
 raise SystemExit(pytest.main(["--collect-only", "-qqq", "-p", "no:cacheprovider"], [Listing()]))
 """
-WITH_OLDER_RELEASES = (
-    "beside_0_9", "clock_set_back", "deleted_keys", "marked_contracts", "mends_with_settings", "repeated_calls",
-    "rolled_access", "rolled_indexes", "rolled_leases", "rolled_mends", "rolled_outboxes", "rolled_parking",
-    "rolled_records", "rolled_rounds", "rolled_secret", "stream_bytes",
-)  # fmt: skip
 MAY_WAIT_FOR_A_RELEASE = (
     "tests/libraries/",
     "tests/storage/test_mongodb_histories.py::test_histories_are_linearizable",  # these two wait for elections
     "tests/storage/test_mongodb_histories.py::test_repairs_of_torn_records",
-    *(f"tests/compatibility/test_{name}.py" for name in WITH_OLDER_RELEASES),
     "tests/storage/test_libpq_builds.py",  # it needs other builds of psycopg
     "tests/integration/test_eight_seeds.py",  # further seeds of tests that CI runs
     "tests/simulation/clusters/test_deploy_shapes.py::test_a_deploy_of_any_shape",  # CI has a sample as its own test
     # These take long in real time.
     "tests/compatibility/test_deploy_shapes.py",
+    "tests/compatibility/test_rolled_access.py",
+    "tests/compatibility/test_rolled_secret.py",
     "tests/dashboard/test_rolled_pages.py",
     "tests/integration/test_bulk_job.py::test_no_call_of_the_job_fails",
     "tests/integration/test_large_room.py::test_a_thousand_guests",
@@ -127,8 +122,8 @@ def test_the_quick_run_imports_each_file_with_a_quick_test(tiers):
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("tiers")
-def test_ci_runs_the_roll_with_the_last_release(tiers):
-    assert any("test_rolled_recipes" in test and RELEASES[-1] in test for test in tiers["slow"])
+def test_ci_runs_the_roll_from_the_previous_release(tiers):
+    assert any("test_rolled_recipes" in test for test in tiers["slow"])
 
 
 @pytest.mark.slow

@@ -1,20 +1,18 @@
-"""``swimring contract check`` against running nodes, and the check of promises beside release 0.4."""
+"""``swimring contract check`` against running nodes."""
 
 from __future__ import annotations
 
 import json
 import signal
-import sys
 from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 import trio
 
-from swimring import Request, Service, issue_certificate
+from swimring import issue_certificate
 from swimring.client import connect
-from tests.compatibility.conftest import ROOT, extract
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import environment, started, swimring
+from tests.support.system.processes import started, swimring
 
 pytestmark = pytest.mark.slow
 
@@ -38,30 +36,10 @@ async def add(request: Request, count: int) -> Stock:
     return Stock(shelves.of(request).state)
 """
 CHANGED = PROGRAM.replace(", once=True", "").replace("on_hand", "in_stock").replace(", errors=[Empty]", "")
-OLD_CALLER = """
-import sys, trio, same
-from swimring import CallError
-from swimring.client import connect
-
-async def main():
-    async with connect(sys.argv[1]) as mesh:
-        await mesh.call(same.add, "tea", 1)
-        await mesh.request({"ns": "inventory", "cmd": "add", "key": "tea", "count": 1}, idempotent=True)
-        try:
-            await mesh.repeated_as("order-7", age=5).call(same.add, "tea", 1)
-        except CallError as error:
-            print(type(error).__name__, error.maybe_executed)
-
-trio.run(main)
-"""
-# Planted bugs. Each is the end of a module that the process imports.
+# A planted bug, as the end of a module that the process imports.
 ASKS_ONE_NODE = """
 from swimring.cli.project import contract
 contract._offers = lambda member, service: member.name == "a"
-"""
-REFUSES_OLD_CALLERS = """
-from swimring.mux import Session
-Session.peer_checks_promises = True
 """
 
 
@@ -70,21 +48,19 @@ def folder(tmp_path):
     (tmp_path / "same.py").write_text(PROGRAM)
     (tmp_path / "changed.py").write_text(CHANGED)
     (tmp_path / "asks_one.py").write_text(PROGRAM + ASKS_ONE_NODE)
-    (tmp_path / "refuses_old.py").write_text(CHANGED + REFUSES_OLD_CALLERS)
     (tmp_path / "other.py").write_text(PROGRAM.replace("inventory", "other"))
     return tmp_path
 
 
 @asynccontextmanager
-async def nodes_with(folder, programs, *options, source=ROOT):
+async def nodes_with(folder, programs, *options):
     """Run a node for each name with its program. Yield them, and the address of the first."""
     nodes, first = {}, None
-    environ = {**environment(), "PYTHONPATH": str(source)}
     async with AsyncExitStack() as stack:
         stack.enter_context(trio.fail_after(HANGS))
         for name, program in programs.items():
             where = "--cluster", "checked", "--name", name, "--listen", "127.0.0.1:0", "--join", first or "127.0.0.1:1"
-            run = started("run", f"{program}:app", *where, "--profile", "wan", *options, cwd=folder, environ=environ)
+            run = started("run", f"{program}:app", *where, "--profile", "wan", *options, cwd=folder)
             nodes[name] = await stack.enter_async_context(run)
             address = await nodes[name].wait_address()
             first = first or address
@@ -144,48 +120,3 @@ async def test_an_identity_without_any_right_can_check(folder):
             "checked 1 handler on 1 node, problems: 0\n",
             "",
         )
-
-
-@pytest.fixture(scope="module")
-def release_04(tmp_path_factory):
-    return extract("90218719", tmp_path_factory.mktemp("release"), "swimring")
-
-
-async def test_nodes_of_the_last_release_are_checked_and_refuse_nothing(folder, release_04):
-    declared = Service("inventory", contract=True)
-
-    @declared.on("add", once=True)
-    async def add(request: Request, count: int) -> dict[str, int]: ...
-
-    async with nodes_with(folder, {"a": "changed", "b": "same"}, source=release_04) as (_, address):
-        status, out, _ = await check(folder, address)
-        assert (status, out.count("(on a)"), out.splitlines()[-1]) == (
-            1,
-            2,
-            "checked 1 handler on 2 nodes, problems: 2",
-        )
-        async with connect(address) as mesh:
-            key = next(key for key in range(99) if mesh.lookup(key).name == "a")
-            assert await mesh.repeated_as("order-7").call(add, key, 1) == {"in_stock": 1}
-
-
-async def run_old_caller(folder, address, release):
-    command, environ = [sys.executable, "-c", OLD_CALLER, address], {**environment(), "PYTHONPATH": str(release)}
-    return await trio.run_process(
-        command, cwd=folder, env=environ, capture_stdout=True, capture_stderr=True, check=False
-    )
-
-
-async def test_only_the_repetitions_of_a_caller_of_the_last_release_are_refused(folder, release_04):
-    async with nodes_with(folder, {"a": "changed"}) as (_, address):
-        done = await run_old_caller(folder, address, release_04)
-        assert (done.returncode, done.stdout) == (0, b"InvalidRequest False\n"), done.stderr
-        async with connect(address) as mesh:
-            assert await mesh.request({"ns": "inventory", "cmd": "add", "key": "tea", "count": 0}) == {"in_stock": 2}
-
-
-async def test_refusing_the_first_attempt_of_a_caller_of_the_last_release_is_found(folder, release_04):
-    async with nodes_with(folder, {"a": "refuses_old"}) as (_, address):
-        done = await run_old_caller(folder, address, release_04)
-    assert (done.returncode, done.stdout) == (1, b"")
-    assert b"its caller relies on once=True" in done.stderr

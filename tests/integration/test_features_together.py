@@ -17,10 +17,10 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from swimring import Service, recipes
-from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.compatibility.conftest import PREVIOUS, ROOT, extract
 from tests.support.calls.ways_to_call import WAYS, WITHIN, open_ways
 from tests.support.recipes import crossed_features
-from tests.support.recipes.crossed_features import CASES, IN_LAST_RELEASE, digest, services
+from tests.support.recipes.crossed_features import CASES, digest, services
 from tests.support.system.processes import environment
 
 pytestmark = pytest.mark.slow
@@ -196,9 +196,9 @@ class NodeProcess:
 
 @pytest.fixture(scope="module")
 def rolled(postgres, tmp_path_factory):
-    """Replace two nodes of 0.3 by those of today, back, and one again. After each step, each key is used."""
+    """Roll two nodes from the previous release, back, and one again. After each step, each key is used."""
     folder, story = tmp_path_factory.mktemp("rolled"), Outcomes("rolled")
-    old, storage = extract(RELEASES[2], folder / "release", "swimring"), postgres.url(postgres.new_database())
+    old, storage = extract(PREVIOUS, folder / "release", "swimring"), postgres.url(postgres.new_database())
     with open_ways(cluster="rolled") as ways, ExitStack() as stack:
         nodes = []
 
@@ -207,12 +207,10 @@ def rolled(postgres, tmp_path_factory):
             nodes.append(NodeProcess(stack, source, folder / f"{name}.log", *options))
 
         def wait_rings():
-            for feature, service in CASES.values():
-                ways.wait_ring(service, nodes=sum(node.is_new or feature in IN_LAST_RELEASE for node in nodes))
+            for _, service in CASES.values():
+                ways.wait_ring(service, nodes=len(nodes))
 
         def use(key, way):
-            if key.feature not in IN_LAST_RELEASE and not any(node.is_new for node in nodes):
-                return
             if key.names:
                 key.check(ways, at_once=not key.feature.holds)
             # A page holds a lock or its presence only as long as its stream, which ends with the node.
@@ -224,7 +222,7 @@ def rolled(postgres, tmp_path_factory):
             start(old, name)
             wait_rings()
         try:
-            story.each("on 0.3", lambda key: use(key, "blocking"))
+            story.each("before the roll", lambda key: use(key, "blocking"))
             steps = [(ROOT, "new0"), (ROOT, "new1"), (old, "back0"), (old, "back1"), (ROOT, "again")]
             for (source, name), way in zip(steps, itertools.cycle(WAYS)):
                 start(source, name)
@@ -239,5 +237,5 @@ def rolled(postgres, tmp_path_factory):
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_roll_from_the_last_release_and_back_keeps_everything_while_the_class_changes(rolled, case):
+def test_a_roll_from_the_previous_release_and_back_keeps_everything_while_the_class_changes(rolled, case):
     rolled.check(case)

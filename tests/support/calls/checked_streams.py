@@ -1,4 +1,4 @@
-"""Handlers and callers that check each byte of their streams. As a program it runs on release 0.7, too."""
+"""Handlers and callers that check each byte of their streams. The previous release runs it too."""
 
 import random
 import sys

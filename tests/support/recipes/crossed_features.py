@@ -1,7 +1,7 @@
 """The features that tests/integration/test_features_together.py crosses, and the program that offers them.
 
-A recipe joins with one line in `FEATURES`: see `Feature`. Release 0.3 runs this file, too. There `Item` has euros, and
-here it has cents, so that a roll changes the class of all stored values as well.
+A recipe joins with one line in `FEATURES`: see `Feature`. The previous release runs this file, too. There `Item`
+has euros, and here it has cents, so that a roll changes the class of all stored values as well.
 """
 
 import hashlib
@@ -18,7 +18,6 @@ from swimring import Reminder, Request, Service
 from swimring.recipes import Cache, KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics
 
 IS_TODAY = "RUNS_RELEASE" not in os.environ
-assert hasattr(swimring, "upgrade") == IS_TODAY, "the process has imported another version of swimring"
 KEYS = ("node", "client", "blocking", "http", "moved", "rolled")
 """The keys that the tests use. A schedule has a job for each."""
 
@@ -215,11 +214,9 @@ FEATURES = {
     "registry": Feature(Registry, "announce", "find", "names", routes=(None, "find"), holds=True),
     "locks": Feature(Locks, "hold", "holders", "each", routes=(by_ticket, "holders"), holds=True, lease=60, limit=9),
     "schedule": Feature(make_schedule, "start", "status", "names", lags=True),
+    "records": Feature(Archive, "add", "search", routes=("add", "items")),
+    "workflows": Feature(make_workflows, "collect added", "items", lags=True, most=99),
 }
-IN_LAST_RELEASE = list(FEATURES.values())
-if IS_TODAY:  # a new recipe joins here
-    FEATURES["records"] = Feature(Archive, "add", "search", routes=("add", "items"))
-    FEATURES["workflows"] = Feature(make_workflows, "collect added", "items", lags=True, most=99)
 
 CASES = {one.name: (feature, one) for name, feature in FEATURES.items() for one in feature.make_services(name)}
 """Each feature with its service, in memory and durable."""

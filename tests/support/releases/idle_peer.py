@@ -1,4 +1,4 @@
-"""A node that calls its peers, and ends its idle connections after 20 ms if its release can: NAME SEED."""
+"""A node that calls its peers, and ends its idle connections after 20 ms: NAME SEED."""
 
 import sys
 from collections import defaultdict
@@ -7,7 +7,8 @@ from dataclasses import replace
 
 import trio
 
-from swimring import Request, Service, calls, open_node
+from swimring import Request, Service, open_node
+from swimring.calls.connections import idle_connections
 from swimring.swim import Profile
 
 SECRET = "07" * 32
@@ -46,9 +47,8 @@ async def silent(request: Request, word: str) -> AsyncIterator[str]:
 
 
 async def main(name, seed):
-    if hasattr(calls, "IdleConnections"):  # only 0.6, which lacks it, and today's code run this
-        calls.connections.idle_connections.MIN_OPEN = 0
-        calls.connections.idle_connections.IDLE_FOR = 0.02
+    idle_connections.MIN_OPEN = 0
+    idle_connections.IDLE_FOR = 0.02
     async with open_node(app, name=name, join=[seed], **SETTINGS):
         print("serves", flush=True)  # noqa: T201 - the test waits for it
         await trio.sleep_forever()

@@ -1,4 +1,4 @@
-"""Workflows that earlier releases and today's source run. Each try of a step appends a line to the file ``tries``."""
+"""Workflows that the previous release runs too. Each try of a step appends a line to the file ``tries``."""
 
 import os
 from contextlib import suppress
@@ -51,27 +51,20 @@ async def parent(run: WorkflowRun, meeting: Meeting, rounds: int) -> list[tuple[
     return results
 
 
-async def can_continue(step: Step) -> bool:
-    return IS_NEW
-
-
 @flows.workflow("meter")
 async def meter(run: WorkflowRun, count: int) -> int:
     while count < ROUNDS:
         await run.wait(go)
         count += 1
-        if await run.step(can_continue):
-            await run.continue_as(meter, count)
+        await run.continue_as(meter, count)
     await run.wait(go)
     return count
 
 
 async def speak(step: Step) -> str:
-    """End when the file ``spoken`` exists."""
-    with step.interruptible() if IS_NEW else trio.CancelScope() as scope:
-        while not Path("spoken").exists():  # noqa: ASYNC110, ASYNC240 - another process has no event
-            await trio.sleep(0.05)
-    return "interrupted" if scope.cancelled_caught else "whole"
+    with step.interruptible():
+        await trio.sleep_forever()
+    return "interrupted"
 
 
 @flows.workflow("speech")

@@ -1,4 +1,4 @@
-"""Transfers that stall between their debit and their credit, until the file ``$GATE`` exists. 0.4 can run this program.
+"""Transfers that stall between their debit and their credit, until the file ``$GATE`` exists.
 
 With ``$SEATS``, a payment has a set. With ``$NOTE``, it has a further field with a default.
 """

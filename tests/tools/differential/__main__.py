@@ -12,7 +12,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.compatibility.conftest import RELEASES, ROOT, extract
+from tests.compatibility.conftest import PREVIOUS, ROOT, extract
 from tests.tools import differential
 
 SCENARIOS = [module.name for module in pkgutil.iter_modules(differential.__path__) if module.name != "__main__"]
@@ -47,7 +47,7 @@ def run_with(source: Path, scenario: str, seeds: int) -> list[str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=differential.__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("scenario", choices=SCENARIOS)
-    parser.add_argument("--against", default=RELEASES[-1], metavar="COMMIT")
+    parser.add_argument("--against", default=PREVIOUS, metavar="COMMIT")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--print", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
