@@ -7,10 +7,10 @@ A difference between systems
     Carried out by: the same, and `swimring/net/platforms.py`.
 
 A command of the namespace `swimring`
-    Decided in: `./commands.py` (first release, right, bound); `swimring/service/builtin_api.py` (its types, if it
+    Decided in: `./commands.py` (right, bound); `swimring/service/builtin_api.py` (its types, if it
     crosses packages).
     Carried out by: `swimring/node/requests/builtin_handlers.py`, or a method that `Ownership.register` names.
-    `tests/compatibility/test_own_commands.py` checks the contract of each release.
+    `tests/compatibility/test_own_commands.py` checks the contract of the previous release.
 """
 
 __all__: list[str] = []

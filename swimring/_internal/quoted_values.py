@@ -59,7 +59,7 @@ def text_for_log(stored: str) -> str:
 def is_worded_by_swimring(reason: str) -> bool:
     """Return whether the reason of an `InvalidRequest` may be about a type check, and is no handler's own refusal.
 
-    Only the text can tell, since nodes of earlier releases send no code for a type check.
+    Only the text can tell, since an error of a type check has no code, also in stored runs.
     """
     return bool(_HANDLER.match(reason) or _KEY.match(reason))
 

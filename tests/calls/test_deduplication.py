@@ -41,15 +41,8 @@ def test_a_call_whose_first_attempts_were_made_elsewhere_is_as_old_as_they_are()
 
 def test_a_named_call_has_the_hash_that_release_0_9_gives_it() -> None:
     call = OutgoingCall("wallets", "debit", "ada", {"cents": 1})
-    name_call(call, "order 7", compare_fields=True, idempotent=False, number=2**62, age=None, now=0)
+    name_call(call, "order 7", compare_fields=True, number=2**62, age=None, now=0)
     assert call.once.id_at(0).caller.hex() == "0a4c41cc614bfd89"
-
-
-def test_a_call_is_neither_harmless_nor_repeated_by_its_program_unless_that_says_so() -> None:
-    deliveries = Deliveries(CallId(caller=b"a caller", number=1, lowest=1), began=0)
-    assert (deliveries.is_harmless, deliveries.is_repeated_outside) == (False, False)
-    deliveries.allow_repetition_by_program(name=None, is_harmless=True)
-    assert (deliveries.is_harmless, deliveries.is_repeated_outside) == (True, True)
 
 
 @pytest.mark.parametrize(("kind", "base"), [(IdKind.DERIVED, 0), (IdKind.NAMED, 2**62)])

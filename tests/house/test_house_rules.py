@@ -40,7 +40,9 @@ def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
         for path in MODULES
         if "protocol" in path.read_text()
         for node in ast.walk(ast.parse(path.read_text()))
-        if isinstance(node, ast.Compare) and re.search(r"(^|[._])protocol$", ast.unparse(node.left))
+        if isinstance(node, ast.Compare)
+        and re.search(r"(^|[._])protocol$", ast.unparse(node.left))
+        and not isinstance(node.ops[0], (ast.Is, ast.IsNot))
     ]
     allowed = re.compile(rf".*protocol (<|>=) ({PROTOCOL}|OLDEST_PROTOCOL)")
     assert branches

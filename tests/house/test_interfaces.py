@@ -26,9 +26,7 @@ DIFFERENCES = {
     (ClusterNode, SimNode): {"only a simulation has them": "abort disk slow", "the cluster calls it": "live"},
     (Cluster, SimCluster): {
         "only a simulation has them": "check_once disagreements quiet_for run",
-        "nodes, loads and the plugin use them": (
-            "ask_for_the_last_time askers changed launch scenario seed seeds_for stop_asking stop_checks"
-        ),
+        "nodes, loads and the plugin use them": ("askers changed launch scenario seed seeds_for stop_checks"),
     },
 }
 """The members that an interface lacks on purpose, by the reason."""

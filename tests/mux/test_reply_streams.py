@@ -178,14 +178,3 @@ def test_a_side_that_sent_goaway_accepts_streams_for_its_own_calls() -> None:
     link.pump()
     assert link.here.stream_state(stream) is StreamState.CLOSED
     assert link.idle
-
-
-def test_streams_are_not_offered_to_a_peer_without_that_feature() -> None:
-    link = Link()
-    call_id = link.ask()
-    link.pump()
-    assert link.there.peer is not None
-    object.__setattr__(link.there.peer, "features", ())
-    assert not link.there.peer_takes_offers
-    with pytest.raises(LocalProtocolError, match="does not accept streams with a reply"):
-        link.there.offer(call_id, ["x"])

@@ -21,7 +21,7 @@ from swimring.placement import (
     RingSnapshot,
     Tracker,
     Tracking,
-    range_events,
+    range_events_in_slices,
 )
 from tests.support.membership.member_table import Table, member
 
@@ -282,6 +282,10 @@ async def test_an_iteration_waits_for_changes_and_ends_after_the_move() -> None:
 
 
 # --------------------------------------------------------------------------------------------------- lost, gained
+
+
+def range_events(old, new, name):
+    return filter(None, range_events_in_slices(old, new, name))
 
 
 def test_lost_and_gained_ranges_are_merged_and_name_the_other_node() -> None:

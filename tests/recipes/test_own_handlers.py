@@ -1,4 +1,4 @@
-"""A program may add handlers to a recipe, under any name that the recipe did not use in the last release."""
+"""A program may add handlers to a recipe, under any name that the recipe does not use."""
 
 import pytest
 
@@ -6,18 +6,15 @@ from swimring import ConfigError, Request
 from swimring.recipes import KeyValue, Locks, Presence, Registry, Schedule, Sets, SortedSets, Topics
 from swimring.testing import open_sim_cluster, run_simulation
 
-RELEASED = {
-    "key_value": (lambda: KeyValue("a", int, replicas=1), "add delete get put watch"),
-    "locks": (lambda: Locks("a", replicas=1), "acquire holders release renew ticket"),
-    "presence": (lambda: Presence("a", int), "attend feed listen people report"),
-    "registry": (lambda: Registry("a"), "attend feed find listen people report"),
-    "schedule": (lambda: Schedule("a", replicas=1), "plan start status statuses"),
-    "sets": (lambda: Sets("a", int, replicas=1), "add contains delete members remove size"),
-    "sorted_sets": (
-        lambda: SortedSets("a", int, replicas=1),
-        "add contains delete increment range range_by_score rank remove score size",
-    ),
-    "topics": (lambda: Topics("a", int), "feed listen publish read send"),
+RECIPES = {
+    "key_value": lambda: KeyValue("a", int, replicas=1),
+    "locks": lambda: Locks("a", replicas=1),
+    "presence": lambda: Presence("a", int),
+    "registry": lambda: Registry("a"),
+    "schedule": lambda: Schedule("a", replicas=1),
+    "sets": lambda: Sets("a", int, replicas=1),
+    "sorted_sets": lambda: SortedSets("a", int, replicas=1),
+    "topics": lambda: Topics("a", int),
 }
 
 
@@ -25,25 +22,21 @@ async def mine(request: Request) -> str:
     return "mine"
 
 
-@pytest.mark.parametrize(("make", "released"), RELEASED.values(), ids=RELEASED)
-def test_every_other_name_is_free_once(make, released):
+@pytest.mark.parametrize("make", RECIPES.values(), ids=RECIPES)
+def test_only_the_names_of_the_recipes_commands_are_taken(make):
     recipe = make()
-    for name in {one.cmd.removeprefix("swimring.") for one in recipe.endpoints} - set(released.split()):
-        endpoint = recipe.on(name)(mine)
-        assert [one for one in recipe.public_endpoints if one.cmd == name] == [endpoint]
+    for name in {one.cmd for one in recipe.endpoints}:
         with pytest.raises(ConfigError, match="registered once"):
             recipe.on(name)(mine)
-    for name in released.split():
-        with pytest.raises(ConfigError, match="registered once"):
-            recipe.on(name)(mine)
+    assert recipe.on("mine")(mine) in recipe.public_endpoints
 
 
 @pytest.mark.slow
 def test_handlers_of_the_program_answer_and_the_recipes_still_work():
     news, registry, scores = Topics("news", str), Registry("registry"), SortedSets("scores", str, replicas=1)
-    own = [news.on(name)(mine) for name in ("messages", "published")]
-    own += [registry.on(name)(mine) for name in ("visit", "names", "select", "places")]
-    own += [scores.on("remove_range")(mine)]
+    own = [news.on("published")(mine)]
+    own += [registry.on(name)(mine) for name in ("select", "places")]
+    own += [scores.on("prune")(mine)]
 
     async def main():
         async with open_sim_cluster() as cluster:
@@ -56,7 +49,6 @@ def test_handlers_of_the_program_answer_and_the_recipes_still_work():
             async with registry.announce(node, "db", "10.0.0.5:5432", tags={"role": "primary"}):
                 assert len(await registry.find(node, "db", role="primary")) == 1
                 assert await registry.names(node) == ["db"]
-            with pytest.raises(ConfigError, match="a handler of the program has this name"):
-                await scores.remove_range(node, "k", 0)
+            assert await scores.remove_range(node, "k", 0) == 0
 
     run_simulation(main, seed=0)

@@ -45,14 +45,6 @@ def test_the_later_last_write_wins_over_a_later_version() -> None:
             assert store.get(STATE_KEY) != opened
 
 
-def test_versions_alone_decide_while_a_member_has_no_last_writes() -> None:
-    store = ReplicaStore(has_last_writes=lambda service: service != "counter")
-    opened = replace(copy(5), written=copy(3, 1).version)
-    store.put(copy(3, 2))
-    store.put(opened)
-    assert store.get(STATE_KEY) == opened
-
-
 def test_a_checkpoint_counts_as_written_once_it_is_confirmed() -> None:
     store = ReplicaStore()
     begun = replace(copy(3, 2), written=copy(3, 1).version)

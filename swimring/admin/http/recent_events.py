@@ -22,7 +22,7 @@ MOST_COUNTED: Final = 10
 
 
 REMEMBERED_FOR: Final = dict.fromkeys(Event, 60.0) | {
-    Event.LEFT: 100.0,  # older clients call its services unseen, but a routine event has to clear within two minutes
+    Event.LEFT: 100.0,  # clients may still call its services, but a routine event has to clear within two minutes
     Event.RETURNED: 600.0,
     Event.RING_CHANGED: 30.0,
 }

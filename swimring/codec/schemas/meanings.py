@@ -10,9 +10,8 @@ here adds the places where it would accept a value and misread it. The invariant
 arrives with its names and values. In the code, ``ours`` belongs to the writer and ``theirs`` to the reader.
 
 The comparison uses keywords that swimring adds to its schemas: ``members`` has the value of each name of an enum, and
-``positions`` the index of each field of a NamedTuple. The schemas of a node of release 0.5 lack them, which counts as
-no difference. ``masked`` marks a value that web clients do not get as it is, and ``omitsDefaults`` a pydantic model,
-which leaves fields that were not given out of an argument.
+``positions`` the index of each field of a NamedTuple. ``masked`` marks a value that web clients do not get as it is,
+and ``omitsDefaults`` a pydantic model, which leaves fields that were not given out of an argument.
 
 A *roll* replaces the processes of a program one by one.
 """

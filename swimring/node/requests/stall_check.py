@@ -51,5 +51,5 @@ class StallCheck:
         reason = f"{call.ns}:{call.cmd} is refused while it blocks {len(blocked)} nodes, whose logs name the line"
         if self._log_limit.admit(call.ns, now=now) is not None:
             _log.error("%s: %s", reason, names, extra={"event": "call.deadly", "peer": blocked[0]})
-        # The cause may pass, as a slow database does. Callers of all releases repeat this error until their deadline.
+        # The cause may pass, as a slow database does. Callers repeat this error until their deadline.
         raise Overloaded(reason, key=call.key, owner=self._me, retry_after=_RETRY_AFTER)

@@ -45,12 +45,10 @@ class Presence(NamedTuple):
 
     @classmethod
     def from_wire(cls, answer: Any) -> Presence | None:
-        """Return None for a malformed answer. An earlier release sends only the first two items."""
+        """Return None for a malformed answer."""
         match answer:
-            case [float(seconds), list(newcomers), str(name), *_]:
+            case [float(seconds), list(newcomers), str() | None as name, *_]:
                 return cls(seconds, newcomers, name)
-            case [float(seconds), list(newcomers), *_]:
-                return cls(seconds, newcomers, None)
         return None
 
 

@@ -179,8 +179,8 @@ class Credentials:
         if len(self._plain_peers) > _MAX_PLAIN_PEERS:  # each client has a new name
             del self._plain_peers[next(iter(self._plain_peers))]
         _log.warning(
-            "calls between %s and %s are not encrypted: that peer has an earlier release, lacks the secret or the "
-            "extra 'seal', or has --encrypt off",
+            "calls between %s and %s are not encrypted: that peer lacks the secret or the extra "
+            "'seal', or has --encrypt off",
             connection.session.hello.node.name,
             name,
             extra={"event": "connection.unencrypted", "peer": name},

@@ -9,17 +9,16 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring import CallError, Serializer
+from swimring import Serializer
 from swimring.admin.inspection.state_file import (
     DamagedLine,
     End,
     Header,
-    RecordsLine,
     StateLine,
     read_line,
     to_document,
 )
-from swimring.cli.data.export_gaps import is_in_progress, to_first_version
+from swimring.cli.data.export_gaps import is_in_progress
 from swimring.codec import decode, encode
 from swimring.recipes._shared.topic_log import MAX_ROWS, TopicLog
 from swimring.recipes.sets import SetRecord
@@ -72,10 +71,10 @@ def test_a_reminder_comes_back_with_all_its_fields_but_its_trace(due):
     assert through_json(replace(entry, reminders=[traced.to_wire(now=0)])) == entry
 
 
-def test_a_deleted_key_has_a_line_for_its_starts_which_version_1_leaves_out():
+def test_a_deleted_key_has_a_line_for_its_starts():
     entry = replace(entry_with(due=5, id="7"), state=b"")
     assert (through_json(entry), to_document(entry).keys()) == (entry, {"key", "starts"})
-    assert (is_in_progress(entry, now=0), to_first_version(entry)) == (True, None)
+    assert is_in_progress(entry, now=0)
 
 
 def entry_with(state=0, **reminder):
@@ -98,15 +97,6 @@ def entry_with(state=0, **reminder):
 )
 def test_a_run_is_in_progress_until_it_ends_and_a_reminder_from_when_it_is_due(entry, expected):
     assert is_in_progress(entry, now=100) is expected
-
-
-def test_version_1_has_no_receipts_and_notes_and_refuses_records():
-    whole = replace(entry_with(due=5, attempt=1, began=1, notes=b"n", has_changed=True), receipts=1, answers=b"a")
-    assert to_first_version(whole) == entry_with(due=5, attempt=1)
-    assert to_first_version(RecordsLine(key=b"k", records=[], receipts=[[b"call", b"answer", 9]])) is None
-    assert to_first_version(Header(service="s", version=2)) == Header(service="s")
-    with pytest.raises(CallError, match="has records, which format version 1 cannot hold"):
-        to_first_version(RecordsLine(key=b"k", records=[["notes", 1, b"\x01"]], receipts=[]))
 
 
 def shown(kind, state):

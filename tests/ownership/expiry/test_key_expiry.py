@@ -43,21 +43,6 @@ async def test_a_replica_keeps_a_key_that_is_only_read_and_drops_it_after_the_la
         assert (len(a.ownership.store), len(b.ownership.store), a.ownership.statistics().scopes) == (0, 0, 0)
 
 
-async def test_a_member_of_an_earlier_release_gets_one_report_for_each_use(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
-    owned = Service("kv").own_keys(int, replicas=1, forget_after=FORGET_AFTER)
-    async with open_nodes("a", "b", hosts=hosts(), states=[owned]) as (a, b):
-        b.forgets.add("touched")
-        key = next(f"k{n}" for n in range(99) if a.rings.ring("kv").owners(f"k{n}".encode(), 1) == ("a",))
-        await a.ownership.run(owned, key, write)
-        await trio.sleep(20)
-        assert b.asked["touched"] == 0  # the checkpoint has told it
-        await a.ownership.run(owned, key, read)
-        await trio.sleep(FORGET_AFTER - 1)
-        assert b.asked["touched"] == 1
-
-
 @pytest.mark.parametrize(
     "uses",
     [[["kv"]], [["kv", b"k", 1, "a"]], [["kv", b"x" * 2_000, 1, "a", 1, None, 1.0]], [["kv", b"k", 1, "a", 1]] * 1_025],

@@ -4,14 +4,18 @@ from dataclasses import replace
 
 import pytest
 
-from swimring.swim import ServingState, Status
+from swimring.swim import Status
 from tests.support.state.ownership_nodes import member, open_nodes
 
 KNOWN = member("b", 1)
 
 
 def serving(**fields):
-    return replace(KNOWN, incarnation=1, metadata=KNOWN.metadata.with_serving_state(ServingState(**fields)))
+    return replace(
+        KNOWN,
+        incarnation=1,
+        metadata=KNOWN.metadata.with_serving_state(replace(KNOWN.metadata.serving_state, **fields)),
+    )
 
 
 @pytest.mark.parametrize(

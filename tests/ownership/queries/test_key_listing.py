@@ -4,10 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-import pytest
 import trio
 
-from swimring.errors import InvalidRequest
 from swimring.identity import Fence
 from swimring.ownership.queries import key_listing
 from swimring.state import CopyFlag, StateCopy
@@ -29,13 +27,6 @@ async def collect(node: One) -> list[bytes]:
         some, after, *_ = await node.answer("collect_keys", service="kv", after=after, prefix=b"")
         keys += some
     return sorted(keys)
-
-
-async def test_a_member_of_an_earlier_release_is_named(autojump_clock: trio.testing.MockClock) -> None:
-    async with open_nodes("n1", "n2", "n3") as nodes:
-        nodes[1].forgets.add("list_keys")
-        with pytest.raises(InvalidRequest, match="n2 runs an earlier release, which cannot list keys"):
-            await collect(nodes[0])
 
 
 async def test_a_listing_waits_for_a_member_that_has_restarted(autojump_clock: trio.testing.MockClock) -> None:

@@ -235,7 +235,7 @@ async def empty_plan(cluster, nodes):
     await cluster.run_faults([])
 
 
-@program(QUIET, "check", "stop_checks", "stop_asking")
+@program(QUIET, "check", "stop_checks")
 async def rule_that_is_stopped_before_it_breaks(cluster, nodes):
     wrong = []
     cluster.check(lambda cluster: wrong)
@@ -258,7 +258,7 @@ async def rule_that_breaks_before_its_stop(cluster, nodes):
     cluster.stop_checks()
 
 
-@program("has checked nothing", "check_once", "ask_for_the_last_time")
+@program("has checked nothing", "check_once")
 async def views_before_the_quiet(cluster, nodes):
     cluster.check_once([views_converge])
 

@@ -80,7 +80,7 @@ async def open_tunnel(carrier: Connection, target: Member, network: Network) -> 
     No scope around the block may have a deadline: it would travel to the relay, and end the tunnel there.
 
     Raises:
-        CallError: the relay has refused, has an earlier release, or has not reached the target.
+        CallError: the relay has refused, or has not reached the target.
     """
     fields = {"name": target.name, "generation": target.generation}
     request = OutgoingCall(NAMESPACE, "tunnel", None, fields, streams={STREAM: None})
