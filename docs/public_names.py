@@ -1,6 +1,5 @@
 """The names that the table "What is public" promises, and the Sphinx directive that shows those of a module."""
 
-import ast
 import importlib
 import inspect
 import re
@@ -22,25 +21,9 @@ INHERITED = {
 
 
 def names_by_module():
-    """Return the public names of each module. A module that cannot be imported fails the build."""
-    found = {}
-    rows = re.findall(r"(?m)^\| (`.*?) \| (.*?) \|$", TABLE.read_text().partition("## What is public")[2])
-    for modules, names in rows:
-        for module in re.findall(r"`(.*?)`", modules):
-            found[module] = exported(module) if names == "all" else re.findall(r"`(.*?)`", names)
-    return found
-
-
-def exported(name):
-    """Return `__all__` of a module, or else what it defines without an underscore."""
-    module = importlib.import_module(name)
-    if hasattr(module, "__all__"):
-        return list(module.__all__)
-    body = ast.parse(inspect.getsource(module)).body
-    defined = (
-        getattr(statement, "name", None) or getattr(getattr(statement, "target", None), "id", "_") for statement in body
-    )
-    return [name for name in defined if not name.startswith("_")]
+    """Return the public names of each module."""
+    rows = re.findall(r"(?m)^\| `(.*?)` \| (.*?) \|$", TABLE.read_text().partition("## What is public")[2])
+    return {module: re.findall(r"`(.*?)`", names) for module, names in rows}
 
 
 def entries_of(module):

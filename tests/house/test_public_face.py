@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import re
+import runpy
 import subprocess
 import sys
 from pathlib import Path
@@ -20,6 +22,19 @@ ROOT = Path(__file__).parents[2]
 
 def test_every_public_name_can_be_imported() -> None:
     assert {name: hasattr(swimring, name) for name in swimring.__all__} == dict.fromkeys(swimring.__all__, True)
+
+
+@pytest.mark.parametrize(
+    "module", ["swimring", *(f"swimring.{name}" for name in ("asgi", "client", "recipes", "testing"))]
+)
+def test_the_reference_lists_each_name_that_a_package_for_users_exports(module: str) -> None:
+    public = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "public_names.py"))["names_by_module"]()
+    errors = public["swimring.errors"] if module == "swimring" else []
+    assert set(importlib.import_module(module).__all__) - set(errors) == set(public[module])
+
+
+def test_swimring_moved_is_the_error() -> None:
+    assert issubclass(swimring.Moved, swimring.CallError)
 
 
 def test_public_names_are_listed_in_order() -> None:
