@@ -43,6 +43,7 @@ def test_each_branch_for_a_peer_is_one_for_the_previous_release() -> None:
         if isinstance(node, ast.Compare)
         and re.search(r"(^|[._])protocol$", ast.unparse(node.left))
         and not isinstance(node.ops[0], (ast.Is, ast.IsNot))
+        and not re.search(r"'|ssl\.", ast.unparse(node))  # the protocols of HTTP and TLS
     ]
     allowed = re.compile(rf".*protocol (<|>=) ({PROTOCOL}|OLDEST_PROTOCOL)")
     assert branches

@@ -62,7 +62,8 @@ def services():
         "presence": recipes.Presence("presence", value), "locks": recipes.Locks("locks", replicas=1),
         "cache": recipes.Cache("cache", contract_types.Price, load=load, fresh_for=60),
         "sets": recipes.Sets("sets", str, replicas=1), "ranking": recipes.SortedSets("ranking", str, replicas=1),
-        "registry": recipes.Registry("registry"), "jobs": recipes.Schedule("jobs", replicas=1), "flows": recipes.Workflows("flows"),
+        "registry": recipes.Registry("registry"), "jobs": recipes.Schedule("jobs", replicas=1),
+        "flows": recipes.Workflows("flows"),
     }  # fmt: skip
     public = (getattr(recipes, name) for name in recipes.__all__)
     assert {one for one in public if issubclass(one, Service)} <= {type(one) for one in found.values()}

@@ -11,7 +11,7 @@ import trio
 
 from swimring.errors import CallError, NodeClosed
 from swimring.service import Request, Service
-from swimring.state import StateCopy
+from swimring.state import precedence_of
 from swimring.testing import current_seed, dice, open_sim_cluster, run_simulation
 from tests.support.simulation.quick_profile import QUICK
 
@@ -143,7 +143,7 @@ def test_writes_of_one_side_win_over_reads_of_the_other(seed: int) -> None:
 @pytest.mark.quick
 def test_writes_are_lost_if_an_opening_counts_as_a_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """A planted bug: versions alone decide which copy wins."""
-    monkeypatch.setattr(StateCopy, "last_write", property(lambda copy: copy.version))
+    monkeypatch.setattr(precedence_of, "__code__", (lambda version, _written: (version, version)).__code__)
     assert any(run_simulation(one_side_writes, "plain", seed=seed) for seed in range(200))
 
 
