@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.codec import decode, encode
+from swimring.codec import pack, unpack
 from swimring.identity import AttemptCallId, CallId, TwofoldCallId
 from swimring.mux import CallHeader, call_header, decode_fields, encode_fields, fast_path, split_message
 from swimring.mux.call_header import small_request, split_request
@@ -70,7 +70,7 @@ def test_a_deadline_is_rounded_as_in_a_header(seconds: float) -> None:
 
 def encodable(value: object) -> bytes:
     try:
-        return encode(value)
+        return pack(value)
     except Exception:  # noqa: BLE001 - something else then, which is good to have among the others
         return b"\xa1\x61a\x01"
 
@@ -130,13 +130,13 @@ def test_replies_are_read_as_on_the_general_way(sequence: list[bytes], changes: 
     at = 0
     for _id, size, value in read_replies(data, 0, LIMIT):
         at += HEADER_SIZE + size
-        assert repr(value) == repr(decode(data[at - size : at]))
+        assert repr(value) == repr(unpack(data[at - size : at]))
 
 
 @pytest.mark.parametrize("idempotent", [False, True])
 def test_an_idempotent_request_takes_the_fast_path_and_keeps_its_flag(idempotent: bool) -> None:
     header = CallHeader(ns="s", cmd="c", key="k", idempotent=idempotent).to_bytes()
-    data = frame(Kind.REQUEST, END, 1, header + encode({"a": 1}))
+    data = frame(Kind.REQUEST, END, 1, header + pack({"a": 1}))
     ((*_, flag, _, _, _, message),) = read_requests(data, 0, LIMIT)
     assert (flag, message) == (idempotent, {"ns": "s", "cmd": "c", "key": "k", "a": 1})
 
@@ -152,8 +152,8 @@ def test_a_traced_request_takes_the_fast_path_unless_its_header_has_more(trace, 
 def test_only_whole_frames_are_read() -> None:
     fields = {"a": [1, -1, 2**40, 1.5, None, True, False], "b": {"c": "text", "ü": b"bytes"}}
     header = CallHeader(ns="s", cmd="c", key="k", remaining=2.5).to_bytes()
-    requests = b"".join(frame(Kind.REQUEST, END, ident, header + encode(fields)) for ident in (1, 3))
-    replies = b"".join(frame(Kind.REPLY, END, ident, encode(fields)) for ident in (1, 3))
+    requests = b"".join(frame(Kind.REQUEST, END, ident, header + pack(fields)) for ident in (1, 3))
+    replies = b"".join(frame(Kind.REPLY, END, ident, pack(fields)) for ident in (1, 3))
     for end in range(len(requests) + 1):
         assert len(read_requests(requests[:end], 0, LIMIT)) == 2 * end // len(requests)
     for end in range(len(replies) + 1):

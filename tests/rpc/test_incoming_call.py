@@ -9,7 +9,7 @@ from trio.testing import memory_stream_pair
 
 from swimring import Instrument, Reply
 from swimring.calls import LEFT_UNCHANGED, ForwardedReply
-from swimring.codec import decode, encode
+from swimring.codec import encode, unpack
 from swimring.errors import (
     DeadlineExceeded,
     HandlerFailed,
@@ -197,7 +197,7 @@ async def test_an_answer_may_be_as_large_as_the_callers_limit(autojump_clock, is
         if excess:
             assert failure_of(peer).maybe_executed
         else:
-            assert [decode(event.body) for event in peer.got(ReplyArrived)] == [value]
+            assert [unpack(event.body) for event in peer.got(ReplyArrived)] == [value]
 
 
 @pytest.mark.parametrize(("forward", "hops"), [(True, 1), (True, 0), (False, 1)])
@@ -358,7 +358,7 @@ async def failure_of_first_call(outcome, *, waits=True, limits=PATIENT):
         for _ in range(2):
             peer.ask()
             await peer.talk()
-        assert [decode(event.body) for event in peer.got(ReplyArrived)] == [1]
+        assert [unpack(event.body) for event in peer.got(ReplyArrived)] == [1]
         assert peer.connection.is_idle
         assert failure_of(peer).maybe_executed
         return failure_of(peer)

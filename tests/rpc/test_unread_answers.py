@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
-from swimring.codec import decode
+from swimring.codec import unpack
 from swimring.errors import CallError, DeadlineExceeded, Overloaded
 from swimring.identity import Address, NodeId
 from swimring.mux import (
@@ -229,7 +229,7 @@ async def test_a_peer_that_reads_gets_all_answers_of_a_burst(clock: MockClock, p
             await asker.stream.send_all(asker.kept)
             asker.kept = b""
         await asker.read()
-        assert [decode(asker.answers[call_id].body).decode().strip() for call_id in ids] == names
+        assert [unpack(asker.answers[call_id].body).decode().strip() for call_id in ids] == names
         assert asker.end.leftovers == (0, 0, 0)
 
 

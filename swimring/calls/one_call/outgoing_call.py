@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from swimring.calls.streams.stream_sources import NO_STREAMS
 from swimring.calls.tasks.call_scopes import CallScopes
-from swimring.codec import decode
+from swimring.codec import as_cbor, unpack
 from swimring.mux import CallState, FastCall, encode_fields, join_message, pack_message, split_message
 
 if TYPE_CHECKING:
@@ -173,20 +173,24 @@ class OutgoingCall(FastCall):
         self.traceparent = span.traceparent(self.traceparent)
         self.span = span if span.wanted else None
 
-    def encoded(self) -> bytes:
-        """Return the fields as they travel.
+    def packed(self) -> bytes:
+        """Return the fields as bytes for `unpack`.
 
         Raises:
-            LocalProtocolError: a field has no place in CBOR.
+            LocalProtocolError: a field is no wire value.
         """
         if self.body is None:
             assert self.fields is not None
             self.body = encode_fields(self.fields)
         return self.body
 
+    def encoded(self) -> bytes:
+        """Return the fields as CBOR, which is the same in every release. Raises as `packed`."""
+        return as_cbor(self.packed())
+
     def read_fields(self) -> Mapping[str, Any]:
         """Return the fields, also if only ``body`` has them."""
-        fields: Mapping[str, Any] = decode(self.encoded()) if self.fields is None else self.fields
+        fields: Mapping[str, Any] = unpack(self.packed()) if self.fields is None else self.fields
         return fields
 
     def settle(self, answer: Answer, event_loop: EventLoop) -> None:
@@ -238,7 +242,7 @@ class EncodedMessage(NotedMessage):
     """A message whose fields are encoded already, so that a worker thread can do that for a large one."""
 
     def __init__(self, message: Mapping[str, object]) -> None:
-        """Encode the fields; raises as `outgoing` and `OutgoingCall.encoded`."""
+        """Encode the fields; raises as `outgoing` and `OutgoingCall.packed`."""
         super().__init__(message, message.input_note if isinstance(message, NotedMessage) else b"")
         # `split_message` returns ns, cmd, key and the fields.
         self.body: Final = encode_fields(split_message(message)[3])

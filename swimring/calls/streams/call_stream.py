@@ -198,6 +198,11 @@ class CallStream(LiveStream):
     # -------------------------------------------------------------------------------------------------- the call
 
     @property
+    def packed_limit(self) -> int:
+        """See `LiveStream.packed_limit`. While the stream can move, its bytes may reach a peer that reads only CBOR."""
+        return 0 if self.can_move else self._current.packed_limit
+
+    @property
     def can_move(self) -> bool:
         """Whether another attempt can get all that was sent, and nothing has arrived. False is final."""
         return self._current.replay_buffer is not None

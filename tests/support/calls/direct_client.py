@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from swimring.codec import decode
+from swimring.codec import unpack
 from swimring.identity import Address, NodeId
 from swimring.mux import CallHeader, Event, FailureArrived, Limits, Phase, ReplyArrived, Session, decode_failure
 from tests.support.simulation.simulated_nodes import PORT
@@ -43,7 +43,7 @@ class Outsider:
             for event in self.events:
                 match event:
                     case ReplyArrived(call_id=answered, body=value) if answered == call_id:
-                        return decode(value)
+                        return unpack(value)
                     case FailureArrived(call_id=answered, body=record) if answered == call_id:
                         raise decode_failure(record)
             await self.hear()

@@ -11,9 +11,9 @@ from zoneinfo import ZoneInfo
 RARE = [
     math.inf, math.nan, Decimal("NaN"), Decimal("-0.0"), 2**63, -(2**63), -(2**64), 2**5000, {"a"}, frozenset({1}),
     bytearray(b"x"), "\ud800", enum.StrEnum("Word", "a").a, enum.IntEnum("Number", "a").a, OrderedDict(a=1), {1: 2},
-    object, [2**70] * 70,
+    object, [2**70] * 70, Decimal("0.00"), Decimal("1E-7"), bytes(3000), [[]] * 40, range(2), [{"b": {b"a"}}],
 ]  # fmt: skip
-TELLING_BYTES = b"\xc0\xc1\xc2\xc3\xc4\xd8\x81\x82\xa1\x1b\x3b\x7b\xf7\xf9\x000123456789+-:.,TZtz W"
+TELLING_BYTES = b"\xc1\xc4\xc7\xc9\xd4\xd8\xdb\xdd\xdf\x81\x91\xa1\xf7\xff\x00\x01\x02\x030123456789+-:.,TZEN _"
 
 
 def draw_time(rng):

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import siphash24
 
-from swimring.codec import decode
-from swimring.errors import RemoteProtocolError
+from swimring.codec import as_cbor, decode, encode, pack, unpack
+from swimring.errors import LocalProtocolError, RemoteProtocolError
 from swimring.identity import NodeId
 from swimring.mux import (
     CallArrived,
@@ -134,6 +134,17 @@ def decoders(data: bytes) -> None:
         decode_failure(data)
 
 
+def message_pack(data: bytes) -> None:
+    """Read the quick form of a value; what can be read can be written, unless it is a decimal of too many digits."""
+    with suppress(RemoteProtocolError):
+        value = unpack(b"\xff" + data)
+        try:
+            assert as_cbor(pack(value)) == encode(value)
+        except LocalProtocolError as error:
+            if "a decimal has at most" not in str(error):
+                raise
+
+
 def gossip(data: bytes) -> None:
     """Decode a datagram with a valid tag; what can be decoded survives encoding."""
     with suppress(RemoteProtocolError):
@@ -153,5 +164,6 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "peer-that-was-dialled": partial(peer, dialled=True),
     "items": items,
     "decoders": decoders,
+    "message-pack": message_pack,
     "gossip": gossip,
 }
