@@ -21,7 +21,7 @@ async def lines_of_a_failure(web, caplog, headers=""):
         raise RuntimeError
 
     caplog.handler.setFormatter(JsonFormatter())
-    async with open_server(web, has_parser=True) as server:
+    async with open_server(web) as server:
         await server.exchange(f"GET /carts/ada HTTP/1.1\r\nHost: localhost\r\n{headers}\r\n".encode())
     return [json.loads(line) for line in caplog.text.splitlines()]
 

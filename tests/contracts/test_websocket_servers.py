@@ -70,7 +70,7 @@ def given(**options):
 
 @pytest.fixture(params=["http", "uvicorn"])
 async def server(request, nursery, monkeypatch):
-    monkeypatch.setattr(web_server.ServerConfig, "graceful_timeout", 0)
+    monkeypatch.setattr(web_server, "STREAMS_END_WITHIN", 0)
     seen.clear()
     async with AsyncExitStack() as clients:
         yield Server(request.param, nursery, clients)

@@ -36,11 +36,11 @@ _VARIABLE: Final = "_SWIMRING_DEV_SPARE"
 """Makes a process a spare. Its value is the time of the start, in milliseconds since 1970."""
 _BYTE: Final = b"!"
 """Each of the three messages."""
-_WEB_LIBRARIES: Final = ("fastapi", "hypercorn.trio")
+_WEB_LIBRARIES: Final = ("fastapi", "httptools", "wsproto")
 """swimring's own web server is imported later, so that it gets what the program patches in these libraries."""
 _WEB_VARIABLES: Final = ("FASTAPI_", "OTEL_", "PYDANTIC_")
 """Prefixes of the settings of FastAPI and its dependencies. Some, such as ``OTEL_PROPAGATORS``, are read at import."""
-_WEB_PACKAGES: Final = ("fastapi", "starlette", "hypercorn")
+_WEB_PACKAGES: Final = ("fastapi", "starlette", "wsproto")
 """Packages in which any attribute may be a setting that another module copies when it is imported."""
 ALTERS_IMPORTS: Final = 79
 """The exit status of the spare in which `load_check` imports the program, if that alters what `WebImports` records.

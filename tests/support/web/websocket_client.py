@@ -4,13 +4,10 @@ import math
 from collections import deque
 from contextlib import suppress
 
-import h2.connection
-import h2.events
-import h2.exceptions
 import trio
 import wsproto
 from wsproto import events
-from wsproto.connection import Connection, ConnectionState
+from wsproto.connection import ConnectionState
 from wsproto.extensions import PerMessageDeflate
 
 
@@ -94,62 +91,3 @@ async def upgrade(stream, path, *, compress=False, subprotocols=()):
         raise Refused(answer.status_code)
     assert len(answer.extensions) == compress
     return Client(stream, protocol.connection, answer.subprotocol)
-
-
-class Http2:
-    """A connection of HTTP/2 with one WebSocket at a time, whose stream of bytes it is."""
-
-    def __init__(self, connection):
-        self._connection = connection
-        self.h2 = h2.connection.H2Connection()
-        self.h2.initiate_connection()
-
-    async def upgrade(self, path, *, compress=False):
-        self.id, self._headers, self._unread, self._has_ended = self.h2.get_next_available_stream_id(), None, b"", False
-        headers = {":method": "CONNECT", ":protocol": "websocket", ":scheme": "http", ":authority": "localhost"}
-        headers |= {":path": path, "sec-websocket-version": "13"}
-        deflate = PerMessageDeflate()
-        if compress:
-            headers["sec-websocket-extensions"] = deflate.name
-        self.h2.send_headers(self.id, list(headers.items()))
-        while self._headers is None:
-            await self._exchange()
-        if self._headers[b":status"] != b"200":
-            raise Refused(int(self._headers[b":status"]))
-        if compress:
-            deflate.finalize(self._headers[b"sec-websocket-extensions"].decode())
-        return Client(self, Connection(wsproto.ConnectionType.CLIENT, [deflate]))
-
-    async def send_all(self, data):
-        with suppress(h2.exceptions.ProtocolError):
-            while data:
-                if size := min(self.h2.local_flow_control_window(self.id), self.h2.max_outbound_frame_size):
-                    self.h2.send_data(self.id, data[:size])
-                    data = data[size:]
-                else:
-                    await self._exchange()
-        await self._connection.send_all(self.h2.data_to_send())
-
-    async def receive_some(self, size):
-        while not (self._unread or self._has_ended):
-            await self._exchange()
-        data, self._unread = self._unread[:size], self._unread[size:]
-        return data
-
-    async def aclose(self):
-        await self._connection.aclose()
-
-    async def _exchange(self):
-        if pending := self.h2.data_to_send():
-            await self._connection.send_all(pending)
-        if not (data := await self._connection.receive_some()):
-            raise trio.BrokenResourceError
-        for event in self.h2.receive_data(data):
-            match event:
-                case h2.events.ResponseReceived(stream_id=self.id):
-                    self._headers = dict(event.headers)
-                case h2.events.DataReceived(stream_id=self.id):
-                    self._unread += event.data
-                    self.h2.acknowledge_received_data(event.flow_controlled_length, self.id)
-                case h2.events.StreamEnded(stream_id=self.id) | h2.events.StreamReset(stream_id=self.id):
-                    self._has_ended = True

@@ -1,7 +1,6 @@
-"""Drawn and damaged requests, whole and in pieces, get the same answers with httptools as from hypercorn alone.
+"""Drawn and damaged requests: h11 agrees on each that the server accepts, and on where it ends.
 
-The program repeats all that it has seen of a request. So equal answers also mean that both parsers agree on where each
-request ends. ``--seeds N`` draws more.
+A proxy with another parser could otherwise be made to pass on a request inside a body. ``--seeds N`` draws more.
 """
 
 import random
@@ -13,8 +12,8 @@ import pytest
 import trio
 import trio.testing
 
-from swimring.asgi.server import http_connection, request_head
-from swimring.asgi.server.request_head import read_head
+from swimring.asgi.server import http_syntax
+from swimring.asgi.server.http_syntax import EMPTY_LINE, ChunkedBody, Refusal, SizedBody, read_head
 from tests.support.web.http_server import open_server
 
 pytestmark = pytest.mark.slow
@@ -78,7 +77,6 @@ async def repeat_request(scope, receive, send):
         body += message.get("body", b"")
     if message["type"] == "http.disconnect":
         return
-    await trio.sleep(0.001)  # hypercorn has read all that it can by then, in whichever order the tasks run
     manner = dict(scope["headers"]).get(b"x-answer", b"").decode("latin-1")
     text = ascii([sorted(scope.items()), len(body), body[:99], body[-99:]]).encode()
     headers = {
@@ -102,70 +100,89 @@ async def repeat_request(scope, receive, send):
         await send({"type": "http.response.body", "body": b"more"})
 
 
-def without_date_and_order(received):
-    """Return the bytes with the header lines of each response sorted, and in lower case."""
-
-    def normal(head):
-        first, *lines = head[0].lower().split(b"\r\n")
-        return b"\r\n".join(
-            [first, *sorted(re.sub(rb"^date: .*GMT$", b"date", one, flags=re.IGNORECASE) for one in lines)]
-        )
-
-    return re.sub(rb"HTTP/1\.1 \d+ \r\n.*?(?=\r\n\r\n)", normal, received, flags=re.DOTALL)
+def cut(data, rng):
+    cuts = sorted(rng.randrange(1, min(len(data), rng.choice([200, len(data)]))) for _ in range(3))
+    return [data[start:end] for start, end in pairwise([0, *cuts, len(data)])]
 
 
-async def compare(seed, conversations):
-    rng = random.Random(seed)
-    async with (
-        open_server(repeat_request, has_parser=True) as fast,
-        open_server(repeat_request, has_parser=False) as plain,
-    ):
-        for _ in range(conversations):
-            oddness = rng.choice([0, 0.05, 0.2])
-            sent = b"".join(draw_request(rng, oddness) for _ in range(rng.randint(1, 3))) + SMUGGLED
-            cuts = sorted(rng.randrange(1, min(len(sent), rng.choice([200, len(sent)]))) for _ in range(3))
-            pieces, pause = [sent[a:b] for a, b in pairwise([0, *cuts, len(sent)])], rng.choice([0.01, 0.01, 0.7])
-            for how in ([sent], pieces):
-                expected = without_date_and_order(await plain.exchange(*how, pause=pause))
-                found = without_date_and_order(await fast.exchange(*how, pause=pause))
-                assert found == expected, f"seed {seed}: the answers differ for {[piece[:400] for piece in how]}"
-        await trio.sleep(60)
-        assert fast.is_empty
-        assert plain.is_empty
+def read_by_the_server(data, rng):
+    """Return the head, the body and the bytes behind it; None for a request that is refused or incomplete."""
+    first, found, rest = data.lstrip(b"\r\n").partition(EMPTY_LINE)
+    if not found:
+        return None
+    try:
+        head = read_head(first + EMPTY_LINE)
+        body = ChunkedBody() if head.body_size is None else SizedBody(head.body_size)
+        parts = [body.take(piece) for piece in cut(rest, rng)]
+    except Refusal:
+        return None
+    if not body.is_complete:
+        return None
+    content, behind = map(b"".join, zip(*parts, strict=True))
+    return (head.method, head.target, head.headers), content, behind
 
 
-def run(seed, conversations):
-    trio.run(compare, seed, conversations, clock=trio.testing.MockClock(autojump_threshold=0))
+def read_by_h11(data):
+    parser = h11.Connection(h11.SERVER)
+    parser.receive_data(data.lstrip(b"\r\n"))
+    request = parser.next_event()
+    content = b""
+    while isinstance(event := parser.next_event(), h11.Data):
+        content += event.data
+    assert isinstance(event, h11.EndOfMessage), data[:400]
+    return (request.method, request.target, list(request.headers)), content, parser.trailing_data[0]
 
 
-@pytest.mark.slow
-def test_both_ways_give_the_same_answers(seed, monkeypatch):
-    heads = []
-    monkeypatch.setattr(http_connection, "read_head", lambda data: heads.append(read_head(data)) or heads[-1])
-    run(seed, 100)
-    assert 20 < heads.count(None) < len(heads) - 100
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("ignored", [b"transfer-encoding", b"expect"])
-def test_planted_bug_a_header_does_not_lead_to_hypercorn(monkeypatch, ignored):
-    monkeypatch.setattr(request_head, "_DECISIVE", request_head._DECISIVE - {ignored})
-    with pytest.RaisesGroup(pytest.RaisesExc(AssertionError, match="the answers differ"), flatten_subgroups=True):
-        run(0, 1000)
-
-
-def test_h11_reads_each_head_that_httptools_accepts_in_the_same_way(seed):
+def compare_with_h11(seed):
     rng, accepted = random.Random(seed), 0
     for _ in range(5000):
-        data = b"".join(draw_request(rng, rng.choice([0.1, 0.3])).partition(b"\r\n\r\n")[:2])
-        if not data.endswith(b"\r\n\r\n") or (head := read_head(data)) is None:
-            continue
-        accepted += 1
-        parser = h11.Connection(h11.SERVER)
-        parser.receive_data(data + bytes(head.body_size) + b"next")
-        request = parser.next_event()
-        assert (request.method, request.target, list(request.headers)) == (head.method, head.target, head.headers), data
-        while not isinstance(event := parser.next_event(), h11.EndOfMessage):
-            assert event is not h11.NEED_DATA, data
-        assert (parser.trailing_data[0], parser.their_state is h11.MUST_CLOSE) == (b"next", head.is_last), data
+        data = draw_request(rng, rng.choice([0.1, 0.3])) + SMUGGLED
+        if (found := read_by_the_server(data, rng)) is not None:
+            accepted += 1
+            assert found == read_by_h11(data), f"h11 reads another request in {data[:400]}"
     assert accepted > 1000
+
+
+def test_h11_reads_each_accepted_request_in_the_same_way(seed):
+    compare_with_h11(seed)
+
+
+def test_planted_bug_chunks_are_not_noticed(monkeypatch):
+    monkeypatch.setattr(http_syntax, "_DECISIVE", http_syntax._DECISIVE - {b"transfer-encoding"})
+    with pytest.raises(AssertionError, match="h11 reads another request"):
+        compare_with_h11(0)
+
+
+def test_a_chunked_body_ends_at_the_same_byte_wherever_it_is_cut():
+    data = b"6\r\n\r\n\r\n\r\n\r\n3;a=b\r\n0\r\n\r\n0\r\nTrailer: 1\r\n\r\n\r\n\r\nnext"
+    for size in range(1, len(data)):
+        body = ChunkedBody()
+        parts = [body.take(data[start : start + size]) for start in range(0, len(data), size)]
+        assert [*map(b"".join, zip(*parts, strict=True))] == [b"\r\n\r\n\r\n0\r\n", b"\r\n\r\nnext"], size
+
+
+def test_a_trailer_without_an_end_is_refused():
+    body = ChunkedBody()
+    body.take(b"0\r\nTrailer: ")
+    with pytest.raises(Refusal):
+        body.take(b"x" * http_syntax.MAX_HEAD)
+
+
+def test_the_answers_do_not_depend_on_how_the_requests_are_cut(seed):
+    def comparable(received):
+        # A 100 is left out if the body has arrived already.
+        return re.sub(rb"HTTP/1\.1 100 \r\n\r\n|date: .*?GMT", b"", received)
+
+    async def main():
+        rng = random.Random(seed)
+        async with open_server(repeat_request) as server:
+            for _ in range(100):
+                oddness = rng.choice([0, 0.05, 0.2])
+                sent = b"".join(draw_request(rng, oddness) for _ in range(rng.randint(1, 3))) + SMUGGLED
+                whole = await server.exchange(sent)
+                in_pieces = await server.exchange(*cut(sent, rng), pause=rng.choice([0.01, 0.01, 0.7]))
+                assert comparable(whole) == comparable(in_pieces), sent[:400]
+            await trio.sleep(60)
+            assert server.is_empty
+
+    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
