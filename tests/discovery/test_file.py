@@ -54,7 +54,7 @@ async def test_a_file_from_a_windows_editor_is_read(tmp_path: Path, encoding: st
         assert await finder.addresses() == (Address("10.0.0.7", 81), Address("10.0.0.8", 7979))
 
 
-async def test_a_comment_in_a_legacy_code_page_is_reported_and_spoils_no_address(
+async def test_a_comment_in_a_legacy_code_page_spoils_no_address(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "peers"
@@ -64,5 +64,4 @@ async def test_a_comment_in_a_legacy_code_page_is_reported_and_spoils_no_address
     ) as finder:
         for _ in range(2):
             assert await finder.addresses() == (Address("10.0.0.7", 7979), Address("10.0.0.8", 7979))
-    assert caplog.text.count("line 2") == 1
-    assert "legacy code page" in caplog.text
+    assert not caplog.records

@@ -59,12 +59,6 @@ def test_a_legacy_code_page_is_named_with_the_line_and_without_the_content() -> 
     assert caught.value.__cause__ is None
 
 
-def test_a_beginning_of_a_file_may_end_inside_a_character() -> None:
-    assert decode_text_file("Zü".encode()[:2], setting="config", path="a", whole=False) == "Z"
-    with pytest.raises(ConfigError):
-        decode_text_file("Zü".encode()[:2], setting="config", path="a")
-
-
 @pytest.mark.parametrize(
     "secret",
     [

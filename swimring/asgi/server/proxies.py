@@ -6,10 +6,12 @@ its own client to the list, which is therefore true only from its end back to th
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 from typing import TYPE_CHECKING, Final
+
+from swimring.errors import ConfigError
+from swimring.identity import Address
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -41,8 +43,9 @@ class TrustedProxies:
         if (schemes := _entries(scope, b"x-forwarded-proto")) and schemes[-1] in _IS_SECURE:
             scope["scheme"] = ("http" if scope["type"] == "http" else "ws") + "s" * _IS_SECURE[schemes[-1]]
         for entry in reversed(_entries(scope, b"x-forwarded-for")):
-            host, _ = scope["client"] = _host_and_port(entry)
-            if len(host) > _LONGEST_ADDRESS or not self._is_trusted(host):
+            is_address = len(entry) <= _LONGEST_ADDRESS  # a longer text must not enter the caches
+            host, _ = scope["client"] = _host_and_port(entry) if is_address else (entry, 0)
+            if not (is_address and self._is_trusted(host)):
                 return
 
     def _check(self, host: str) -> bool:
@@ -61,10 +64,11 @@ def _entries(scope: Scope, header: bytes) -> list[str]:
     return [entry for entry in entries if entry]
 
 
+@lru_cache(256)
 def _host_and_port(entry: str) -> tuple[str, int]:
     """Read ``HOST``, ``HOST:PORT`` or ``[HOST]:PORT``. Some load balancers send the port; an unknown one is 0."""
-    host, _, port = entry.rpartition(":")
-    if host.endswith("]") or entry.count(":") == 1:
-        with suppress(ValueError):
-            return host.strip("[]"), int(port)
-    return entry.strip("[]"), 0
+    try:
+        address = Address.parse(entry, default_port=0)
+    except ConfigError:
+        return entry, 0
+    return address.host, address.port
