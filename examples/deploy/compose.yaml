@@ -31,7 +31,12 @@ services:
     <<: *node
     build: { context: ../.., dockerfile: examples/deploy/Dockerfile } # only here: builds of one tag would collide
     pull_policy: build
-    environment: { <<: *environment, SWIMRING_NAME: n1, SWIMRING_ADVERTISE: n1, SWIMRING_ADMIN: "0.0.0.0:8079" }
+    environment:
+      <<: *environment
+      SWIMRING_NAME: n1
+      SWIMRING_ADVERTISE: n1
+      SWIMRING_ADMIN: 0.0.0.0:8079
+      SWIMRING_ADMIN_HOST: localhost,127.0.0.1 # opens the dashboard to the published port, and to these containers
     ports: ["127.0.0.1:8079:8079"] # the dashboard of the whole cluster, for this machine only
   n2:
     <<: *node

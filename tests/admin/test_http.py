@@ -84,10 +84,22 @@ async def test_a_health_check_in_http_1_0_needs_no_host() -> None:
         assert bytes(await talk.stream.receive_some()).startswith(b"HTTP/1.1 200 ")
 
 
-async def test_a_port_off_loopback_accepts_any_host_name() -> None:
-    async with talking(hosts=None) as talk:
-        await talk.ask("/echo", host="node.example")
-        assert (await talk.response())[0] == 200
+@pytest.mark.parametrize(
+    ("path", "is_open"), [("/livez", True), ("/metrics", True), ("/", False), ("/api/keys", False)]
+)
+async def test_a_port_off_loopback_answers_only_monitors_under_a_foreign_name(path, is_open, caplog) -> None:
+    async with open_http("0.0.0.0", 0, answer) as port, await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        await stream.send_all(f"GET {path} HTTP/1.1\r\nHost: node.example\r\n\r\n".encode())
+        assert bytes(await stream.receive_some()).startswith(b"HTTP/1.1 421") != is_open
+    assert "not on loopback" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["Ops.Example.com", "ops.local:8443", "10.0.0.7", "[fd00::7]:8079"])
+async def test_admin_host_takes_each_host_that_a_url_can_have(name: str) -> None:
+    async with open_admin("127.0.0.1:0", create_routes(), [name]) as url:
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2].strip("/"))) as stream:
+            await stream.send_all(f"GET / HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
+            assert bytes(await stream.receive_some()).startswith(b"HTTP/1.1 200")
 
 
 async def test_every_loopback_address_counts_as_this_machine(caplog: pytest.LogCaptureFixture) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 import zipfile
 from pathlib import Path, PurePath
 
@@ -14,7 +15,8 @@ from hatchling.builders.wheel import WheelBuilder
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import HELLO, running
+from tests.support.system.network_namespaces import open_wires, why_not
+from tests.support.system.processes import HELLO, running, started
 
 
 async def get(url: str, path: str) -> tuple[int, bytes]:
@@ -80,14 +82,38 @@ async def test_a_node_with_admin_write_and_no_token_does_not_start(tmp_path: Pat
     assert "Traceback" not in node.said
 
 
-async def test_an_admin_port_off_loopback_is_read_only_and_logs_a_warning(tmp_path: Path) -> None:
-    options = ("--cluster", f"off-{tmp_path.name}", "--join", "127.0.0.1:1", "--admin", "0.0.0.0:0")
-    with trio.fail_after(HANGS):
-        async with running(HELLO, *options) as node:
-            line = json.loads(await node.wait_said("is not on loopback"))
-            assert line["level"] == "warning"
-            assert "it takes no orders" in line["msg"]
+STATUSES = """
+import http.client, sys
+for path in sys.argv[3:]:
+    connection = http.client.HTTPConnection(sys.argv[1], 8079)
+    connection.request("GET", path, headers={"Host": sys.argv[2]})
+    response = connection.getresponse()
+    print(response.status, *["--admin-host"] * (response.status == 421 and b"--admin-host" in response.read()))
+"""
+MONITORS = "/livez", "/startupz", "/readyz", "/metrics"
+PAGES = "/", "/api/members", "/api/keys?service=hello", "/api/running", "/api/timeline"
+
+
+@pytest.mark.parametrize("has_remedy", [False, True])
+async def test_another_machine_gets_only_probes_and_metrics_until_admin_host_is_set(has_remedy: bool) -> None:
+    if reason := why_not():
+        pytest.skip(reason)
+
+    async def statuses(place: int, address: str, name: str, paths: tuple[str, ...]) -> set[str]:
+        command = [*wires.place(place), sys.executable, "-ISc", STATUSES, address, name, *paths]
+        return set((await trio.run_process(command, capture_stdout=True)).stdout.decode().splitlines())
+
+    with open_wires(["left", "left"]) as wires, trio.fail_after(HANGS):
+        here = wires.host(0)
+        options = ["--admin", "0.0.0.0:8079", *(["--admin-host", here] if has_remedy else [])]
+        async with started("run", HELLO, *options, prefix=wires.place(0)) as node:
             await node.wait_said("can be watched at")
+            refused = {"421 --admin-host"}
+            assert await statuses(1, here, "any.example", MONITORS) == {"200"}
+            assert await statuses(1, here, "localhost", PAGES) == refused
+            assert await statuses(1, here, f"{here}:8079", PAGES) == ({"200"} if has_remedy else refused)
+            assert await statuses(0, "127.0.0.1", "localhost:9000", PAGES) == {"200"}  # as by kubectl port-forward
+    assert ("admin.exposed" in node.said) == has_remedy
 
 
 def test_the_wheel_contains_the_page(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ import trio
 import trio.testing
 
 from swimring.admin.http.http_types import HttpRequest, HttpResponse, Send, json_response, sse_event
-from swimring.admin.http.server import LOOPBACK, HttpServer
+from swimring.admin.http.server import HttpServer
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -71,9 +71,9 @@ class Talk:
 
 
 @asynccontextmanager
-async def talking(answer: Respond = answer, *, hosts: frozenset[str] | None = LOOPBACK) -> AsyncIterator[Talk]:
+async def talking(answer: Respond = answer) -> AsyncIterator[Talk]:
     async with trio.open_nursery() as nursery:
         ours, theirs = trio.testing.memory_stream_pair()
-        nursery.start_soon(HttpServer(answer, hosts=hosts).serve, theirs)
+        nursery.start_soon(HttpServer(answer).serve, theirs)
         yield Talk(ours)
         await ours.aclose()
