@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,7 +16,7 @@ from swimring import Blocked
 from tests.support.monitoring.dashboard_cluster import TOKEN, customers, shops
 from tests.support.monitoring.dashboard_service import closed, read
 from tests.support.suite.hanging import HANGS
-from tests.support.system.processes import EXAMPLES, running, swimring_json
+from tests.support.system.processes import EXAMPLES, HELLO, running, started, swimring_json
 from tests.support.web.webdriver import ENTER, ESCAPE, RIGHT, TAB, Browser, open_browser
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
     from tests.support.monitoring.dashboard_cluster import Cluster
 
 AUDIT = (Path(__file__).parent / "auditing.js").read_text()
+ORDER_TEXT = "return document.getElementById('order-text').textContent"
 READY = """
 const members = document.querySelectorAll("#members tbody tr");
 return members.length === arguments[0] && document.querySelector("#traffic tbody tr");
@@ -143,14 +145,62 @@ async def test_the_page_shows_a_killed_node_as_dead_its_keys_as_moved_and_a_lost
         assert sum(shares) == pytest.approx(100, abs=0.2)
         # The contrast of dead members has to suffice, too.
         assert await browser.run(AUDIT) == []
+        await check_eviction_of_the_dead_node(browser)
         assert await browser.complaints() == []
 
-        cluster.nodes["node-a"].signal(signal.SIGTERM)
+        cluster.nodes["node-a"].signal(signal.SIGKILL)
         await browser.until("return document.getElementById('link').dataset.state === 'lost'")
-        assert await cluster.nodes["node-a"].wait_ended() == 0
+        await click(browser, "[data-tab=nodes]")
+        assert await browser.run("return document.querySelector('#members [data-key=node-a] .state.unknown') !== null")
+        assert await browser.run("return document.querySelectorAll('#members .state.alive').length") == 0
+        assert (
+            await browser.run("return document.getElementById('tile-members-more').textContent") == "3 unknown, 1 dead"
+        )
+        assert await browser.run(AUDIT) == []
         await browser.go("about:blank")  # the page would go on reconnecting, and each attempt is a complaint
         complaints = await browser.complaints()
         assert all("/api/events" in each for each in complaints)
+
+
+async def check_eviction_of_the_dead_node(browser: Browser) -> None:
+    button = "document.querySelector(\"[aria-label='evict node-c']\")"
+    await click(browser, "[data-tab=nodes]")
+    await browser.until(f"return {button}.checkVisibility()")
+    await browser.run(f"{button}.focus()")
+    await browser.press(ENTER)
+    assert "is dead already" in await browser.run(ORDER_TEXT)
+    await browser.press(*TOKEN, ENTER)
+    await browser.until(f"return {button}.hidden")
+    await browser.until("return !document.getElementById('order').open")
+    assert await browser.run("return document.activeElement.textContent") == "node-c"
+
+
+async def test_an_order_says_that_calls_will_fail_only_if_its_node_is_the_last(tmp_path: Path) -> None:
+    async with opened(tmp_path, "ab") as (_, _, browser):
+        await click(browser, "[aria-label='cordon node-b']")
+        assert "will fail" not in await browser.run(ORDER_TEXT)
+        await browser.press("x")
+        await browser.run("document.getElementById('order-do').focus()")
+        await browser.press(ENTER)
+        await browser.until("return document.getElementById('order-error').textContent === 'wrong token'")
+        assert await browser.run("return document.activeElement.id") == "token"
+        await browser.run("document.getElementById('token').value = arguments[0]", TOKEN)
+        await browser.press(ENTER)
+        await browser.until("return !document.getElementById('order').open")
+        await browser.until("return document.querySelector('#members [data-key=node-b] .state.cordoned')")
+        await click(browser, "[aria-label='drain node-a']")
+        assert "is the last node that takes calls of shop. These calls will fail" in await browser.run(ORDER_TEXT)
+
+
+@pytest.mark.parametrize(
+    ("command", "advice"), [(("run",), "--admin-write"), (("dev", "--nodes", "1"), "swimring drain")]
+)
+async def test_the_footer_names_only_what_its_command_has(tmp_path: Path, command, advice) -> None:
+    with trio.fail_after(HANGS):
+        async with started(*command, HELLO, cwd=tmp_path) as node, open_browser() as browser:
+            await browser.go(re.search(r"http://\S+/", await node.wait_said("http://"))[0])
+            footer = await browser.until("return document.getElementById('version').textContent")
+            assert (advice in footer, "--admin-write" in footer) == (True, command == ("run",))
 
 
 async def test_the_page_shows_gauges_tracked_keys_and_classes_of_errors_and_no_replica_or_loss(tmp_path: Path) -> None:
