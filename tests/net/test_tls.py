@@ -152,3 +152,15 @@ async def test_a_send_that_is_cancelled_on_its_way_leaves_the_stream_broken(auth
     for stream in (below, accepted):
         await stream.aclose()
     binding.close()
+
+
+async def test_a_send_to_a_peer_that_has_died_breaks_the_stream(authority: Authority) -> None:
+    certificates = Certificates(authority.issue())
+    ours, theirs = memory_stream_pair()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(TlsStream(theirs, lambda there, back: certificates.dialling(there, back, "x")).shake_hands)
+        accepted = await accept_tls(ours, certificates, b"")
+    await theirs.aclose()
+    assert await accepted.receive_some() == b""
+    with pytest.raises(trio.BrokenResourceError):
+        await accepted.send_all(b"refused")

@@ -61,3 +61,15 @@ def test_records_with_a_unix_socket_as_address_are_refused() -> None:
         Address.parse("unix:/run/somewhere")
     with pytest.raises(ConfigError):
         Address.parse("/run/somewhere:1")
+
+
+async def test_a_dial_to_a_full_socket_fails_and_the_socket_counts_as_in_use(tmp_path: Path) -> None:
+    path, network = str(tmp_path / "s"), SocketNetwork()
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path)
+        listener.listen(0)
+        async with await network.connect(Address.unix(path)):
+            with pytest.raises(OSError, match="too many connections wait"):
+                await network.connect(Address.unix(path))
+            with pytest.raises(OSError, match="another process listens there"):
+                await network.bind_unix(path)

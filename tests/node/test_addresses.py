@@ -96,3 +96,10 @@ async def test_a_node_that_reaches_itself_at_the_address_of_a_member_says_so(net
 def test_an_advertised_address_of_the_other_family_is_accepted_with_a_warning(listen, advertise, warnings, caplog):
     check_settings((kv,), listen=listen, advertise=advertise)  # it may be forwarded, as a container's port is
     assert [getattr(record, "event", "") for record in caplog.records].count("node.other_family") == warnings
+
+
+@pytest.mark.slow
+async def test_a_host_name_that_means_loopback_is_unreachable_and_not_exposed(caplog) -> None:
+    async with open_node(kv, listen="LOCALHOST:0", advertise="shop.example", insecure=True, join=["127.0.0.1:1"]):
+        events = {getattr(record, "event", "") for record in caplog.records}
+    assert events & {"node.unreachable", "node.exposed"} == {"node.unreachable"}
