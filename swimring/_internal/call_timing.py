@@ -8,7 +8,7 @@ From its arrival to its answer, a call is in exactly one *phase*, so the seconds
     handler     in the handler
     commit      until its write is committed: after the handler, or at a checkpoint in it
 
-A call has a `CallTiming` only while an observer has the hook `CALL_TIMED`.
+A call has a `CallTiming` only while an observer has the hook `CALL_TIMED`, or if it runs a reminder.
 """
 
 from __future__ import annotations
@@ -33,6 +33,8 @@ class CallTiming:
 
     error: Exception | None = None
     """The error that the call has failed with, until it is reported."""
+    is_error_caught = False
+    """Whether a recipe has caught ``error``, so that the call has an ordinary answer. Observers see a fault."""
     traceparent: str | None = None
     """The span of the handler, if an observer has made one."""
     cancelled_at: str | None = None
@@ -84,6 +86,10 @@ class CallTiming:
         """Return the seconds in each phase so far."""
         self.enter(self._phase)
         return self._seconds.copy()
+
+
+class StreamLifetime(float):
+    """The seconds for which a call with streams was open. They are no latency."""
 
 
 current_timing: Final = ContextVar[CallTiming | None]("swimring_call_timing", default=None)

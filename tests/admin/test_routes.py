@@ -206,6 +206,7 @@ async def test_an_invalid_query_is_a_client_error(network: SimulatedNetwork) -> 
 
 
 @simulated
+@pytest.mark.crashes_on_purpose
 async def test_jobs_have_rows_by_name_and_neither_they_nor_streams_are_the_percentile_of_all_calls(
     network: SimulatedNetwork,
 ) -> None:

@@ -14,6 +14,7 @@ from logging.handlers import MemoryHandler, QueueHandler, QueueListener
 from queue import SimpleQueue
 
 import pytest
+from opentelemetry.trace import NonRecordingSpan, SpanContext, use_span
 
 from swimring.errors import ConfigError
 from swimring.node.failure_log import FailureLog
@@ -91,6 +92,7 @@ def test_a_log_call_with_wrong_arguments_is_reported_and_logging_continues(
 ) -> None:
     stderr = io.StringIO()
     monkeypatch.setattr(sys, "stderr", stderr)
+    monkeypatch.setattr(logging.root, "handlers", [])  # those of pytest would raise
     set_up_logging("info")
     logging.getLogger("somebody.else").info("%d apples", "many")
     logging.getLogger("swimring.x").info("hello")
@@ -346,3 +348,18 @@ def test_a_json_line_has_the_stack_but_no_traceback_that_a_filter_has_removed():
     line = JsonFormatter().format(record)
     assert json.loads(line)["stack_info"] == "Stack: here"
     assert "4111" not in line
+
+
+@pytest.mark.parametrize("level", ["info", "error"])
+def test_a_level_in_the_settings_takes_no_line_from_caplog(caplog, capsys, level):
+    set_up_logging(level)
+    logging.getLogger("accounts").warning("wrong password")
+    assert "wrong password" in caplog.text
+    assert ("wrong password" in capsys.readouterr().err) == (level == "info")
+
+
+def test_a_line_in_a_span_of_the_program_has_the_ids_of_that_span() -> None:
+    own = SpanContext(trace_id=7, span_id=9, is_remote=False)
+    with use_trace(Trace.read(f"00-{'a' * 32}-{'b' * 16}-01")), use_span(NonRecordingSpan(own)):
+        fields = json.loads(JsonFormatter().format(line("paid")))
+    assert (int(fields["trace_id"], 16), int(fields["span_id"], 16)) == (7, 9)

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from collections.abc import AsyncIterator  # noqa: TC003 - handlers' annotations are read
+
 import pytest
 import trio
 import trio.lowlevel
@@ -10,6 +12,7 @@ from swimring.admin.http.cluster_report import ReportCollector
 from swimring.errors import HandlerFailed, SwimringError
 from swimring.instrument import Instruments
 from swimring.observe.metrics import MAX_COMMANDS, OTHER, Metrics, StatisticsSource
+from swimring.recipes import Run, Schedule
 from swimring.service import Request, Service
 from swimring.testing import SimulatedNetwork, VirtualClock
 from tests.support.monitoring.admin_ports import start_ports
@@ -292,3 +295,55 @@ async def test_a_program_can_watch_its_own_source_of_statistics(network: Simulat
         metrics = Metrics()
         metrics.watch(Wrapper())
         assert count(metrics, "members", state="alive") == 2
+
+
+async def test_the_life_of_a_stream_is_no_latency_but_its_call_counts(cluster) -> None:
+    news = Service("news")
+
+    @news.on("read")
+    async def read(request: Request) -> None:
+        await trio.sleep(0.02)
+
+    @news.on("feed")
+    async def feed(request: Request) -> AsyncIterator[int]:
+        yield 1
+        await trio.sleep(30)
+
+    (server,) = await cluster.start(1, news)
+    (caller,) = await cluster.start(1, Service("caller"))
+    await cluster.settled()
+    metrics = Metrics()
+    with server.node.observed_by(metrics), caller.node.observed_by(metrics):
+        await caller.node.call(read, "k")
+        async with caller.node.open(feed, "k") as items:
+            assert [item async for item in items] == [1]
+    assert count(metrics, "requests_total", service="news", method="feed", code="ok") == 1
+    for side in "client", "server":
+        assert 0.02 <= count(metrics, "request_duration_seconds_sum", side=side) < 1
+
+
+@pytest.mark.crashes_on_purpose
+async def test_a_job_that_raises_is_a_fault_and_its_duration_is_no_latency(cluster) -> None:
+    jobs = Schedule("jobs", replicas=1)
+    runs = []
+
+    @jobs.run("backup", every=60)
+    async def backup(run: Run) -> None:
+        await trio.sleep(20)
+        runs.append(run)
+        if len(runs) > 1:
+            raise OSError("the disk is full")
+
+    (one,) = await cluster.start(1, jobs)
+    metrics = Metrics()
+    with one.node.observed_by(metrics):
+        await trio.sleep(250)
+    failures = len(runs) - 1
+    assert failures >= 2
+    assert count(metrics, "errors_total", side="server", service="jobs", kind="fault", code="HandlerFailed") == failures
+    assert count(metrics, "requests_total", service="jobs", method="reminder run", code="HandlerFailed") == failures
+    assert count(metrics, "request_duration_seconds_sum", side="server") < 1
+
+
+def test_the_text_has_the_version_that_every_scraper_accepts() -> None:
+    assert "version=0.0.4" in Metrics.content_type

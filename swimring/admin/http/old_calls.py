@@ -52,7 +52,7 @@ def find_old_calls(waiting: WaitingCalls[IncomingCall], traffic: TrafficRows) ->
     for ns, cmd in list(islice(waiting.by_handler, MAX_HANDLERS)):
         for call, line in _examine(waiting, (ns, cmd), now):
             job = traffic.job_of(ns, cmd, call.key)
-            found.setdefault((ns, cmd if job is None else job.row), []).append((call, line))
+            found.setdefault((ns, cmd if job is None else job), []).append((call, line))
     rows = []
     for (ns, cmd), calls in found.items():
         # A call without a line may only wait for the turn of one that has a line.

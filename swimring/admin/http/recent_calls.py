@@ -174,10 +174,9 @@ class RecentCalls(Instrument):
         # The phases of streams and reminders add up over a long time, and no caller waits for their end.
         is_awaited = not (call.has_streams or is_reminder)
         if (job := self._traffic.job_of(ns, cmd, call.key)) is not None:
-            cmd = job.row
+            cmd = job
             if call.error is not None and outcome == "ok":
                 outcome = type(_first_of(call.error)).__name__
-                kind = "fault"
         error = _first_of(call.error) if call.error is not None and kind in _FAILURES else None
         trace = None if call.traceparent is None else Trace.read(call.traceparent)
         sample = _Sample(

@@ -7,7 +7,7 @@ a row for each job.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -26,19 +26,13 @@ _RUN: Final = f"{REMINDER_COMMAND}run"
 """The reminder that runs a job. Its key is the name of the job."""
 
 
-class JobRun(NamedTuple):
-    """A run of a job that has just ended."""
-
-    row: str
-    has_failed: bool
-    """The reminder catches the error of its job, and ends as ok. Only the `Schedule` knows that the job has failed."""
-
-
 class TrafficRows(Traffic):
     """Statistics of the handlers of `node`, with the runs of a job under its name."""
 
     node: Node | None = None
     """Set when the node has opened."""
+    _finished_row = _RUN
+    """The row of the call that has finished last. The kind of its error is reported next, without the job's name."""
 
     def attach(self, node: Node) -> None:
         """Count for `node`, which has just opened."""
@@ -47,13 +41,9 @@ class TrafficRows(Traffic):
         self._now = trio.lowlevel.current_clock().current_time
 
     def handler_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
-        """Count a call that this node handled. A job that raises has failed, although its reminder has not."""
-        if cmd == _RUN and (job := self.job_of(ns, cmd, key)) is not None:
-            cmd = job.row
-            if outcome == "ok" and job.has_failed:
-                outcome = "HandlerFailed"
-                self.error_classified("server", ns, cmd, outcome, "fault")
-        super().handler_finished(ns, cmd, key, outcome, seconds)
+        """Count a call that this node handled."""
+        self._finished_row = (self.job_of(ns, cmd, key) or cmd) if cmd == _RUN else cmd
+        super().handler_finished(ns, self._finished_row, key, outcome, seconds)
 
     def call_finished(self, ns: str, cmd: str, key: Key | None, outcome: str, seconds: float) -> None:
         """Count a call that this node made, unless it only runs one of its own reminders."""
@@ -65,7 +55,9 @@ class TrafficRows(Traffic):
 
         A node is both caller and server of its reminders, so theirs count only on the server side.
         """
-        if side == "server" or not cmd.startswith(REMINDER_COMMAND):
+        if side == "server":
+            super().error_classified(side, ns, self._finished_row if cmd == _RUN else cmd, outcome, kind)
+        elif not cmd.startswith(REMINDER_COMMAND):
             super().error_classified(side, ns, cmd, outcome, kind)
 
     def error_classes(self, ns: str, cmd: str) -> dict[str, int]:
@@ -86,12 +78,12 @@ class TrafficRows(Traffic):
             return True
         return all(isinstance(endpoint, Endpoint) for endpoint in service.endpoints if endpoint.cmd == cmd)
 
-    def job_of(self, ns: str, cmd: str, key: Key | None) -> JobRun | None:
-        """Return the job that a call has run; None for any other call."""
+    def job_of(self, ns: str, cmd: str, key: Key | None) -> str | None:
+        """Return the row of the job that a call has run; None for any other call."""
         # A refused call is counted, too, and can have any key. So check that the key is a job of this program, or a
         # stranger could create rows.
         if cmd == _RUN and (schedule := self._schedule(ns)) is not None and key in schedule._jobs:  # noqa: SLF001
-            return JobRun(f"{JOB}{key!s}", key in schedule.failing)
+            return f"{JOB}{key!s}"
         return None
 
     def _schedule(self, ns: str) -> Schedule | None:
