@@ -178,7 +178,7 @@ async def test_a_tunnel_carries_all_bytes_or_is_reset(cluster):
     streams = new_streams()
     await cluster.run("echo", trio.serve_tcp, streams.echo, 7)
     day = await Day.begin(cluster, streams.app)
-    [entrance] = await cluster.start(1, Service("entrance"), beside=streams.serve_entrance)
+    [entrance] = await cluster.start(1, streams.entrances)
 
     async def act(visit):
         async with await trio.open_tcp_stream(entrance.name, 7000) as client:

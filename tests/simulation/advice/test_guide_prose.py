@@ -111,6 +111,7 @@ async def test_a_client_writes_many_keys_in_memory_and_follows_their_checkpoints
     assert sorted([key async for key in day.node.keys(carts.carts)]) == keys
 
 
+@pytest.mark.crashes_on_purpose
 async def test_a_late_charge_with_an_id_keeps_its_key_from_expiring_and_changes_the_state_once(cluster):
     app, provider, totals = Service("bills"), Provider(), {}
     bills = app.own_keys(list[str], durable=True, forget_after=15)
