@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 import trio
 
+from swimring._internal.loopback_ports import USUAL_PORTS, loopback_ports
 from swimring._internal.platforms import PORT_IS_TAKEN
 from swimring.errors import ConfigError
-from swimring.identity import DEFAULT_PORT, Address
+from swimring.identity import Address
 from swimring.net import ports_to_try
 
 if TYPE_CHECKING:
@@ -22,7 +23,6 @@ if TYPE_CHECKING:
     from swimring.net import Binding, Network
 
 LOOPBACK: Final = "127.0.0.1"
-LOOPBACK_PORTS: Final = range(DEFAULT_PORT, DEFAULT_PORT + 20)
 
 
 @runtime_checkable
@@ -79,23 +79,26 @@ class StaticSeeds:
 
 def loopback_seeds(own: Address) -> tuple[Address, ...]:
     """Return the loopback addresses at which other nodes of this machine may listen."""
-    return tuple(address for port in LOOPBACK_PORTS if (address := Address(LOOPBACK, port)) != own)
+    # Other nodes find a node on one of the usual ports in any case, also if a test has named that port.
+    ports = USUAL_PORTS if own.port in USUAL_PORTS else loopback_ports()
+    return tuple(address for port in ports if (address := Address(LOOPBACK, port)) != own)
 
 
 async def take_loopback_port(network: Network) -> Binding:
-    """Reserve the first loopback port from 7979 to 7998 that is free for both UDP and TCP: see `Network.reserve`.
+    """Reserve the first of the `loopback_ports` that is free for both UDP and TCP: see `Network.reserve`.
 
     Raises:
         ConfigError: all ports are taken.
         OSError: this machine has no loopback interface.
     """
-    for port in ports_to_try(LOOPBACK_PORTS):
+    ports = loopback_ports()
+    for port in ports_to_try(ports):
         try:
             return await network.reserve(Address(LOOPBACK, port))
         except OSError as error:
             if error.errno not in PORT_IS_TAKEN:
                 raise
-    ports = f"{LOOPBACK}:{LOOPBACK_PORTS[0]} to {LOOPBACK_PORTS[-1]}"
+    tried = f"{LOOPBACK}:{ports[0]} to {ports[-1]}"
     raise ConfigError(
-        "listen", ports, "every one of these ports is taken: name an address of your own, port 0 finds one"
+        "listen", tried, "every one of these ports is taken: name an address of your own, port 0 finds one"
     )

@@ -96,14 +96,15 @@ async def test_a_node_without_tls_is_used_in_plain_text_unless_the_client_requir
     assert b"the balance" in relay.passed
 
 
-async def test_a_client_without_the_extra_connects_in_plain_text_and_is_named(monkeypatch, caplog):
+async def test_a_client_without_the_extra_sends_plain_text_only_on_request(monkeypatch, caplog):
     async with relayed_node() as relay, relayed_node(encrypt="require") as strict:
         monkeypatch.setitem(sys.modules, "cryptography", None)
-        await use(relay.address)
-        with pytest.raises(MissingExtra, match=r"swimring\[seal\]"):
-            await use(relay.address, encrypt="require")
-        with pytest.raises(NotJoined, match=r"encryption is required.*the extra 'seal'"):
-            await use(strict.address)
+        for encrypt in "auto", "require":
+            with pytest.raises(MissingExtra, match=r"swimring\[seal\].*--encrypt off"):
+                await use(relay.address, encrypt=encrypt)
+        await use(relay.address, encrypt="off")
+        with pytest.raises(NotJoined, match="encryption is required"):
+            await use(strict.address, encrypt="off")
         monkeypatch.undo()
     assert relay.beginnings == [CALLS]
     assert warnings(caplog).count("connection.unencrypted") == 1

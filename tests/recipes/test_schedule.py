@@ -64,6 +64,7 @@ async def test_a_job_runs_at_its_times_on_one_of_the_nodes(network: SimulatedNet
 
 
 @simulated
+@pytest.mark.crashes_on_purpose
 async def test_a_job_is_seen_while_it_runs_and_its_error_afterwards(network: SimulatedNetwork) -> None:
     app = Jobs(every=86_400)
 

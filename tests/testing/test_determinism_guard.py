@@ -82,7 +82,7 @@ CULPRITS: dict[str, tuple[Callable[[], Any], str, str]] = {
     "now": (lambda: datetime.datetime.now(), r"datetime\.datetime\.now", "wall_ms"),
     "now in a zone": (lambda: datetime.datetime.now(tz=datetime.UTC), r"datetime\.datetime\.now", "wall_ms"),
     "utcnow": (lambda: datetime.datetime.utcnow(), r"datetime\.datetime\.utcnow", "wall_ms"),
-    "today": (lambda: datetime.date.today(), r"time\.time", "wall_ms"),
+    "today": (lambda: datetime.date.today(), r"date\.today", "wall_ms"),
     "urandom": (lambda: os.urandom(4), r"os\.urandom", "entropy"),
     "uuid4": (lambda: uuid.uuid4(), r"uuid\.uuid4", "entropy"),
     "uuid1": (lambda: uuid.uuid1(), r"uuid\.uuid1", "entropy"),

@@ -500,6 +500,67 @@ def test_the_summary_has_each_assertion_that_has_failed_in_a_node_under_any_seed
     assert "1 passed" in output
 
 
+UNANSWERED = """
+from swimring import Reminder
+from swimring.recipes import Run, Schedule
+
+shop, jobs = Service("shop"), Schedule("jobs", replicas=0)
+orders = shop.own_keys(int, durable=True)
+
+@shop.on("audit")
+async def audit(request: Request) -> None:
+    misspelt_in_cast
+
+@shop.on("order", once=True)
+async def order(request: Request) -> None:
+    await orders.of(request).remind("confirm", after=0)
+
+@shop.on("pay")
+async def pay(request: Request) -> None:
+    misspelt_in_call
+
+@orders.on_reminder("confirm")
+async def confirm(request: Request, reminder: Reminder[None]) -> None:
+    misspelt_in_reminder
+
+@jobs.run("backup", every=10)
+async def backup(run: Run) -> None:
+    misspelt_in_job
+
+async def test_it(cluster):
+    [one] = await cluster.start(1, shop, jobs)
+    await one.node.cast({"ns": "shop", "cmd": "audit", "key": "k"})
+    await one.node.call(order, "k")
+    with pytest.raises(Exception, match="misspelt"):
+        await one.node.call(pay, "k")
+    await trio.sleep(30)
+"""
+
+
+@pytest.mark.crashes_on_purpose
+def test_the_summary_has_each_error_that_no_caller_gets_once(project: Project) -> None:
+    output = project.run(UNANSWERED, "-q")
+    assert "1 passed" in output
+    assert [output.count(f"misspelt_in_{place}") for place in ("cast", "reminder", "job", "call")] == [1, 1, 1, 0]
+
+
+STORED_CLOCKS = """
+import datetime
+
+@pytest.fixture
+def clocks():
+    return datetime.datetime.now, datetime.date.today, datetime.datetime.today
+
+@pytest.mark.parametrize("_time", range(3))
+async def test_it(cluster, clocks, _time):
+    assert {read().year for read in (*clocks, datetime.date.today, datetime.datetime.today)} == {2025}
+"""
+
+
+def test_dates_are_virtual_also_through_the_methods_that_each_fixture_stores_anew(project: Project) -> None:
+    assert "3 passed" in project.run(STORED_CLOCKS)
+
+
 OUTBOX = """
 from swimring import Reminder
 

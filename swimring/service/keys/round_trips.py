@@ -16,6 +16,7 @@ from swimring.codec import runs_program_code
 from swimring.codec.classes.field_warnings import warn_of_changed
 from swimring.codec.strict_comparison import Part, StrictComparison, take_apart
 from swimring.errors import LocalProtocolError
+from swimring.state import MAX_STATE_BYTES
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -55,6 +56,8 @@ class RoundTrips:
 
     def sample(self, saved: SavedType, state: object, raw: bytes, load: Callable[[bytes], object]) -> None:
         """Count that ``state`` was written as ``raw``. If its type has credit, compare it with its ``load``."""
+        if len(raw) > MAX_STATE_BYTES:  # it is about to be refused
+            return
         if saved.credit_of is not self._mark:
             saved.credit_of = self._mark
             saved.credit = _FIRST_CREDIT

@@ -146,6 +146,7 @@ async def test_overload_stands_before_the_faults_that_it_causes(cluster):
     assert list(await port.findings())[:2] == ["overload", "faults"]
 
 
+@pytest.mark.crashes_on_purpose
 async def test_a_failing_job_leads_to_its_runs(cluster):
     jobs = Schedule("jobs", replicas=1)
 
@@ -161,6 +162,7 @@ async def test_a_failing_job_leads_to_its_runs(cluster):
     assert "tidy (test_findings.py:" in fault["line"]
 
 
+@pytest.mark.crashes_on_purpose
 async def test_a_failing_reminder_stays_a_finding_between_its_attempts_until_it_succeeds(cluster):
     mails = Service("mails")
     outboxes = mails.own_keys(Cart, replicas=0)
