@@ -352,3 +352,16 @@ def test_a_settings_file_of_a_gibibyte_is_refused(tmp_path):
         file.truncate(2**30)  # a hole, which takes no space
     with pytest.raises(ConfigError, match="at most 1 MiB"):
         read_file(tmp_path / "swimring.toml")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_a_command_finds_its_seeds_in_a_file_and_never_searches_instead(folder: Path, run: Run, encoding) -> None:
+    (folder / "swimring.toml").write_text('join = ["file:seeds.txt"]\n')
+    status, _, err = run("members")
+    assert (status, "pass --join HOST:PORT" in err) == (2, True)
+    assert "no node answers at 127.0.0.1:1 " in run("members", "--join", "127.0.0.1:1")[2]
+    (folder / "seeds.txt").write_bytes("127.0.0.1:2\r\n".encode(encoding))
+    assert "no node answers at 127.0.0.1:2 " in run("members")[2]
+    assert "127.0.0.1:2" in run("doctor")[1]
+    both = run("members", "--join", "127.0.0.1:1", "--join", "file:seeds.txt")[2]
+    assert ("127.0.0.1:1 " in both, "127.0.0.1:2 " in both) == (True, True)

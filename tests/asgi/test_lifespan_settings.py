@@ -10,6 +10,7 @@ from swimring import asgi
 from swimring.admin.embedded import read_settings
 from swimring.builtin import NAMESPACE
 from swimring.certificates import TlsSettings
+from swimring.errors import ConfigError
 from tests.support.simulation.simulated_nodes import Shop, node_at, simulated
 from tests.support.web.asgi_program import ProgramFailed, running_program
 
@@ -82,14 +83,35 @@ async def test_the_calls_of_a_node_without_an_admin_port_are_reported_to_top(net
     assert "where" in str(report["traffic"])
 
 
+FILES = {"cert": "node.crt", "key": "node.key", "ca": "ca.crt"}
+
+
 @pytest.mark.parametrize(
-    ("value", "has_tls", "has_rules"), [("", True, False), ("", True, True), ("", False, False), (None, True, False)]
+    ("variable", "given", "is_refused"),
+    [
+        ("SWIMRING_TLS_ACCESS", {"tls": TlsSettings(**FILES)}, True),
+        ("SWIMRING_TLS_ACCESS", {"tls": TlsSettings(**FILES, access="access.toml")}, False),
+        ("SWIMRING_TLS_ACCESS", {"secret": SECRET}, False),
+        ("SWIMRING_SECRET", {}, True),
+        ("SWIMRING_SECRET_FILE", {}, True),
+        ("SWIMRING_SECRET", {"secret_file": "ring.secret"}, False),
+        ("SWIMRING_SECRET", {"insecure": True}, False),
+        ("SWIMRING_JOIN", {}, False),
+    ],
 )
-def test_an_empty_variable_is_a_warning_only_if_it_leaves_tls_without_rules(
-    monkeypatch, caplog, value, has_tls, has_rules
-):
-    if value is not None:
-        monkeypatch.setenv("SWIMRING_TLS_ACCESS", value)
-    tls = TlsSettings(cert="node.crt", key="node.key", ca="ca.crt", access="access.toml" if has_rules else None)
-    read_settings([], {"tls": tls} if has_tls else {"secret": SECRET}, config=True, workers=None, admin=False)
-    assert ("SWIMRING_TLS_ACCESS is empty" in caplog.text) == (value == "" and has_tls and not has_rules)
+def test_an_empty_variable_is_refused_only_if_it_leaves_the_node_unprotected(monkeypatch, variable, given, is_refused):
+    monkeypatch.setenv(variable, "")
+    if is_refused:
+        with pytest.raises(ConfigError, match=f"{variable}.*unset the variable"):
+            read_settings([], given, config=True, workers=None, admin=False)
+        monkeypatch.delenv(variable)
+    assert read_settings([], given, config=True, workers=None, admin=False).node.items() >= given.items()
+
+
+def test_a_node_that_would_ignore_the_access_file_of_its_environment_is_refused(monkeypatch):
+    for name, path in {**FILES, "access": "access.toml"}.items():
+        monkeypatch.setenv(f"SWIMRING_TLS_{name.upper()}", path)
+    with pytest.raises(ConfigError, match=r"SWIMRING_TLS_ACCESS.*config=True, or TlsSettings\(access="):
+        read_settings([], {"tls": TlsSettings(**FILES)}, config=False, workers=None, admin=False)
+    for given, config in ({}, True), ({"tls": TlsSettings(**FILES, access="access.toml")}, False):
+        assert read_settings([], given, config=config, workers=None, admin=False).node["tls"].access is not None

@@ -386,7 +386,17 @@ def test_a_key_may_begin_with_a_hyphen(run: Run) -> None:
         assert (status, "connection refused" in err) == (3, True)
 
 
-def test_a_weight_that_is_rounded_to_zero_gives_a_warning(run):
-    status, _, err = run("config", "check", "--weight", "0.1")
-    assert status == 0
-    assert err.count("--weight 0.1 is rounded to 0") == 1
+@pytest.mark.parametrize("option", ["weight", "expect", "tunnels"])
+def test_a_fraction_is_not_rounded_to_a_whole_number(run, option):
+    status, _, err = run("config", "check", f"--{option}", "0.1")
+    assert (status, f"{option}: found '0.1'; it takes a whole number" in err) == (2, True)
+    assert run("config", "check", f"--{option}", "1")[0] == 0
+
+
+def test_an_empty_variable_does_not_open_all_handlers_to_the_web(run, monkeypatch):
+    monkeypatch.setenv("SWIMRING_WEB", "")
+    status, _, err = run("config", "check", "--http", "8000")
+    assert (status, "SWIMRING_WEB" in err, "unset the variable" in err) == (2, True, True)
+    assert run("config", "check")[0] == 0
+    monkeypatch.delenv("SWIMRING_WEB")
+    assert run("config", "check", "--http", "8000")[0] == 0

@@ -387,7 +387,7 @@ def test_a_command_reaches_what_it_names_and_reports_what_has_happened(command, 
     if circumstance == "prints at import":
         Path("program.py").write_text(PROGRAM + PRINTS)
     if circumstance == "a join for nodes":
-        monkeypatch.setenv("SWIMRING_JOIN", "file:seeds.txt")
+        monkeypatch.setenv("SWIMRING_JOIN", "multicast")
     elif command in ASKING:
         monkeypatch.setenv("SWIMRING_JOIN", "127.0.0.1:1" if circumstance == "--version 1.2" else "n1:7979")
     if command == "state copy":
@@ -452,5 +452,5 @@ def judge(row, circumstance, status, before, after, out, err):
     if circumstance == "fails half way":
         assert (status, changed) == (1, asks), said
     if circumstance == "a join for nodes":
-        assert "warning" in err, said
-        assert "file:seeds.txt" in err, said
+        assert status != 0, said
+        assert "'multicast'; this gives a command no address: pass --join" in err, said

@@ -61,6 +61,7 @@ class Parent(process_output.ProcessOutput):
         self.said = AsyncValue("")
         self.pids = []
         self.status = None
+        self.target = "app:app"
 
     def print_line(self, label, line):
         self.said.value += f"{label}: {line}\n"
@@ -74,7 +75,9 @@ class Parent(process_output.ProcessOutput):
 
     async def run(self):
         command = ["./python", "-ISc", WORKER]
-        self.status = await workers._supervise({"1": command, "2": command}, None, True, self)
+        self.status = await workers._supervise(
+            {"1": command, "2": command}, None, True, self, ReleaseLinks(self.target)
+        )
 
     @asynccontextmanager
     async def running(self, *, stops=True):
@@ -120,15 +123,20 @@ async def test_a_parent_that_has_no_worker_and_can_spawn_none_ends(parent, tmp_p
     assert parent.status == 1
 
 
-async def test_workers_that_fail_at_their_first_start_are_tried_again(parent, tmp_path, nursery):
-    async def repair():
-        await parent.wait_said("it is started again", 2)
-        (tmp_path / "fail-start").unlink()
-
+async def test_a_parent_whose_workers_have_never_served_fails_with_them(parent, tmp_path):
     (tmp_path / "fail-start").touch()
-    nursery.start_soon(repair)
+    with trio.fail_after(HANGS):
+        await parent.run()
+    assert (parent.status, "started again" in parent.said.value) == (1, False)
+
+
+async def test_a_worker_that_fails_at_its_start_is_tried_again_once_any_has_served(parent, tmp_path):
     async with parent.running():
-        pass
+        (tmp_path / "fail-start").touch()
+        os.kill(parent.pids[0], signal.SIGKILL)
+        await parent.wait_said("status 1: it is started again")
+        (tmp_path / "fail-start").unlink()
+        await parent.wait_said("serves at", 3)
     assert parent.status == 0
 
 
@@ -150,7 +158,7 @@ async def test_the_nodes_of_dev_drain_before_an_error_ends_their_parent(parent, 
     with trio.fail_after(HANGS), open_shutdown_signals() as shutdown:
         with pytest.RaisesGroup(ZeroDivisionError, flatten_subgroups=True):
             async with opening as fleet, trio.open_nursery() as nursery:
-                session = dev._Session(fleet, parent, shutdown, ["true"], {"SWIMRING_WEB": "", "SWIMRING_HTTP": ""})
+                session = dev._Session(fleet, parent, shutdown, ["true"], {})
                 session.nursery = nursery
                 await session.run(2, None, None)
         assert parent.said.value.count("handed off") == 2
@@ -199,17 +207,24 @@ async def test_a_drain_does_not_wait_for_a_process_whose_spawn_was_cancelled():
         assert fleet.running == []
 
 
-@pytest.mark.parametrize(("name", "has_shell"), [("live", True), ("current", False)])
-async def test_a_roll_warns_if_the_link_to_the_working_folder_has_moved(parent, tmp_path, monkeypatch, name, has_shell):
+@pytest.mark.parametrize(
+    ("name", "has_shell", "names_link"), [("live", True, False), ("current", False, False), ("current", True, True)]
+)
+async def test_a_roll_is_refused_if_it_would_start_the_release_that_a_link_has_left(
+    parent, tmp_path, monkeypatch, name, has_shell, names_link
+):
     link, old, new = tmp_path / name, tmp_path / "old", tmp_path / "new"
     old.mkdir()
     link.symlink_to(old)
     (old / "python").symlink_to(sys.executable)
     monkeypatch.chdir(link)
     monkeypatch.setenv("PWD", str(link) if has_shell else "/")
+    if names_link:
+        parent.target = f"{link}/app.py:app"
+    refusal = f"{link} leads to {new}, but the workers stay in {old} until you restart this command: "
     async with parent.running():
-        assert ReleaseLinks().describe_move() is None
         link.unlink()
         link.symlink_to(new)
         signal.raise_signal(signal.SIGUSR2)
-        await parent.wait_said(f"{link} leads to {new}, but the workers stay in {old}")
+        await parent.wait_said("all workers are replaced" if names_link else refusal)
+    assert parent.said.value.count("serves at") == (4 if names_link else 2)
