@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING
 import pytest
 import trio
 
-from swimring.errors import ConfigError, HandlerFailed
+from swimring.errors import ConfigError
 from swimring.service import KeyState, Reminder, Request, Service
-from swimring.swim import ServingState
 from swimring.testing import open_sim_cluster, run_simulation
 
 if TYPE_CHECKING:
@@ -225,25 +224,6 @@ def test_no_caller_can_run_a_reminder_early(seed: int) -> None:
     app = Alarms()
     on(app, change)
     assert app.run(scenario, seed=seed) == [(10.0, "ring", 1)]
-
-
-def test_reminders_are_refused_while_a_member_runs_an_earlier_release(seed: int) -> None:
-    async def change(own: KeyState[int], _: Node) -> None:
-        await own.remind("ring", after=10)
-
-    async def main() -> None:
-        async with open_sim_cluster() as cluster:
-            one, other = await cluster.start(2, app.service)
-            await cluster.settled()
-            await other.node._gossiper.update_metadata(lambda metadata: metadata.with_serving_state(ServingState()))
-            await trio.sleep(5)
-            assert cluster.owner_of("k", app.service)
-            with pytest.raises(HandlerFailed, match="n2 runs an earlier release"):
-                await one.node.request({"ns": "alarms", "cmd": "set", "key": "k"})
-
-    app = Alarms()
-    on(app, change)
-    run_simulation(main, seed=seed)
 
 
 def test_a_backlog_runs_in_the_order_in_which_it_was_due_and_a_few_at_a_time(seed: int) -> None:

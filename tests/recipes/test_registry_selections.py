@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 import trio
 
-from swimring.recipes import Instance, Presence, Registry
+from swimring.recipes import Instance, Registry
 from swimring.recipes._shared.foreign_values import ForeignValues
 
 pytestmark = pytest.mark.slow
@@ -46,14 +46,6 @@ async def test_finding_by_a_tag_reads_only_what_has_changed_and_what_is_found(cl
         assert [one.address for one in await registry.find(node, "db", role="replica", shard="3")] == ["x:3"]
         assert await registry.find(node, "db", role="primary") == await registry.find(node, "other", role="x") == []
         assert len(loaded) < 10
-
-
-async def test_an_owner_of_an_earlier_release_is_asked_for_the_whole_list(cluster):
-    node = (await cluster.start(1, Presence("registry", Instance)))[0].node
-    asker = (await cluster.start(1))[0].node
-    await cluster.settled()
-    async with registry.announce(asker, "db", "x:1", tags={"role": "primary"}), registry.announce(node, "db", "x:2"):
-        assert [one.address for one in await registry.find(asker, "db", role="primary")] == ["x:1"]
 
 
 async def test_the_registered_names_are_listed_also_after_a_crash(cluster):

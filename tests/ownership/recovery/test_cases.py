@@ -8,7 +8,7 @@ import trio
 
 from swimring.errors import InvalidRequest, OwnershipLost
 from swimring.identity import Fence
-from swimring.ownership.recovery.messages import KeyQuestion, Presence
+from swimring.ownership.recovery.messages import KeyQuestion
 from swimring.ownership.recovery.partition_recovery import CHECKPOINTS_WAIT_FOR
 from swimring.service import Service
 from swimring.state import StateCopy
@@ -238,7 +238,3 @@ def test_a_question_is_read_as_it_was_written(last_write):
 def test_a_malformed_question_is_refused():
     with pytest.raises(InvalidRequest, match="malformed"):
         KeyQuestion.from_wire(["kv", b"k", "seven", "a"])
-
-
-def test_the_presence_of_an_earlier_release_has_two_items():
-    assert Presence.from_wire([2.0, []]) == Presence(2.0, [], None)

@@ -101,17 +101,6 @@ def test_a_key_that_changes_by_more_than_appends_is_read_again_and_the_export_fa
     simulate(scenario)
 
 
-def test_the_read_state_of_earlier_releases_is_refused_for_a_key_with_records():
-    async def scenario(cluster, chats, node):
-        await say(node, chats, "a")
-        await node.call(chats.name, "without", "ada")
-        assert (await asking(node)({"cmd": "read_state", "service": "chats", "of": b"without"}))[1] == []
-        with pytest.raises(InvalidRequest, match="this key has records"):
-            await asking(node)({"cmd": "read_state", "service": "chats", "of": b"k"})
-
-    simulate(scenario, nodes=2)
-
-
 def test_staged_records_outlast_sweeps_and_passes_and_count_only_from_the_switch_on():
     async def scenario(cluster, chats, node):
         await say(node, chats, "ab")
