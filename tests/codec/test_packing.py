@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring.codec import as_cbor, decode, encode, fingerprint, pack, unpack
+from swimring.codec import as_cbor, decode, encode, encode_typed, fingerprint, pack, round_trip, unpack
 from swimring.errors import LocalProtocolError, RemoteProtocolError
 from tests.support.suite.parameter_ids import parameter_id
 from tests.support.wire.drawn_values import RARE, draw_value
@@ -142,3 +142,15 @@ def test_values_with_different_cbor_have_different_fingerprints():
     scalars = [None, 1, 1.0, True, "1", b"1", Decimal(1), Decimal("1.0"), NOON, 2**70, [], {}, set(), {"1"}, ["1"]]
     different = [*scalars, {"a": 1, "b": 1}, {"b": 1, "a": 1}, {b"a": 1}, *({"a": scalar} for scalar in scalars)]
     assert len({fingerprint(value) for value in different}) == len(different)
+
+
+def test_the_quicker_ways_to_write_and_to_copy_agree_with_cbor():
+    rng = random.Random(1)
+    for value in (draw_value(rng) for _ in range(1000)):
+        expected = outcome(encode, decode, value)
+        if "map keys" not in expected:  # a typed value has none of another type
+            assert outcome(encode_typed, decode, value) == expected
+        if not isinstance(expected, str):
+            assert repr(round_trip(value)) == expected[1]
+    with pytest.raises(LocalProtocolError, match="nested deeper"):
+        encode_typed(nested(1, 33))

@@ -21,8 +21,8 @@ from functools import lru_cache
 from operator import is_
 from typing import TYPE_CHECKING, Any, Final
 
+from swimring.codec import round_trip
 from swimring.errors import ProtocolError
-from swimring.mux import decode, encode
 from swimring.service import Reply, argument_hints
 
 from .memento import SCALARS, layout_of
@@ -45,10 +45,12 @@ def copy_result(result: Any, *, as_received: bool) -> Any:
         return result
     if as_received:
         with suppress(ProtocolError):  # middleware may yet convert it. If not, it fails again when it is sent
-            return decode(encode(result))
+            return round_trip(result)
     if isinstance(result, Reply):
         value = copy_result(result.value, as_received=False)
         return Reply(value, result.sources, opened=result.streams, run_stream=result.run_stream)
+    if type(result) is list and SCALARS.issuperset(map(type, result)):
+        return result.copy()
     # `marshal` is four times as quick as a `_Copier`, and also keeps a dict one dict that stands in two places.
     with suppress(ValueError):  # it refuses most other classes, but turns any buffer into bytes
         raw = marshal.dumps(result)
