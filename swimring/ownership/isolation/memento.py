@@ -176,7 +176,7 @@ def is_immutable(value: object) -> bool:
     if kind in _IMMUTABLE or isinstance(value, enum.Enum):
         return True
     if isinstance(value, (tuple, frozenset)):
-        return all(is_immutable(item) for item in value)
+        return _IMMUTABLE.issuperset(map(type, value)) or all(map(is_immutable, value))
     options = getattr(kind, "__dataclass_params__", None)
     if options is None or not options.frozen:
         return False
