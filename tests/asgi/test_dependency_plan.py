@@ -16,11 +16,11 @@ from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 import swimring
 from swimring import asgi
 from swimring.asgi import program_state
-from swimring.asgi.generated_routes import call_route, dependency_plan, handler_fields
+from swimring.asgi.generated_routes import call_route, dependency_plan
 from swimring.testing import open_simulated_network
 from tests.support.simulation.simulated_nodes import node_at
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock"), pytest.mark.loses_data_on_purpose]
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("autojump_clock")]
 app = swimring.Service("shop")
 ran = []
 
@@ -34,7 +34,7 @@ async def buy(
 
 
 @app.on("watch", idempotent=True)
-async def watch(request: swimring.Request) -> AsyncIterator[int]:
+async def watch(request: swimring.Request, user: str) -> AsyncIterator[int]:
     yield 1
 
 
@@ -249,12 +249,3 @@ async def test_the_answer_is_the_same_without_a_private_name(plans, monkeypatch,
     async with serving() as web:
         assert await ask(web, "/open/shop/buy") == expected
     assert len(plans) == planned
-
-
-async def test_unknown_fields_pass_with_one_warning_if_the_dependencies_cannot_be_read(monkeypatch, caplog):
-    async with serving() as web:
-        statuses = [(await ask(web, "/open/shop/buy", query="page=2"))[0]]
-        monkeypatch.setattr(handler_fields, "iter_route_contexts", lambda _routes: [object()])
-        statuses += [(await ask(web, "/open/shop/buy", query="page=2"))[0] for _ in range(2)]
-    assert statuses == [422, 200, 200]
-    assert caplog.text.count("ignores unknown fields") == 1

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 import trio
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 from pydantic import BaseModel
 
 from swimring import Channel, Rate, Request, Service, asgi, open_node
@@ -91,7 +91,8 @@ def make_service(*, middleware=False):
 @asynccontextmanager
 async def served(service, **settings):
     program = FastAPI(lifespan=asgi.lifespan(service, **settings or {"listen": "127.0.0.1:0", "expect": 1}))
-    program.include_router(asgi.routes(service, given={"user": lambda: "ada"}))
+    given = {"user": lambda: "ada"}
+    program.include_router(asgi.routes(service, given=given), dependencies=[Depends(given["user"])])
     async with running_program(program) as web:
         yield web
 

@@ -1,4 +1,4 @@
-"""The warnings about routes that only look guarded, and the refusal of several keys."""
+"""Routes that only look guarded do not start, and no dependency checks one of several keys."""
 
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
@@ -6,16 +6,18 @@ from typing import Annotated
 
 import httpx
 import pytest
-from fastapi import APIRouter, Depends, FastAPI, HTTPException, Query
-from fastapi.routing import RouteContext
+from fastapi import APIRouter, Body, Cookie, Depends, FastAPI, Header, HTTPException, Query
+from fastapi.middleware.gzip import GZipMiddleware
+from fastapi.requests import HTTPConnection
+from fastapi.security import APIKeyHeader
 from pydantic import BaseModel, Field
 
-from swimring import Channel, Request, Service, asgi
+from swimring import Channel, ConfigError, Request, Service, asgi
 from swimring.asgi.program_state import publish
 from swimring.recipes import Presence
-from tests.support.web.asgi_program import RunningProgram, running_program
+from tests.support.web.asgi_program import ProgramFailed, RunningProgram, running_program
 
-pytestmark = [pytest.mark.slow, pytest.mark.loses_data_on_purpose]
+pytestmark = pytest.mark.slow
 
 room = Presence("room", str)
 app = Service("app")
@@ -32,21 +34,33 @@ async def signed_in() -> str:
 GUARD = [Depends(signed_in)]
 
 
-def warnings_in(caplog):
-    return [one.getMessage() for one in caplog.records if getattr(one, "event", "") == "asgi.unguarded"]
+async def refusal_of(web):
+    """Return the error with which the start of a program fails; an empty text if it starts."""
+    try:
+        async with running_program(web):
+            return ""
+    except ProgramFailed as failed:
+        return str(failed).rpartition("ConfigError: ")[2]
 
 
-async def test_the_start_names_each_inclusion_without_a_guard_in_one_line(caplog):
-    web, routes = FastAPI(), asgi.routes(room, talk, given={"name": signed_in})
-    web.include_router(routes, prefix="/open")
-    web.include_router(routes, prefix="/closed", dependencies=GUARD)
-    async with running_program(web) as program:
-        (line,) = warnings_in(caplog)
-        assert (await program.post("/closed/room/people", {"place": "lobby"})).status == 401
-    assert "/open/room/people" in line
-    assert "/open/app/talk" in line
-    assert not any(path in line for path in ("/closed", "/room/visit", "live.js"))
-    assert warnings_in(caplog) == [line]
+@pytest.mark.parametrize(("handler", "path"), [(room, "/room/people"), (talk, "/app/talk")])
+async def test_a_route_that_given_does_not_guard_is_refused_and_each_remedy_works(handler, path):
+    @(own := Service("own")).on("greet")
+    async def greet(request: Request, name: str) -> None: ...
+
+    routes = asgi.routes(handler, greet, given={"name": signed_in})
+    refused, guarded, public = FastAPI(), FastAPI(), FastAPI()
+    refused.include_router(routes, prefix="/closed", dependencies=GUARD)
+    refused.include_router(routes, prefix="/open", dependencies=[Depends(reads_nothing)])
+    guarded.include_router(routes, dependencies=GUARD)
+    public.include_router(asgi.routes(own, given={"name": signed_in}))
+    public.include_router(asgi.routes(handler))
+    assert (refusal := await refusal_of(refused)).startswith(f"/open{path}")
+    assert "dependencies=" in refusal
+    assert "without given" in refusal
+    assert not await refusal_of(public)
+    async with running_program(guarded) as program, program.connect("WS" if handler is talk else "POST", path) as ask:
+        assert await ask.receive() == 401
 
 
 async def test_a_router_without_given_runs_its_own_event_handlers():
@@ -60,25 +74,32 @@ async def test_a_router_without_given_runs_its_own_event_handlers():
     assert events == ["startup", "shutdown"]
 
 
-async def test_a_mounted_program_warns_at_its_first_request(caplog):
-    web, inner = FastAPI(), FastAPI()
+@pytest.mark.parametrize("way", ["mount", "middleware", "router"])
+async def test_a_mounted_program_is_refused_at_the_start_of_the_outer_one(cluster, way):
+    (one,) = await cluster.start(1)
+    web, inner, router = FastAPI(lifespan=lambda program: publish(program, one.node)), FastAPI(), APIRouter()
     inner.include_router(asgi.routes(room, given={"name": signed_in}))
-    web.mount("/api", inner)
-    async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url="http://localhost") as client:
-        assert (await client.get("/api/room/visit?place=lobby&person=x")).status_code == 401
-    (line,) = warnings_in(caplog)
-    assert "/room/people" in line
+    (router if way == "router" else web).mount("/api", GZipMiddleware(inner) if way == "middleware" else inner)
+    web.include_router(router)
+    assert (await refusal_of(web)).startswith("/room/people")
+
+
+async def test_without_a_start_each_request_is_refused():
+    web = FastAPI()
+    web.include_router(asgi.routes(room, given={"name": signed_in}))
+    for _ in range(2):
+        with pytest.raises(ConfigError, match="no dependency for name"):
+            await RunningProgram(web, {}).post("/room/people", {"place": "lobby"})
 
 
 @pytest.mark.parametrize(
     ("given", "of_program", "of_router"), [("name", GUARD, []), ("name", [], GUARD), ("key", [], []), ("", [], [])]
 )
-async def test_routes_that_are_guarded_or_have_no_sign_in_are_not_named(caplog, given, of_program, of_router):
+async def test_routes_that_are_guarded_or_have_no_sign_in_start(given, of_program, of_router):
     web, outer = FastAPI(dependencies=of_program), APIRouter(dependencies=of_router)
     outer.include_router(asgi.routes(room, talk, given=dict.fromkeys(given.split(), signed_in)))
     web.include_router(outer)
-    async with running_program(web):
-        assert not warnings_in(caplog)
+    assert not await refusal_of(web)
 
 
 @app.on("invoices")
@@ -142,8 +163,53 @@ async def reads_populated_model(place: Annotated[PopulatedPlace, Query()]) -> No
 async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None: ...
 
 
+async def reads_header(org: Annotated[str, Header()]) -> None: ...
+
+
+async def reads_cookie(org: Annotated[str, Cookie()]) -> None: ...
+
+
+API_KEY = APIKeyHeader(name="X-Key")
+
+
+async def database() -> None: ...
+
+
+async def checks_api_key(key: Annotated[str, Depends(API_KEY)]) -> None: ...
+
+
+async def user_of_api_key(key: Annotated[str, Depends(API_KEY)]) -> None: ...
+
+
+async def user_of_cookie(session: Annotated[str, Cookie()], db: Annotated[None, Depends(database)]) -> None: ...
+
+
+async def user_of_guard(
+    token: Annotated[str, Depends(signed_in)],
+    db: Annotated[None, Depends(database)],
+    mesh: Annotated[object, Depends(asgi.mesh)],
+) -> None: ...
+
+
 @pytest.mark.parametrize(
-    ("prefix", "dependency", "given", "warned"),
+    ("given", "guard", "starts"),
+    [
+        ({"name": user_of_guard}, signed_in, True),
+        ({"name": user_of_api_key}, checks_api_key, True),
+        ({"name": user_of_api_key}, API_KEY, False),
+        ({"name": user_of_cookie}, database, False),
+        ({"name": user_of_guard}, asgi.mesh, False),
+        ({"name": signed_in, "place": reads_nothing}, reads_nothing, False),
+    ],
+)
+async def test_another_guard_stands_for_a_login_only_if_the_login_builds_on_it(given, guard, starts):
+    web = FastAPI()
+    web.include_router(asgi.routes(room, given=given), dependencies=[Depends(guard)])
+    assert (not await refusal_of(web)) == starts
+
+
+@pytest.mark.parametrize(
+    ("prefix", "dependency", "given", "refused"),
     [
         ("/{org}", reads_org, "", ["invoices", "feed", "chat"]),
         ("/{key}", reads_key, "", ["invoices", "feed", "chat"]),
@@ -155,6 +221,8 @@ async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None
         ("", reads_named_model, "", ["invoices"]),
         ("", reads_populated_model, "", ["invoices"]),
         ("", reads_through_another, "", ["invoices"]),
+        ("", reads_header, "", ["invoices", "feed", "chat"]),
+        ("", reads_cookie, "", ["invoices", "feed", "chat"]),
         ("/{org}", reads_org, "org", []),
         ("/{key}", reads_key, "key", []),
         ("", reads_org, "org", []),
@@ -163,29 +231,56 @@ async def reads_through_another(org: Annotated[str, Depends(reads_org)]) -> None
     ],
 )
 @pytest.mark.parametrize("is_override", [False, True])
-async def test_the_start_names_each_route_whose_dependency_gets_another_value(
-    caplog, prefix, dependency, given, warned, is_override
-):
-    web = FastAPI()
-    if is_override:
-        web.dependency_overrides[signed_in] = dependency
-    routes = asgi.routes(invoices, feed, chat, given=dict.fromkeys(given.split(), dependency))
-    web.include_router(routes, prefix=prefix, dependencies=GUARD if is_override else [Depends(dependency)])
-    async with running_program(web):
-        lines = warnings_in(caplog)
-    assert [line.partition(": ")[0] for line in lines] == [f"{prefix}/app/{name}" for name in warned]
-    assert all("given={" in line and "rename one" in line for line in lines)
+async def test_a_route_whose_dependency_gets_another_value_is_refused(prefix, dependency, given, refused, is_override):
+    for handler in invoices, feed, chat:
+        web = FastAPI()
+        if is_override:
+            web.dependency_overrides[signed_in] = dependency
+        routes = asgi.routes(handler, given=dict.fromkeys(given.split(), dependency))
+        web.include_router(routes, prefix=prefix, dependencies=GUARD if is_override else [Depends(dependency)])
+        refusal = await refusal_of(web)
+        assert bool(refusal) == (handler.cmd in refused)
+        assert not refusal or (refusal.startswith(f"{prefix}/app/{handler.cmd}") and "given={" in refusal)
 
 
-async def test_the_first_request_of_each_route_warns_of_the_path_of_a_mount(caplog):
-    web, inner = FastAPI(), FastAPI()
-    inner.include_router(asgi.routes(invoices, feed, chat), dependencies=GUARD)
+@pytest.mark.parametrize("is_given", [False, True])
+async def test_the_path_of_a_mount_reaches_a_handler_only_through_given(cluster, is_given):
+    async def org_of_mount(connection: HTTPConnection) -> str:
+        return connection.path_params["org"]
+
+    (one,) = await cluster.start(1, app)
+    web, inner = FastAPI(lifespan=lambda program: publish(program, one.node)), FastAPI()
+    inner.include_router(asgi.routes(feed, given={"org": org_of_mount} if is_given else {}))
     web.mount("/orgs/{org}", inner)
+    if not is_given:
+        assert "org in the path" in await refusal_of(web)
+        return
     async with running_program(web) as program:
-        for _ in range(2):
-            await program.post("/orgs/a/app/invoices", {})
-            await program.fetch("GET", "/orgs/a/app/feed")
-    assert [line.partition(": ")[0] for line in warnings_in(caplog)] == ["/app/invoices", "/app/feed"]
+        assert [event.data for event in (await program.fetch("GET", "/orgs/a/app/feed")).events] == ["a", None]
+
+
+async def takes_a_field(captcha: Annotated[str, Body(embed=True)]) -> None: ...
+
+
+async def takes_the_body(body: Annotated[dict, Body()]) -> None: ...
+
+
+async def takes_a_header(captcha: Annotated[str, Header()]) -> None: ...
+
+
+@pytest.mark.parametrize("dependency", [takes_a_field, takes_the_body, takes_a_header])
+async def test_a_dependency_takes_no_field_of_the_body(dependency):
+    web = FastAPI()
+    web.include_router(asgi.routes(invoices), dependencies=[Depends(dependency)])
+    assert ("send this value in a header" in await refusal_of(web)) == (dependency is takes_a_field)
+
+
+async def looks_key_up(connection: HTTPConnection) -> None:
+    connection.query_params.get("key")
+
+
+async def logs_the_query(connection: HTTPConnection) -> None:
+    assert dict(connection.query_params) == dict(connection.query_params.items()) == {"key": ["a", "b"]}
 
 
 async def reads_key_by_alias(name: Annotated[str, Query(validation_alias="key")]) -> None: ...
@@ -200,6 +295,8 @@ async def reads_key_in_optional_model(keyed: Annotated[Keyed | None, Query()] = 
         (reads_key_by_alias, None, 422),
         (reads_key_in_optional_model, None, 422),
         (reads_nothing, reads_key, 422),
+        (looks_key_up, None, 422),
+        (logs_the_query, None, 200),
         (reads_key, reads_all_keys, 200),
     ],
 )
@@ -228,7 +325,7 @@ async def test_several_keys_pass_a_model_whose_field_key_has_another_alias(clust
         assert (await RunningProgram(web, state).fetch("GET", "/app/feed?key=a&key=b&apiKey=secret")).status == 200
 
 
-async def test_an_override_has_the_scope_of_the_dependency_that_it_replaces(caplog):
+async def test_an_override_has_the_scope_of_the_dependency_that_it_replaces():
     async def connection():
         yield
 
@@ -238,8 +335,7 @@ async def test_an_override_has_the_scope_of_the_dependency_that_it_replaces(capl
     web = FastAPI()
     web.include_router(asgi.routes(invoices), dependencies=[Depends(signed_in, scope="function")])
     web.dependency_overrides[signed_in] = session
-    async with running_program(web):
-        assert len(warnings_in(caplog)) == 1
+    assert "org in the query" in await refusal_of(web)
 
 
 @pytest.mark.parametrize("prefix", ["/api", "/orgs/{org}"])
@@ -254,25 +350,7 @@ async def test_the_script_is_served_behind_a_dependency_that_guards_all_other_ro
     async with httpx.AsyncClient(transport=httpx.ASGITransport(web), base_url=base) as client:
         script = await client.get("/live.js")
         assert script.status_code == 200
-        assert "GENERATED = []" not in script.text
+        assert "GENERATED = {}" not in script.text
         assert "visit" not in script.text, "only the signed-in may learn the paths"
         assert (await client.post("/room/people?key=a", json={"place": "lobby"})).status_code == 401
         assert (await client.get("/room/visit?key=a&place=lobby&name=ada&person=x")).status_code == 401
-
-
-async def test_without_the_path_parameters_of_fastapi_only_their_check_at_the_start_is_lost(monkeypatch, caplog):
-    def forward(context, name):
-        if name == "param_convertors":
-            raise AttributeError(name)
-        return forward_in_fastapi(context, name)
-
-    forward_in_fastapi = RouteContext.__getattr__
-    monkeypatch.setattr(RouteContext, "__getattr__", forward)
-    web = FastAPI()
-    web.include_router(asgi.routes(room, given={"name": signed_in}), prefix="/{place}")
-    async with running_program(web) as program:
-        (line,) = warnings_in(caplog)
-        assert (await program.fetch("GET", "/lobby/room/visit?place=lobby&person=x")).status == 401
-    assert "/room/people" in line
-    assert "'place' from the path" in warnings_in(caplog)[1]
-    assert [getattr(one, "event", "") for one in caplog.records].count("library.changed") == 1

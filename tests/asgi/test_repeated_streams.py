@@ -1,4 +1,4 @@
-"""An event stream does not repeat a handler that keeps its key's turn and is not idempotent. Live pages go on."""
+"""An event stream does not repeat a handler that is not idempotent. Live pages go on."""
 
 from collections import Counter
 from collections.abc import AsyncIterator
@@ -32,6 +32,7 @@ async def answer(request: Request, silence: float = 0) -> AsyncIterator[str]:
 
 
 app.on("ask")(answer)
+app.on("feed", shared=True)(answer)
 app.on("report", idempotent=True)(answer)
 
 
@@ -62,6 +63,7 @@ async def post(request: Request) -> None:
     lines.of(request).append("late")
 
 
+@app.on("view", shared=True)
 @app.on("watch")
 async def watch(request: Request, greets: bool = False) -> AsyncIterator[str]:
     if greets:
@@ -157,8 +159,8 @@ each_trouble = pytest.mark.parametrize("trouble", ["deploy", "crash", "network"]
 
 
 @each_trouble
-def test_only_an_idempotent_handler_that_keeps_its_turn_runs_again(trouble, seed):
-    asking = "/chat/ask?key={}", "/chat/ask?key={}&silence=5", "/chat/consult?key={}"
+def test_a_handler_runs_again_only_if_it_is_idempotent(trouble, seed):
+    asking = "/chat/ask?key={}", "/chat/ask?key={}&silence=5", "/chat/consult?key={}", "/chat/feed?key={}"
     *pages, (report, report_runs) = run_simulation(read_across, trouble, *asking, "/chat/report?key={}", seed=seed)
     for page, count in pages:
         assert count == 1, page.url
@@ -170,9 +172,9 @@ def test_only_an_idempotent_handler_that_keeps_its_turn_runs_again(trouble, seed
 
 
 @each_trouble
-def test_a_handler_that_has_given_its_turn_back_goes_on(trouble, seed):
+def test_a_handler_that_follows_its_key_goes_on(trouble, seed):
     urls = "/chat/watch?key={}", "/chat/watch?key={}&greets=true", "/chat/log?key={}", "/chat/poll?key={}"
-    for page, _ in run_simulation(read_across, trouble, *urls, seed=seed):
+    for page, _ in run_simulation(read_across, trouble, *urls, "/chat/view?key={}", seed=seed):
         assert page.data_of("message")[-1] == "late", page.url
         assert not page.data_of("reset")
         assert page.last_id != "end"
@@ -182,6 +184,34 @@ def test_a_notice_that_has_found_no_credit_goes_ahead_of_the_next_item(monkeypat
     monkeypatch.setattr(SessionStream, "_send_nowait", lambda _stream, _data: False)
     [(page, _)] = run_simulation(read_across, "crash", "/chat/poll?key={}", seed=seed)
     assert page.data_of("message")[-1] == "late"
+
+
+def test_a_call_without_a_key_runs_once_and_the_log_names_the_remedy(seed, caplog):
+    feeds, began = Service("feeds"), []
+
+    @feeds.on("ticks")
+    async def ticks(request: Request) -> AsyncIterator[int]:
+        began.append(True)
+        yield 1
+        await trio.sleep_forever()
+
+    async def read():
+        site = FastAPI()
+        site.include_router(asgi.routes(ticks))
+        async with open_sim_cluster() as cluster:
+            [one] = await cluster.start(1, feeds)
+            async with publish(None, one.node) as state, trio.open_nursery() as nursery:
+                page = Page(RunningProgram(site, state), "/feeds/ticks")
+                nursery.start_soon(page.run)
+                await trio.sleep(5)
+                assert page.data_of("message") == [1]
+                page.connection.cancel()
+                await trio.sleep(5)
+                assert page.last_id == "end"
+
+    run_simulation(read, seed=seed)
+    assert len(began) == 1
+    assert "feeds:ticks, which does not run again. If that is safe, add idempotent=True" in caplog.text
 
 
 def test_each_of_several_keys_runs_once(seed):

@@ -481,7 +481,8 @@ def test_the_document_names_the_types_of_all_recipes_and_leads_nowhere_else():
     assert len([name for name in schemas if "Entry" in name]) == 2
     ticks = document["paths"]["/api/shop/ticks"]["get"]
     assert ticks["responses"]["200"]["content"]["text/event-stream"]["schema"]["$ref"].endswith("/Point")
-    assert ticks["parameters"][-1]["schema"]["contentSchema"]["$ref"].endswith("/Point")
+    *_, last = (parameter for parameter in ticks["parameters"] if parameter["in"] == "query")
+    assert last["schema"]["contentSchema"]["$ref"].endswith("/Point")
     assert ticks["description"] == "Yield points."
 
 
@@ -698,7 +699,7 @@ async def test_several_keys_share_a_stream_and_a_quiet_one_has_comments(network)
 async def test_an_error_is_an_event_that_stops_a_browser_only_if_it_lasts(network):
     failing = Service("failing")
 
-    @failing.on("fail")
+    @failing.on("fail", idempotent=True)
     async def fail(request: Request) -> AsyncIterator[int]:
         if request.key == "closed":
             raise PermissionError("closed")

@@ -134,7 +134,7 @@ def service_with(hint, value):
 
     app.on("result_post")(inner_result)
     web = FastAPI()
-    web.include_router(asgi.routes(app, given={"user": user}))
+    web.include_router(asgi.routes(app, given={"user": user}), dependencies=[Depends(user)])
     web.include_router(asgi.routes(inner_result), prefix="/guarded", dependencies=[Depends(calling)])
     return app, web, places
 
@@ -244,7 +244,7 @@ async def test_no_run_shows_the_value_of_a_step(cluster, way):
             await program.post(f"/orders/{name}?key={name}", {})
             await trio.sleep(15)
             status = await all_sent(program, "post", f"/orders/status?key={name}")
-            assert "a value does not fit" in json.loads(status)["problem"]
+            assert json.loads(status)["problem"] == "" != (await orders.status(one.node, name)).problem
             assert MARK not in status + await all_sent(program, "post", f"/orders/{name}?key={name}")
             async with program.connect("GET", f"/orders/watch?key={name}") as events:
                 assert MARK not in str(await events.event())

@@ -12,7 +12,7 @@ from fastapi import FastAPI
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swimring import CallError, Channel, InvalidRequest, Reminder, Request, Service, asgi
+from swimring import CallError, Channel, ConfigError, InvalidRequest, Reminder, Request, Service, asgi
 from swimring.asgi.generated_routes import heavy_input
 from swimring.asgi.program_state import publish
 from swimring.codec import decode, encode
@@ -308,8 +308,7 @@ async def test_each_kind_of_route_refuses_a_case_that_is_declared_after_its_firs
         assert not any(await refusals("ada"))
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_a_listed_handler_leads_to_its_internal_case_and_says_so(cluster, caplog):
+async def test_a_listed_handler_leads_to_its_internal_case_only_through_given(cluster):
     app, (price, *_) = shop()
 
     @app.internal
@@ -322,9 +321,36 @@ async def test_a_listed_handler_leads_to_its_internal_case_and_says_so(cluster, 
     web.include_router(asgi.routes(price, given={"guest": child}), prefix="/given")
     (one,) = await cluster.start(1, app)
     async with running_program(web), publish(None, one.node) as state:
-        assert (await RunningProgram(web, state).post("/shop/price", {"guest": "child"})).json == 100
-    (line,) = [record.getMessage() for record in caplog.records if getattr(record, "event", "") == "asgi.unguarded"]
-    assert line.startswith("/shop/price leads to the internal handler")
+        assert (await RunningProgram(web, state).post("/shop/price", {"guest": "child"})).status == 400
+        assert (await RunningProgram(web, state).post("/given/shop/price")).json == 100
+
+
+@pytest.mark.parametrize(
+    ("lines", "public"),
+    [
+        (["internal", "a", "b", "c"], []),
+        (["a", "internal", "b", "c"], ["a"]),
+        (["internal", {"cmd": "a", "guest": "staff"}, "a"], ["a"]),
+        (["internal", {"cmd": "a", "guest": "staff"}, {"cmd": "a", "guest": "chef"}], []),
+    ],
+)
+def test_internal_covers_the_names_below_it_but_not_the_command_of_its_special_case(lines, public):
+    async def handler(request: Request, guest: str = "") -> None: ...
+
+    app = Service("shop")
+    for line in reversed(lines):
+        handler = app.internal(handler) if line == "internal" else app.on(line)(handler)
+    assert [endpoint.cmd for endpoint in app.public_endpoints] == public
+
+
+def test_an_internal_handler_of_a_contract_stays_internal_and_cannot_be_listed():
+    async def reset(request: Request) -> None: ...
+
+    api, app = Service("shop", contract=True), Service("shop")
+    made = app.implements(api.internal(api.on("reset")(reset)))(reset)
+    assert not app.public_endpoints
+    with pytest.raises(ConfigError, match=r"remove @app\.internal"):
+        asgi.routes(made)
 
 
 # ----------------------------------------------------------------------------------------------------- typed calls

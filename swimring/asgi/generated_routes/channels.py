@@ -29,6 +29,7 @@ from pydantic import TypeAdapter, ValidationError
 from swimring.asgi.program_state import WEBSOCKET_MAX_SIZE, in_trace, mesh
 from swimring.errors import InvalidRequest, LocalProtocolError
 
+from .failed_calls import fail_dependencies
 from .handler_fields import HandlerFields, parameter
 from .heavy_input import HeavyObject, convert, parse
 from .json_types import FirstMistakes, JsonType
@@ -59,6 +60,8 @@ class _Ending(NamedTuple):
 
     text: str
     code: int
+    status: int | None = None
+    """That of the problem, if the call has failed."""
 
 
 _CLIENT_HAS_LEFT: Final = _Ending("", status.WS_1001_GOING_AWAY)
@@ -188,6 +191,8 @@ class ChannelRoute:
         with anyio.move_on_after(_CLOSE_WITHIN):
             while socket.client_state is WebSocketState.CONNECTED:
                 await socket.receive()
+        if ending.status is not None:
+            await fail_dependencies(socket.scope, ending.status)
 
     async def _talk(self, socket: WebSocket, key: Key | None, fields: Mapping[str, Any]) -> _Ending:
         """Call the handler, and run the three tasks until one has an ending."""
@@ -205,7 +210,7 @@ class ChannelRoute:
             except Exception as error:  # noqa: BLE001 - each error of a call is a message
                 ending = _failure(describe(error, self._endpoint, self.fields.sent_by_client(key, fields)))
                 if is_owner_lost(error):
-                    ending = _Ending(ending.text, status.WS_1012_SERVICE_RESTART)
+                    ending = ending._replace(code=status.WS_1012_SERVICE_RESTART)
                 race.prefer(ending)
             tasks.cancel_scope.cancel()
         return race.winner()
@@ -276,4 +281,4 @@ def _in_words(wrong: Iterable[Mapping[str, Any]], *location: str) -> str:
 def _failure(problem: CallProblem) -> _Ending:
     """Return the ending for ``problem``. A lasting one would come again if the client connected again."""
     code = status.WS_1008_POLICY_VIOLATION if problem.is_lasting else status.WS_1011_INTERNAL_ERROR
-    return _Ending(f'{{"problem":{problem.to_json()}}}', code)
+    return _Ending(f'{{"problem":{problem.to_json()}}}', code, problem.status)

@@ -5,7 +5,7 @@ from urllib.parse import quote
 
 import pytest
 import trio
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 
 from swimring import Request, asgi
 from swimring.recipes import KeyValue, Topics
@@ -23,7 +23,7 @@ async def serve(cluster, service, **given):
     [one] = await cluster.start(1, service)
     web = FastAPI()
     web.state.swimring = one.node
-    web.include_router(asgi.routes(service, given=given))
+    web.include_router(asgi.routes(service, given=given), dependencies=[*map(Depends, given.values())])
     return one.node, RunningProgram(web, {})
 
 

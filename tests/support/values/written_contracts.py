@@ -6,7 +6,7 @@ import textwrap
 import types
 from contextlib import asynccontextmanager
 
-from fastapi import FastAPI
+from fastapi import Depends, FastAPI
 
 from swimring import asgi
 from swimring.asgi.program_state import publish
@@ -70,6 +70,7 @@ async def routes_on(node, *, given=None, **services):
     """Yield a web program with the routes of each service below its keyword."""
     web = FastAPI()
     for prefix, service in services.items():
-        web.include_router(asgi.routes(service, given=given), prefix=f"/{prefix}")
+        guards = [*map(Depends, (given or {}).values())]
+        web.include_router(asgi.routes(service, given=given), prefix=f"/{prefix}", dependencies=guards)
     async with publish(None, node) as state:
         yield RunningProgram(web, state)

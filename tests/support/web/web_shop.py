@@ -9,7 +9,7 @@ from typing import Annotated, Any, NamedTuple, TypedDict
 from uuid import UUID
 
 import trio
-from fastapi import FastAPI, Header
+from fastapi import Depends, FastAPI, Header
 from fastapi.responses import HTMLResponse
 from pydantic import Base64Bytes, Field
 
@@ -139,7 +139,8 @@ async def signed_in(x_user: Annotated[str, Header(max_length=40, pattern="^[a-z]
 
 def program_of(lifespan, *services, **arguments) -> FastAPI:
     program = FastAPI(lifespan=lifespan, separate_input_output_schemas=False)
-    program.include_router(asgi.routes(*services, **arguments), prefix="/api")
+    guards = [Depends(dependency) for dependency in (arguments.get("given") or {}).values()]
+    program.include_router(asgi.routes(*services, **arguments), prefix="/api", dependencies=guards)
     return program
 
 

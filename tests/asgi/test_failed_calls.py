@@ -1,0 +1,244 @@
+"""What visitors, dependencies and own routes get when a call fails, and what a visitor cannot set."""
+
+import importlib
+import sys
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial, wraps
+from typing import Annotated
+
+import httpx
+import pytest
+import trio
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Response
+
+from swimring import Caller, Channel, Overloaded, Request, Service, asgi
+from swimring.asgi.program_state import publish
+from swimring.recipes import WorkflowRun, Workflows
+from tests.support.web.asgi_program import running_program
+
+pytestmark = pytest.mark.slow
+
+CARD = "4111-1111"
+app, flows = Service("shop"), Workflows("flows")
+app.own_keys(int, durable=True)
+
+
+def check(how):
+    if how == "own":
+        raise ValueError("sold out")
+    {"": str, "python": int, "stdlib": uuid.UUID}[how](CARD)
+
+
+@app.on("pay", once=True)
+@app.on("buy")
+async def buy(request: Request, how: str) -> None:
+    check(how)
+
+
+@app.on("relay")
+async def relay(request: Request, how: str) -> None:
+    await request.node.call(buy, "other", how)
+
+
+@app.on("feed", idempotent=True)
+async def feed(request: Request, how: str) -> AsyncIterator[None]:
+    yield check(how)
+
+
+@app.on("talk")
+async def talk(channel: Channel[str, str], how: str) -> None:
+    check(how)
+
+
+@app.on("hang")
+async def hang(request: Request) -> None:
+    await trio.sleep_forever()
+
+
+@app.on("busy")
+async def busy(request: Request) -> None:
+    raise Overloaded("the warehouse is busy")
+
+
+@flows.workflow("order")
+async def order(run: WorkflowRun) -> None:
+    check("python")
+
+
+@asynccontextmanager
+async def serving(cluster, web, *services):
+    (one,) = await cluster.start(1, *services or (app, flows))
+    async with publish(web, one.node) as state, running_program(web) as program:
+        program._state.update(state)
+        yield program
+
+
+def routes_of(*offered, dependencies=()):
+    web = FastAPI()
+    web.include_router(asgi.routes(*offered), dependencies=dependencies)
+    return web
+
+
+# ------------------------------------------------------------------------------------------------- texts of errors
+
+
+@pytest.mark.parametrize("how", ["own", "python", "stdlib"])
+async def test_a_visitor_reads_only_the_texts_that_the_program_has_worded(cluster, how):
+    async with serving(cluster, routes_of(app, flows)) as site:
+        answers = [await site.post(f"/shop/{name}?key=a", {"how": how}) for name in ("buy", "relay")]
+        answers += [await site.post("/shop/pay?key=a", {"how": how}, idempotency_key="1") for _ in range(2)]
+        answers.append(await site.fetch("GET", f"/shop/feed?how={how}"))
+        async with site.connect("WS", f"/shop/talk?how={how}") as socket:
+            texts = [str(await socket.receive()), *(answer.body.decode() for answer in answers)]
+    assert all(("sold out" if how == "own" else "the log has the reason") in text for text in texts), texts
+    assert not any(CARD in text for text in texts)
+
+
+async def test_no_visitor_reads_the_problem_of_a_run(cluster):
+    async with serving(cluster, routes_of(flows)) as site:
+        await site.post("/flows/order?key=o")
+        result, status = [await site.post(f"/flows/{name}?key=o") for name in ("order.result", "status")]
+    assert (result.json["title"], status.json["error"]) == ("RunFailed", "RunFailed")
+    assert CARD.encode() not in result.body + status.body
+
+
+async def test_an_installed_program_shows_the_texts_of_its_distribution_only(cluster, tmp_path, monkeypatch):
+    files = {
+        "shop_rules.py": "def reserve(): raise ValueError('sold out')",
+        "other_library.py": "def reserve(): raise ValueError('a secret')",
+        "shop_handlers.py": "async def buy(request, module: str) -> None: __import__(module).reserve()",
+        "shop-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: shop\nVersion: 1\n",
+        "shop-1.dist-info/RECORD": "shop_rules.py,,\nshop_handlers.py,,\n",
+    }
+    for name, text in files.items():
+        (file := tmp_path / "site-packages" / name).parent.mkdir(parents=True, exist_ok=True)
+        file.write_text(text)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    service = Service("shop")
+    service.on("buy")(importlib.import_module("shop_handlers").buy)
+    async with serving(cluster, routes_of(service), service) as site:
+        own, other = [await site.post("/shop/buy", {"module": name}) for name in ("shop_rules", "other_library")]
+    for name in "shop_rules", "other_library", "shop_handlers":
+        del sys.modules[name]
+    assert (own.json["detail"], "secret" in other.json["detail"]) == ("sold out", False)
+
+
+# ----------------------------------------------------------------------------------------------------- dependencies
+
+
+@pytest.mark.parametrize(("how", "end"), [("", "commit"), ("own", 400)])
+@pytest.mark.parametrize("way", ["POST", "GET", "WS", "dependency"])
+async def test_a_dependency_commits_only_after_a_success(cluster, how, end, way):
+    ends = []
+
+    async def transaction():
+        try:
+            yield
+        except HTTPException as error:
+            ends.append(error.status_code)
+            raise
+        ends.append("commit")
+
+    async def call_first(mesh: Annotated[Caller, Depends(asgi.mesh)]):
+        if way == "dependency" and how:
+            await mesh.call(busy, "k")
+
+    async with serving(cluster, routes_of(app, dependencies=[Depends(transaction), Depends(call_first)])) as site:
+        if way == "WS":
+            async with site.connect("WS", f"/shop/talk?how={how}") as socket:
+                await socket.receive()
+        elif way == "GET":
+            await site.fetch("GET", f"/shop/feed?how={how}")
+        else:
+            await site.post("/shop/buy?key=a", {"how": how})
+    assert ends == [429 if way == "dependency" and how else end]
+
+
+@pytest.mark.parametrize("scope", ["function", "request"])
+async def test_a_failed_call_keeps_its_problem_document_and_its_background_tasks(cluster, scope):
+    ran = []
+
+    async def audit(tasks: BackgroundTasks, response: Response):
+        response.headers["x-audit"] = "1"
+        tasks.add_task(ran.append, "task")
+        with suppress(HTTPException):
+            yield
+            ran.append("commit")
+
+    web = routes_of(app, dependencies=[Depends(audit, scope=scope)])
+    for caught in 400, HTTPException:
+        web.add_exception_handler(caught, lambda _request, _error: Response(status_code=418))
+    async with serving(cluster, web) as site:
+        answer = await site.post("/shop/buy?key=a", {"how": "own"})
+    assert (answer.status, answer.json["detail"], answer.headers["x-audit"], ran) == (400, "sold out", "1", ["task"])
+
+
+# ------------------------------------------------------------------------------------------------------- own routes
+
+
+@pytest.mark.parametrize("prefix", ["", "/mounted"])
+@pytest.mark.parametrize(
+    ("caught", "statuses"), [(KeyError, [504, 502, 500]), (trio.TooSlowError, [418, 502, 500]), (Exception, [418] * 3)]
+)
+async def test_an_own_route_invites_no_retry_and_its_error_handlers_come_first(cluster, prefix, caught, statuses):
+    (one,) = await cluster.start(1, app)
+    web = FastAPI(lifespan=lambda program: publish(program, one.node))
+    inner = FastAPI() if prefix else web
+    inner.add_exception_handler(caught, lambda _request, _error: Response(status_code=418))
+
+    @inner.get("/{name}")
+    async def own(name: str) -> None:
+        call = one.node.within(1).call
+        await (call(buy, "k", "python") if name == "bug" else call(hang if name == "late" else busy, "k"))
+
+    if prefix:
+        web.mount(prefix, inner)
+    transport = httpx.ASGITransport(web, raise_app_exceptions=False)
+    async with running_program(web), httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        answers = [await client.get(f"{prefix}/{name}") for name in ("late", "busy", "bug")]
+    assert [answer.status_code for answer in answers] == statuses
+    assert not any("retry-after" in answer.headers or CARD in answer.text for answer in answers)
+
+
+# ------------------------------------------------------------------------------------------------ fields of a route
+
+
+def decorated(function):
+    @wraps(function)
+    async def wrapper(*args, **kwargs):
+        return await function(*args, **kwargs)
+
+    return wrapper
+
+
+async def price(request: Request, *, discount: int) -> int:
+    return 100 - discount
+
+
+async def quote(request: Request, **fields: int) -> int:
+    return 100 - fields["discount"]
+
+
+@pytest.mark.parametrize("function", [price, quote])
+@pytest.mark.parametrize("wrap", [partial, decorated])
+async def test_a_keyword_that_partial_has_bound_is_no_field(cluster, function, wrap):
+    service = Service("shop")
+    service.on("price")(wrap(partial(function, discount=5)))
+    async with serving(cluster, web := routes_of(service), service) as site:
+        assert (await site.post("/shop/price")).json == 95
+        assert (await site.post("/shop/price", {"discount": 100})).status in {400, 422}
+    assert "discount" not in str(web.openapi())
+
+
+async def test_the_header_of_the_last_event_is_read_as_the_type_of_its_parameter(cluster):
+    service = Service("shop")
+
+    @service.on("lines")
+    async def lines(request: Request, last_event_id: int = 0) -> AsyncIterator[dict[str, int]]:
+        yield {"id": last_event_id + 1}
+
+    async with serving(cluster, routes_of(service), service) as site:
+        assert (await site.fetch("GET", "/shop/lines", last_event_id="3")).events[0].id == "4"
+        assert (await site.fetch("GET", "/shop/lines", last_event_id="three")).status == 422
