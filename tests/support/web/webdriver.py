@@ -100,6 +100,12 @@ class Browser:
         ]
         await self._chrome("Emulation.setEmulatedMedia", {"features": liked})
 
+    async def slow_down(self, seconds: float) -> None:
+        """Delay the answer to each request of this tab."""
+        await self._chrome("Network.enable", {})
+        link = {"offline": False, "latency": 1000 * seconds, "downloadThroughput": -1, "uploadThroughput": -1}
+        await self._chrome("Network.emulateNetworkConditions", link)
+
     async def picture(self, area: dict[str, float] | None = None) -> bytes:
         """The whole page as a PNG, or the area with this x, y, width and height."""
         clip = {} if area is None else {"clip": {**area, "scale": 1}}
