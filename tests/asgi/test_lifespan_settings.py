@@ -63,12 +63,12 @@ async def test_a_misspelt_variable_ends_the_start(network, folder, monkeypatch):
 
 @simulated
 async def test_variables_without_effect_are_a_warning_without_their_values(network, monkeypatch, caplog):
-    for name, value in {"SECRET": SECRET, "NAME": "web", "SERVICE_HOST": "10.0.0.1", "ZONE": ""}.items():
+    for name, value in {"WEIGHT": "3", "NAME": "web", "SERVICE_HOST": "10.0.0.1", "ZONE": ""}.items():
         monkeypatch.setenv(f"SWIMRING_{name}", value)
     async with running_program(program_at(network, name="web")):
         pass
     assert [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING] == [
-        "the environment sets SWIMRING_SECRET, which this node does not read: pass config=True to asgi.lifespan"
+        "the environment sets SWIMRING_WEIGHT, which this node does not read: pass config=True to asgi.lifespan"
     ]
 
 
@@ -106,6 +106,24 @@ def test_an_empty_variable_is_refused_only_if_it_leaves_the_node_unprotected(mon
             read_settings([], given, config=True, workers=None, admin=False)
         monkeypatch.delenv(variable)
     assert read_settings([], given, config=True, workers=None, admin=False).node.items() >= given.items()
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "argument"),
+    [
+        ("SWIMRING_SECRET", SECRET, {"secret_file": "ring.secret"}),
+        ("SWIMRING_JOIN", "b:7979", {"join": ["c:7979"]}),
+        ("SWIMRING_CLUSTER", "shop", {"cluster": "test"}),
+        ("SWIMRING_STORAGE", "a.sqlite", {"storage": "b.sqlite"}),
+    ],
+)
+def test_a_node_that_would_ignore_its_cluster_or_secret_is_refused(folder, monkeypatch, variable, value, argument):
+    monkeypatch.setenv(variable, value)
+    with pytest.raises(ConfigError, match=f"{variable}.*config=True.*yourself") as refusal:
+        read_settings([], {}, config=False, workers=None, admin=False)
+    assert value not in str(refusal.value)
+    assert value in str(read_settings([], {}, config=True, workers=None, admin=False).node)
+    assert read_settings([], argument, config=False, workers=None, admin=False).node == argument
 
 
 def test_a_node_that_would_ignore_the_access_file_of_its_environment_is_refused(monkeypatch):
