@@ -1,5 +1,6 @@
 """Routes that only look guarded do not start, and no dependency checks one of several keys."""
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import nullcontext
 from typing import Annotated
@@ -14,7 +15,7 @@ from pydantic import BaseModel, Field
 
 from swimring import Channel, ConfigError, Request, Service, asgi
 from swimring.asgi.program_state import publish
-from swimring.recipes import Presence
+from swimring.recipes import KeyValue, Presence
 from tests.support.web.asgi_program import ProgramFailed, RunningProgram, running_program
 
 pytestmark = pytest.mark.slow
@@ -354,3 +355,11 @@ async def test_the_script_is_served_behind_a_dependency_that_guards_all_other_ro
         assert "visit" not in script.text, "only the signed-in may learn the paths"
         assert (await client.post("/room/people?key=a", json={"place": "lobby"})).status_code == 401
         assert (await client.get("/room/visit?key=a&place=lobby&name=ada&person=x")).status_code == 401
+
+
+@pytest.mark.parametrize(("service", "may_pause"), [(room, "false"), (KeyValue("prices", int, replicas=0), "true")])
+async def test_a_hidden_tab_gives_up_a_stream_that_only_reads_and_keeps_its_presence(service, may_pause):
+    web = FastAPI()
+    web.include_router(asgi.routes(service))
+    script = (await RunningProgram(web, {}).fetch("GET", "/live.js")).body.decode()
+    assert re.search(r'GENERATED = {"\d+": (\w+)}', script)[1] == may_pause
