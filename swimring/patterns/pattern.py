@@ -32,7 +32,7 @@ class Pattern:
     value is text.
 
     An enum member stands for its value. The type ``int`` matches neither ``True`` nor ``False``. A regular expression
-    of bytes matches bytes. A predicate that raises does not match, and an async predicate always matches.
+    of bytes matches bytes. A predicate that raises does not match. Equal numbers match, whatever their types.
 
     Put a literal into every pattern, to keep the search for a handler quick. Patterns that all have the same literals
     have to be tried one by one.

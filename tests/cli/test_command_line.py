@@ -393,6 +393,27 @@ def test_a_fraction_is_not_rounded_to_a_whole_number(run, option):
     assert run("config", "check", f"--{option}", "1")[0] == 0
 
 
+@pytest.mark.parametrize(
+    ("declaration", "text"),
+    [
+        ('app.on({"cmd": "pay", "day": date})', "a date does not match"),
+        ('app.own_keys(make_dataclass("Post", [("tags", list)]), durable=True, find_by=["tags"])', "tags of type list"),
+        ('KeyValue("jobs", create_model("Job", run=ImportString), replicas=1)', "ImportString"),
+    ],
+    ids=["pattern", "index", "import"],
+)
+def test_a_check_finds_a_declaration_that_cannot_work(run, tmp_path, request, declaration, text):
+    program = tmp_path / f"wrong_{request.node.callspec.id}.py"
+    program.write_text(
+        "from dataclasses import make_dataclass\nfrom datetime import date\n"
+        "from pydantic import ImportString, create_model\n"
+        "from swimring import Service\nfrom swimring.recipes import KeyValue\n"
+        f"app = Service('shop')\n{declaration}\n"
+    )
+    status, _, err = run("config", "check", f"{program}:app")
+    assert (status, text in " ".join(err.split())) == (2, True)
+
+
 def test_an_empty_variable_does_not_open_all_handlers_to_the_web(run, monkeypatch):
     monkeypatch.setenv("SWIMRING_WEB", "")
     status, _, err = run("config", "check", "--http", "8000")

@@ -1,16 +1,16 @@
-"""A constructor that converts inner objects in place gets a warning. Other constructors get none, and work as ever."""
+"""A constructor that converts inner objects in place is refused or set back. Other constructors work as ever."""
 
 import math
 from dataclasses import dataclass, field, make_dataclass
-from itertools import count
+from itertools import count, product
 from typing import Annotated, Any
 
 import attrs
 import pytest
 from pydantic import AfterValidator, BaseModel, Field, PrivateAttr, RootModel, create_model, model_validator
 
-from swimring import Serializer
-from swimring.codec import RESULT, STORED, WEB_INPUT, Form, compile_validator, decode, encode
+from swimring import LocalProtocolError, Serializer
+from swimring.codec import RESULT, STORED, WEB_INPUT, Form, ShapeError, compile_validator, decode, encode
 from swimring.service.keys.state_form import StateForm
 
 
@@ -55,16 +55,20 @@ each_style = pytest.mark.parametrize("define", [dataclass_with, model_with, attr
 each_form = pytest.mark.parametrize("form", [Form(), RESULT, STORED], ids=["argument", "result", "stored"])
 
 
+def assert_converted_once(order, form):
+    """A result comes back equal. Any other value is refused, with the remedy."""
+    if form is RESULT:
+        assert through(order, form) == order
+    else:
+        with pytest.raises(ShapeError, match=r"lines.* converts in place .* assigns new objects"):
+            through(order, form)
+
+
 @each_style
 @each_form
-@pytest.mark.loses_data_on_purpose
-def test_a_conversion_in_place_is_logged_once_with_its_remedy(define, form, caplog):
+def test_a_conversion_in_place_applies_once_or_is_refused(define, form):
     order = define(tax_in_place)(lines=[Line(1000)])
-    assert through(order, form) == through(order, form)
-    (record,) = caplog.records
-    assert record.event == "field.reconverted"
-    assert "Order.lines" in record.message
-    assert "Assign new objects" in record.message
+    assert_converted_once(order, form)
     assert order.lines == [Line(1200)]
 
 
@@ -76,14 +80,21 @@ def test_new_objects_are_converted_once(define, form, caplog):
 
 
 @each_style
-@pytest.mark.loses_data_on_purpose
-def test_the_write_of_a_state_warns_before_any_load_also_after_many_empty_ones(define, caplog):
+def test_the_write_of_a_state_is_refused_also_after_many_empty_ones_unless_it_is_in_memory(define):
     kind = define(tax_in_place)
     states = StateForm(kind, setting="orders")
     for _ in range(20):
         states.check(kind(lines=[]), ())
-    assert states.check(kind(lines=[Line(1000)]), ()).raw == encode({"lines": [{"cents": 1200}]})
-    assert len(caplog.records) == 1
+    with pytest.raises(LocalProtocolError, match="converts in place"):
+        states.check(kind(lines=[Line(1000)]), ())
+    in_memory = StateForm(kind, setting="orders", in_memory=True)
+    assert in_memory.open(in_memory.dump(kind(lines=[Line(1000)])))[0].lines == [Line(1200)]
+
+
+@each_style
+def test_a_state_that_is_stored_already_opens_as_it_was_written(define):
+    raw = encode({"lines": [{"cents": 1200}]})
+    assert StateForm(define(tax_in_place), setting="orders").open(raw)[0].lines == [Line(1200)]
 
 
 @pytest.mark.parametrize(
@@ -95,29 +106,21 @@ def test_the_write_of_a_state_warns_before_any_load_also_after_many_empty_ones(d
         (Any, [{"a": 1}], lambda rows: rows[0].update(a=rows[0]["a"] + 1)),
     ],
 )
-@pytest.mark.loses_data_on_purpose
-def test_a_change_is_found_at_any_depth_and_beside_unknown_fields(hint, wire, change, caplog):
-    Serializer(dataclass_with(lambda order: change(order.lines), hint)).load(encode({"lines": wire, "new": 1}))
-    assert [record.event for record in caplog.records] == ["field.reconverted"]
+def test_a_change_is_set_back_at_any_depth_and_beside_unknown_fields(hint, wire, change):
+    serializer = Serializer(dataclass_with(lambda order: change(order.lines), hint))
+    assert serializer.load(encode({"lines": wire, "new": 1})).lines == Serializer(hint).load(encode(wire))
 
 
-@pytest.mark.loses_data_on_purpose
-def test_the_validator_of_a_field_or_a_root_is_watched(caplog):
+def test_the_validator_of_a_field_or_a_root_is_watched():
     hint = Annotated[list[Line], AfterValidator(taxed)]
-    through(create_model("Order", lines=hint)(lines=[Line(10)]), RESULT)
-    through(create_model("Lines", __base__=RootModel[hint])([Line(10)]), RESULT)
-    assert len(caplog.records) == 2
+    assert through(create_model("Order", lines=hint)(lines=[Line(10)]), RESULT).lines == [Line(12)]
+    assert through(create_model("Lines", __base__=RootModel[hint])([Line(10)]), RESULT).root == [Line(12)]
 
 
-@pytest.mark.loses_data_on_purpose
-def test_a_conversion_that_begins_late_is_found_by_the_sample_and_then_not_tried_again(caplog):
-    runs = []
-    kind = dataclass_with(lambda order: runs.append(taxed(order.lines)))
-    load = compile_validator(kind, form=RESULT).load
-    for cents in [0] * 20 + [10] * 400:
-        load({"lines": [{"cents": cents}]})
-    assert len(caplog.records) == 1
-    assert len(runs) == 420 + 2
+def test_a_conversion_that_begins_late_is_found_by_the_sample_and_then_always():
+    load = compile_validator(dataclass_with(tax_in_place), form=RESULT).load
+    loaded = [load({"lines": [{"cents": cents}]}).lines for cents in [0] * 20 + [10] * 400]
+    assert loaded[8 + 127 :] == [[Line(10)]] * (420 - 8 - 127)
 
 
 @each_form
@@ -156,8 +159,7 @@ def test_a_constructor_that_fills_in_ids_runs_once_and_skips_none(hint, wire):
     assert next(ids) == 4
 
 
-@pytest.mark.loses_data_on_purpose
-def test_a_constructor_that_converts_and_fills_in_ids_skips_none_and_is_found_at_the_next_load(caplog):
+def test_a_constructor_that_converts_and_fills_in_ids_skips_none_and_is_found_at_the_next_load():
     ids = count(1)
 
     def prepare(order):
@@ -166,8 +168,10 @@ def test_a_constructor_that_converts_and_fills_in_ids_skips_none_and_is_found_at
             line["id"] = line.get("id") or next(ids)
 
     load = compile_validator(dataclass_with(prepare, list[dict[str, int]])).load
-    load({"lines": load({"lines": [{"cents": 5}]}).lines})
-    assert (next(ids), [record.event for record in caplog.records]) == (2, ["field.reconverted"])
+    lines = load({"lines": [{"cents": 5}]}).lines
+    with pytest.raises(ShapeError, match="converts in place"):
+        load({"lines": lines})
+    assert next(ids) == 2
 
 
 @pytest.mark.parametrize("source", ["__post_init__", "factory", "hidden field", "inner factory"])
@@ -225,8 +229,7 @@ def test_an_argument_that_draws_its_id_in_each_run_skips_none(fields, namespace)
 
 @each_form
 @pytest.mark.parametrize("assign", [setattr, object.__setattr__])
-@pytest.mark.loses_data_on_purpose
-def test_an_order_with_a_computed_total_and_unused_defaults_is_found(form, assign, caplog):
+def test_an_order_with_a_computed_total_and_unused_defaults_is_found(form, assign):
     def prepare(order):
         assign(order, "total", sum(line.cents for line in taxed(order.lines)))
 
@@ -237,12 +240,10 @@ def test_an_order_with_a_computed_total_and_unused_defaults_is_found(form, assig
 
     fields = [("lines", list[Line]), ("total", int, 0), ("currency", str, "EUR")]
     for kind in Model, make_dataclass("Order", fields, namespace={"__post_init__": prepare}, slots=True):
-        through(kind(lines=[Line(1000)]), form)
-    assert [record.event for record in caplog.records] == ["field.reconverted"] * 2
+        assert_converted_once(kind(lines=[Line(1000)]), form)
 
 
-@pytest.mark.loses_data_on_purpose
-def test_a_model_with_its_id_in_a_private_attribute_is_tried_as_a_result_but_not_as_an_argument(caplog):
+def test_a_model_with_its_id_in_a_private_attribute_is_tried_as_a_result_but_not_as_an_argument():
     class Order(model_with(tax_in_place)):
         _id: int = PrivateAttr(default_factory=count(1).__next__)
 
@@ -251,22 +252,18 @@ def test_a_model_with_its_id_in_a_private_attribute_is_tried_as_a_result_but_not
     validator.dump(Order(lines=[Line(1000)]))  # the object takes 4, and the writer's read-back takes 5
     order = Order(lines=[Line(1000)])
     assert order._id == 6
-    through(order, RESULT)
-    assert [record.event for record in caplog.records] == ["field.reconverted"]
+    assert_converted_once(order, RESULT)
 
 
 @pytest.mark.parametrize("form", [RESULT, STORED])
-@pytest.mark.loses_data_on_purpose
-def test_a_class_with_a_hidden_field_is_found_as_a_result_or_a_state(form, caplog):
+def test_a_class_with_a_hidden_field_is_found_as_a_result_or_a_state(form):
     fields = [("lines", list[Line]), ("total", int, field(init=False, default=0))]
-    through(make_dataclass("Order", fields, namespace={"__post_init__": tax_in_place})([Line(1000)]), form)
-    assert [record.event for record in caplog.records] == ["field.reconverted"]
+    kind = make_dataclass("Order", fields, namespace={"__post_init__": tax_in_place})
+    assert_converted_once(kind([Line(1000)]), form)
 
 
-@pytest.mark.loses_data_on_purpose
-def test_a_conversion_of_a_long_list_is_found(caplog):
-    through(dataclass_with(tax_in_place)([Line(1000) for _ in range(500)]))
-    assert [record.event for record in caplog.records] == ["field.reconverted"]
+def test_a_conversion_of_a_long_list_is_found():
+    assert_converted_once(dataclass_with(tax_in_place)([Line(1000) for _ in range(500)]), STORED)
 
 
 def test_inner_models_keep_their_link_to_the_parent():
@@ -283,9 +280,9 @@ def test_inner_models_keep_their_link_to_the_parent():
     assert back.children[0]._parent is back
 
 
-@each_style
-@pytest.mark.parametrize("form", [Form(), WEB_INPUT])
-@pytest.mark.loses_data_on_purpose
+@pytest.mark.parametrize(
+    ("define", "form"), [*product([model_with, attrs_with], [Form(), WEB_INPUT]), (dataclass_with, WEB_INPUT)]
+)
 def test_plain_input_is_converted_once(define, form):
     assert compile_validator(define(tax_in_place), form=form).load({"lines": [{"cents": 1000}]}).lines == [Line(1200)]
 

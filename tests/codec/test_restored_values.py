@@ -8,10 +8,12 @@ from zoneinfo import ZoneInfo
 
 import attrs
 import pytest
+import typing_extensions
 from pydantic import AfterValidator, BaseModel, BeforeValidator, create_model, field_validator, model_validator
 
-from swimring import ConfigError, Serializer, upgrade
+from swimring import ConfigError, LocalProtocolError, Serializer, upgrade
 from swimring.codec import RESULT, ShapeError, collecting_warnings, compile_validator, decode, encode
+from swimring.codec.values.unknown_fields import IDS_WITH_UNKNOWN
 from swimring.service.keys.state_form import StateForm
 
 T = TypeVar("T")
@@ -173,26 +175,42 @@ LowAdmin = create_model("Admin", __base__=User, level=(int, 0))
         (list[User] | list[Admin], [User(name="a")], list[User] | list[NewAdmin], None),
     ],
 )
-def test_a_stored_value_that_may_open_as_another_member_is_reported(before, value, after, warning):
+def test_a_stored_member_keeps_its_class_and_one_without_a_note_is_reported(before, value, after, warning):
+    def classes(who):
+        return [type(each).__name__ for each in (who if isinstance(who, list) else [who])]
+
     old, new = create_model("Team", who=before), create_model("Team", who=after)
-    raw = Serializer(old).dump(old(who=value))
     with collecting_warnings() as warnings:  # as `swimring state check` does
-        Serializer(new).load(raw)
+        assert classes(Serializer(new).load(Serializer(old).dump(old(who=value))).who) == classes(value)
+        assert warnings == []
+        Serializer(new).load(encode(old(who=value).model_dump()))  # as release 0.15 has stored it
     assert [warning in text for text in warnings] == ([True] if warning else [])
 
 
-@pytest.mark.loses_data_on_purpose
 @pytest.mark.parametrize("has_checks", [False, True])
-def test_a_subclass_that_equals_its_base_is_stored_with_a_warning_for_each_further_field(has_checks, caplog):
+def test_a_subclass_that_equals_its_base_is_refused_if_it_has_further_fields_and_kept_in_a_union(has_checks):
     hooks = {"__post_init__": lambda _self: None} if has_checks else {}
     hooks["__eq__"] = lambda self, other: self.number == other.number
-    account = make_dataclass("Account", [("number", int)], namespace=hooks, eq=False)
-    savings = make_dataclass("Savings", [("saved", int)], bases=(account,), eq=False)
-    polite = type("Polite", (account,), {})
-    assert len(stored_again(list[account], [savings(1, 500), savings(2, 0), polite(3)])) == 3
-    [record] = caplog.records
-    assert record.event == "field.confused"
-    assert record.getMessage().startswith("Savings.saved is not stored")
+    account = make_dataclass("Account", [("number", int), ("kind", Literal["account"])], namespace=hooks, eq=False)
+    savings = make_dataclass("Savings", [("kind", Literal["savings"]), ("saved", int)], bases=(account,), eq=False)
+    with pytest.raises(LocalProtocolError, match=r"declare Account \| Savings"):
+        stored_again(list[account], [savings(1, "account", 500)])
+    assert stored_again(list[account | savings], [savings(1, "savings", 500)])[0].saved == 500
+    assert stored_again(list[account], [type("Polite", (account,), {})(3, "account")])[0].number == 3
+
+
+def test_the_typed_dicts_of_a_model_stay_plain_and_keep_a_new_key_while_the_model_lives():
+    class Line(typing_extensions.TypedDict):
+        item: str
+
+    serializer = Serializer(create_model("Cart", lines=list[Line]))
+    raw = encode({"lines": [{"item": "tea", "discount": 20}, {"item": "rum"}]})
+    cart = serializer.load(raw)
+    assert [type(each) for each in cart.lines] == [dict, dict]
+    assert serializer.dump(cart) == raw
+    number = id(cart.lines[0])
+    del cart
+    assert number not in IDS_WITH_UNKNOWN
 
 
 def test_the_error_for_a_version_that_a_base_class_has_taken_warns_of_renumbering():

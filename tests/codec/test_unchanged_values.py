@@ -4,7 +4,7 @@ import dataclasses
 import itertools
 import math
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from decimal import Decimal
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, field_validator, model_validator
 
 from swimring import HandlerFailed, InvalidResult, LocalProtocolError, Request, Serializer, Service
-from swimring.codec import RESULT, WEB_INPUT, compile_validator, decode, encode
+from swimring.codec import RESULT, WEB_INPUT, ShapeError, compile_validator, decode, encode
 from tests.support.suite.hypothesis_profiles import examples
 from tests.support.values.changing_classes import converting, draw_value, fields_of, has_descriptor
 
@@ -168,8 +168,7 @@ def parsing():
 @pytest.mark.slow
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.parametrize("make", [lambda: in_cents()(5), parsing], ids=["descriptor", "setattr"])
-@pytest.mark.loses_data_on_purpose
-async def test_a_state_that_cannot_come_back_is_refused_if_durable_and_else_logged_once(cluster, caplog, make, durable):
+async def test_a_state_that_cannot_come_back_is_refused(cluster, make, durable):
     price = make()
     app = Service("s")
     prices = app.own_keys(list[type(price)], durable=durable)
@@ -180,13 +179,23 @@ async def test_a_state_that_cannot_come_back_is_refused_if_durable_and_else_logg
         return sum(one.amount for one in prices.of(request).state)
 
     [one] = await cluster.start(1, app)
-    if durable:
-        with pytest.raises(HandlerFailed, match="Price"):
-            await one.node.call(add, "k")
-    else:
-        assert [await one.node.call(add, "k") for _ in range(2)] == [500, 1000]
-        logged = [one.levelname for one in caplog.records if getattr(one, "event", "") == "field.unstable"]
-        assert logged == ["ERROR"]
+    with pytest.raises(HandlerFailed, match="Price"):
+        await one.node.call(add, "k")
+
+
+def test_an_argument_that_its_setter_converts_again_is_refused_and_post_init_converts_it_once():
+    def set_in_cents(price, name, euros):
+        object.__setattr__(price, name, euros * 100)
+
+    def convert(price):
+        price.amount *= 100
+
+    for kind in in_cents(), make_dataclass("Price", [("amount", int)], namespace={"__setattr__": set_in_cents}):
+        with pytest.raises(ShapeError, match="convert in __post_init__"):
+            compile_validator(kind).dump(kind(5))
+    kind = make_dataclass("Price", [("amount", int)], namespace={"__post_init__": convert})
+    validator = compile_validator(kind)
+    assert validator.load(validator.dump(kind(5))).amount == 500
 
 
 @pytest.mark.slow

@@ -1,13 +1,15 @@
 """Unions without tags, as the classes of libraries have them."""
 
 from enum import Enum
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from pydantic import AnyUrl, BaseModel, Field, create_model
 
 from swimring import ConfigError, LocalProtocolError, Serializer
-from swimring.codec import encode
+from swimring.codec import ShapeError, compile_validator, encode
+from swimring.service.keys.state_form import StateForm
+from swimring.state import MAX_STATE_BYTES
 
 
 class Point(BaseModel):
@@ -56,20 +58,45 @@ def test_objects_in_a_union_of_containers_keep_their_class(hint, part, caplog):
     assert not caplog.records
 
 
-@pytest.mark.loses_data_on_purpose
-def test_an_object_that_changes_its_class_is_logged_once(caplog):
+@pytest.mark.parametrize(
+    ("hint", "part"),
+    [
+        (list[Open] | list[Named], [NAMED, NAMED]),
+        (dict[str, list[Open]] | dict[str, list[Named]], {"a": [], "b": [NAMED]}),
+    ],
+)
+def test_an_item_that_another_member_would_read_keeps_its_class_if_stored_and_is_refused_as_an_argument(hint, part):
+    kind = model_with(hint)
+    value = kind(part=part)
+    assert Serializer(kind).load(Serializer(kind).dump(value)) == value
+    with pytest.raises(ShapeError, match=r"Named, which would come back as Open.*convert it to Open first"):
+        compile_validator(kind).dump(value)
+
+
+def test_an_argument_whose_items_are_converted_first_arrives_as_it_was_sent():
     kind = model_with(list[Open] | list[Named])
-    Serializer(kind).dump(kind(part=[NAMED, NAMED]))
-    (message,) = caplog.messages
-    assert message.startswith("Holder.part: an item of type Named will come back as Open")
+    validator = compile_validator(kind)
+    value = kind(part=[Open(**NAMED.model_dump())])
+    assert validator.load(validator.dump(value)) == value
 
 
-@pytest.mark.loses_data_on_purpose
-def test_an_object_that_changes_its_class_in_an_inner_container_is_logged(caplog):
-    kind = create_model("Groups", part=(dict[str, list[Open]] | dict[str, list[Named]], ...))
-    Serializer(kind).dump(kind(part={"a": [], "b": [NAMED]}))
-    (message,) = caplog.messages
-    assert message.startswith("Groups.part: an item of type Named will come back as Open")
+def test_classes_without_a_common_field_or_with_tags_get_no_note():
+    text, image = create_model("Text", text=str), create_model("Image", url=str)
+    cat, dog = (create_model(name, kind=Literal[name], age=int) for name in ("Cat", "Dog"))
+    kind = model_with(list[text | image | cat | dog])
+    part = [text(text="a"), cat(kind="Cat", age=1)]
+    assert Serializer(kind).dump(kind(part=part)) == encode({"part": [each.model_dump() for each in part]})
+
+
+@pytest.mark.slow
+def test_a_state_that_fits_only_without_its_notes_is_written_without_them():
+    kind = model_with(list[Point | Named])
+    form = StateForm(kind, setting="points")
+    state = kind(part=[Point(x=1), Named(x=1, name="a" * 500)] * 1000)
+    raw = form.check(state, ()).raw
+    assert raw == form.dump(state) == encode(state.model_dump())
+    assert len(raw) <= MAX_STATE_BYTES < len(Serializer(kind).dump(state))
+    assert form.open(raw)[0] == state
 
 
 def test_pydantic_chooses_the_container_in_a_class_with_a_delegated_part():

@@ -3,14 +3,14 @@
 from dataclasses import dataclass, field, make_dataclass, replace
 from functools import cached_property
 from types import SimpleNamespace
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import pytest
 from pydantic import ImportString, create_model, with_config
 from typing_extensions import TypedDict
 
-from swimring import LocalProtocolError, Request, Serializer, Service
-from swimring.codec import RESULT, STORED, Form, compile_validator, encode
+from swimring import ConfigError, LocalProtocolError, Request, Serializer, Service
+from swimring.codec import RESULT, STORED, Form, ShapeError, compile_validator, encode
 
 each_form = pytest.mark.parametrize("form", [Form(), RESULT, STORED], ids=["argument", "result", "stored"])
 
@@ -81,14 +81,12 @@ def test_a_dataclass_whose_base_sets_its_fields_comes_back(base, form):
     assert through(type(value), value, form).path == "a"
 
 
-@pytest.mark.loses_data_on_purpose
-def test_a_dataclass_that_may_never_be_built_again_is_written_and_logged_once(caplog):
+def test_a_dataclass_that_cannot_be_built_again_is_sent_but_not_stored_even_in_memory():
     value = origin_on(Exception)
-    for form in Form(), RESULT, replace(STORED, may_stay_unread=True):
-        made = compile_validator(type(value), form=form)
-        assert made.dump(value) == made.dump(value) == {"path": "a"}
-    (line,) = caplog.messages
-    assert line.startswith("Origin will not load")
+    for form in Form(), RESULT:
+        assert compile_validator(type(value), form=form).dump(value) == {"path": "a"}
+    with pytest.raises(ShapeError, match="constructor does not take its fields"):
+        compile_validator(type(value), form=replace(STORED, in_memory=True)).dump(value)
 
 
 def test_an_object_in_extra_fields_is_refused_with_its_path():
@@ -161,14 +159,18 @@ def test_the_length_also_chooses_among_lists_of_named_tuples(form):
     assert through(line, line(points=[Solid(1, 2, 3)]), form).points == [Solid(1, 2, 3)]
 
 
-def test_a_handler_whose_caller_chooses_an_import_is_logged_where_it_is_declared(caplog):
+def test_a_handler_whose_caller_chooses_an_import_is_refused_and_a_literal_limits_the_choice():
     app, settings = Service("app"), create_model("Settings", plugins=(list[ImportString[type]], ...))
 
-    @app.on("put")
-    async def put(request: Request, given: settings) -> settings: ...
+    async def put(request: Request, given: settings) -> None: ...
 
-    (line,) = caplog.messages
-    assert "put(given): Settings.plugins is an ImportString" in line
+    with pytest.raises(ConfigError, match=r"Settings.plugins.*ImportString.*Literal"):
+        app.on("put")(put)
+
+    @app.on("choose")
+    async def choose(request: Request, plugin: Literal["decimal.Decimal"]) -> settings: ...
+
+    assert choose.load_arguments({"plugin": "decimal.Decimal"}) == {"plugin": "decimal.Decimal"}
 
 
 class Money:  # noqa: PLW1641 - as programs write it

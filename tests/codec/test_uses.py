@@ -9,6 +9,7 @@ from swimring import ConfigError, KeepUnknown, Stored
 from swimring.codec import STORED, Form, ShapeError, compile_validator, decode, encode
 from swimring.codec.compiler import marked_form
 from swimring.codec.values.uses import Keywords, Use
+from swimring.codec.values.validator import Drift
 from tests.compatibility.drawn_classes import USES, convert, convert_in_place, draw_class, form_of, normalise
 
 each_use = pytest.mark.parametrize("use", Use, ids=lambda use: use.name)
@@ -49,7 +50,12 @@ def round_trips(use, hooks, seeds):
             raw = encode(validator.dump(value))
         except (ConfigError, ShapeError):
             continue
-        yield seed, contents(validator.load(decode(raw))) == contents(value)
+        try:
+            back = validator.load(decode(raw))
+        except Drift:  # the reader of a dataclass refuses it, if it is an argument
+            assert not use.trusted
+            continue
+        yield seed, contents(back) == contents(value)
 
 
 @pytest.mark.slow
@@ -63,11 +69,7 @@ def test_a_drawn_value_comes_back_equal_or_is_refused(use):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("use", [use for use in Use if not use.web], ids=lambda use: use.name)
-@pytest.mark.loses_data_on_purpose
-def test_a_value_whose_inner_objects_are_converted_again_gets_a_warning(use, caplog):
-    changed = 0
-    for seed, is_equal in round_trips(use, [convert_in_place], range(20)):
-        assert is_equal != ("field.reconverted" in [record.event for record in caplog.records]), seed
-        changed += not is_equal
-        caplog.clear()
-    assert changed
+def test_a_value_whose_inner_objects_would_be_converted_again_comes_back_equal_or_is_refused(use):
+    outcomes = dict(round_trips(use, [convert_in_place], range(20)))
+    assert [seed for seed, is_equal in outcomes.items() if not is_equal] == []
+    assert len(outcomes) == 20 if use.trusted and not use.stored else len(outcomes) < 20

@@ -1,8 +1,7 @@
-"""A condition that cannot work for wire values is logged where it is declared, and matches as any other."""
+"""A condition that cannot work for wire values is refused where it is declared, and the remedy works."""
 
 import enum
 import numbers
-import warnings
 from collections.abc import Mapping, MutableSet, Sequence
 from dataclasses import dataclass
 from datetime import date, datetime, timedelta
@@ -13,7 +12,7 @@ from uuid import UUID
 
 import pytest
 
-from swimring import Request, Service
+from swimring import ConfigError, Request, Service
 from swimring.service import Dispatcher
 
 
@@ -62,69 +61,100 @@ async def handler(request: Request) -> None:
         (AsyncCheck(), "is async"),
     ],
 )
-def test_a_mistaken_condition_is_logged_once(condition, text, caplog):
-    Service("shop").on({"cmd": "pay", "value": condition})(handler)
-    (record,) = caplog.records
-    assert (record.event, record.levelname) == ("pattern.mistaken", "WARNING")
-    assert text in record.message
+def test_a_mistaken_condition_is_refused(condition, text):
+    with pytest.raises(ConfigError, match=text):
+        Service("shop").on({"cmd": "pay", "value": condition})
+
+
+@pytest.mark.parametrize(
+    ("remedy", "hint", "value", "other"),
+    [
+        ({"cents": int}, Refund | int, Refund(5), 5),
+        (Size.SMALL, Size | int, Size.SMALL, 5),
+        (Size | str, Size | str | None, Size.SMALL, None),
+        (set | list, set[str] | str, {"a"}, "a"),
+        (int, int | str, 5, "bob"),
+        (lambda value: value > 100, int, 101, 5),
+    ],
+)
+def test_the_remedy_takes_the_typed_calls_that_the_mistake_meant(remedy, hint, value, other):
+    app = Service("shop")
+
+    async def pay(request: Request, value: hint) -> None: ...
+
+    general, special = app.on("pay")(pay), app.on({"cmd": "pay", "value": remedy})(pay)
+    assert [Dispatcher([app]).find(general.message((each,))) for each in (value, other)] == [special, general]
 
 
 @pytest.mark.parametrize(
     "condition",
     [int | None, datetime, Decimal, UUID, set | list, Mapping, Sequence, numbers.Real, HasYear, Size.SMALL, len],
 )
-def test_a_condition_that_can_match_is_not_logged(condition, caplog):
-    Service("shop").on({"cmd": "pay", "value": condition})(handler)
-    assert caplog.records == []
+def test_a_condition_that_can_match_is_declared(condition):
+    app = Service("shop")
+    assert app.on({"cmd": "pay", "value": condition})(handler) in app.endpoints
 
 
 @pytest.mark.parametrize(
     "pattern", [{"key": 7}, "key:7", {"key": int}, {"key": UUID}, {"key": None}, {"key": {"id": 7}}], ids=str
 )
-def test_a_key_that_is_no_text_is_logged(pattern, caplog):
-    Service("shop").on(pattern)(handler)
-    (record,) = caplog.records
-    assert record.event == "pattern.mistaken"
-    assert "never matches, because the key of a message arrives as text" in record.message
+def test_a_key_that_is_no_text_is_refused(pattern):
+    with pytest.raises(ConfigError, match="never matches, because the key of a message arrives as text"):
+        Service("shop").on(pattern)
 
 
 @pytest.mark.parametrize("key", ["7", b"7", int | str, Sequence, Size.SMALL, ..., str.isdigit])
-def test_a_key_that_can_match_is_not_logged(key, caplog):
-    Service("shop").on({"cmd": "pay", "key": key, "order": {"key": 7}})(handler)
-    assert caplog.records == []
-
-
-def test_of_owned_keys_a_number_stands_for_its_text_and_its_class_is_logged(caplog):
-    Service("shop").own_keys(int, keys=7, replicas=0)
-    assert caplog.records == []
-    Service("shop").own_keys(int, keys=int, replicas=0)
-    assert [record.event for record in caplog.records] == ["pattern.mistaken"]
-
-
-def test_the_pattern_of_keys_is_checked_too(caplog):
-    Service("shop").own_keys(int, keys=is_above, replicas=0)
-    assert [record.event for record in caplog.records] == ["pattern.mistaken"]
-
-
-def test_an_open_enum_is_declared_and_matches_where_warnings_are_errors():
+def test_a_key_that_can_match_is_declared(key):
     app = Service("shop")
-    with warnings.catch_warnings(action="error"):
-        endpoint = app.on({"cmd": "pour", "size": Size | str})(handler)
-    assert Dispatcher([app]).find({"ns": "shop", "cmd": "pour", "size": "small"}) is endpoint
+    assert app.on({"cmd": "pay", "key": key, "order": {"key": 7}})(handler) in app.endpoints
+
+
+@pytest.mark.parametrize("keys", [int, is_above])
+def test_the_pattern_of_owned_keys_is_checked_too_and_a_number_stands_for_its_text(keys):
+    with pytest.raises(ConfigError, match="pattern"):
+        Service("shop").own_keys(int, keys=keys, replicas=0)
+    assert Service("shop").own_keys(int, keys=7, replicas=0).has(b"7")
+
+
+def test_a_command_with_a_colon_is_refused_and_works_as_a_map():
+    app = Service("shop")
+    with pytest.raises(ConfigError, match=r"Write \{'cmd': 'user:delete'\}"):
+        app.on("user:delete")
+    endpoint = app.on({"cmd": "user:delete"})(handler)
+    assert Dispatcher([app]).find({"ns": "shop", "cmd": "user:delete"}) is endpoint
 
 
 @pytest.mark.parametrize(
-    ("pattern", "is_logged"),
+    "pattern", ["cmd:greet", "cmd:greet,role:admin", "version:2", "order:...", "user:{role:admin}", {"user": "delete"}]
+)
+def test_other_patterns_with_a_colon_are_declared(pattern):
+    app = Service("shop")
+    assert app.on(pattern)(handler) in app.endpoints
+
+
+@pytest.mark.parametrize(
+    ("literal", "hint", "amount", "is_special"),
     [
-        ("user:delete", True),
-        *(
-            (text, False)
-            for text in ("cmd:greet", "cmd:greet,role:admin", "version:2", "order:...", "user:{role:admin}")
-        ),
-        ({"cmd": "user:delete"}, False),
-        ({"user": "delete"}, False),
+        (0, float, 0.0, True),
+        (0, Decimal, Decimal("0.00"), True),
+        (9.99, Decimal, Decimal("9.99"), True),
+        (9.99, Decimal, Decimal("9.990000000000000001"), False),
+        (0.0, int, 0, True),
+        (0, int, 0.0, False),
+        (0, int, Decimal(0), False),
+        (0, int | bool, False, False),
+        ({"cents": 0}, dict[str, float], {"cents": 0.0}, True),
+        ({"cents": 0}, Refund, {"cents": 0.0}, False),
     ],
 )
-def test_a_command_with_a_colon_is_logged(pattern, is_logged, caplog):
-    Service("shop").on(pattern)(handler)
-    assert [record.event for record in caplog.records] == ["pattern.mistaken"] * is_logged
+def test_an_equal_number_matches_if_the_handler_takes_it(literal, hint, amount, is_special):
+    app = Service("shop")
+
+    @app.on({"cmd": "pay", "amount": literal})
+    async def special(request: Request, amount: hint) -> None: ...
+
+    @app.on("pay")
+    async def general(request: Request, amount: object) -> None: ...
+
+    found = Dispatcher([app]).match({"ns": "shop", "cmd": "pay", "amount": amount}).endpoint
+    assert found is (special if is_special else general)

@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swimring import InvalidRequest
 from swimring.errors import ConfigError
 from swimring.patterns import Match, Order, Pattern, Router
 
@@ -286,17 +287,24 @@ def test_the_cost_of_a_registration_does_not_grow_with_the_number_of_patterns(co
 @pytest.mark.parametrize(
     ("predicate", "warnings"),
     [
-        (lambda order: order.total > 1000, 1),
+        (lambda order: order.startswith("x"), 0),
         (lambda order: order["total"] > LIMIT, 1),  # noqa: F821 - the mistake
         (lambda order: order["missing"], 0),
         (lambda order: order["total"].startswith("x"), 0),
     ],
-    ids=["attribute of a dict", "undefined name", "missing field", "other type"],
+    ids=["method of a text", "undefined name", "missing field", "other type"],
 )
 def test_a_predicate_that_raises_rejects_and_is_warned_of_once_if_it_has_a_mistake(predicate, warnings, caplog):
     pattern = Pattern({"order": predicate})
     assert not any(pattern.matches({"order": {"total": 5000}}) for _ in range(3))
     assert [record.event for record in caplog.records] == ["pattern.mistaken"] * warnings
+
+
+def test_a_predicate_that_reads_an_entry_as_an_attribute_fails_the_call_with_its_remedy():
+    message = {"order": {"total": 5000}}
+    with pytest.raises(InvalidRequest, match=r"write value\['total'\]"):
+        Pattern({"order": lambda order: order.total > 1000}).matches(message)
+    assert Pattern({"order": lambda order: order["total"] > 1000}).matches(message)
 
 
 def test_a_predicate_that_exits_rejects_the_value() -> None:

@@ -238,13 +238,31 @@ def test_the_longest_bound_is_exact_for_longer_values(bound, rest):
         assert (span.first <= entry(value)) == (bound <= value)
 
 
-@pytest.mark.parametrize(
-    ("hint", "warns"),
-    [(list[str], True), (set[int] | None, True), (Pair, True), (list[str] | str, False), (Any, False), (Color, False)],
-)
-def test_a_type_that_can_never_be_indexed_is_a_warning(hint, warns, caplog):
-    Indexes(["tags"], make_dataclass("State", [("tags", hint)]), ..., setting="find_by")
-    assert ["by tags" in record.message for record in caplog.records] == [True] * warns
+@pytest.mark.parametrize("hint", [list[str], set[int] | None, Pair])
+def test_a_type_that_can_never_be_indexed_is_refused_and_a_property_of_it_can_be(hint):
+    kind = make_dataclass("State", [("tags", hint)], namespace={"is_tagged": property(lambda self: bool(self.tags))})
+    with pytest.raises(ConfigError, match=r"tags of type .* a field or a property"):
+        Indexes(["tags"], kind, ..., setting="find_by")
+    indexes = Indexes(["is_tagged"], kind, ..., setting="find_by")
+    index, span = indexes.plan({"is_tagged": True}, order="", start=None, stop=None, limit=1)
+    assert span.first <= indexes.entries(kind(["tea"]), b"k")[index] < span.end
+
+
+@pytest.mark.parametrize("hint", [list[str] | str, Any, Color])
+def test_a_type_with_values_that_can_be_indexed_is_declared(hint):
+    assert Indexes(["tags"], make_dataclass("State", [("tags", hint)]), ..., setting="find_by").fields
+
+
+def test_a_text_for_an_enum_of_texts_is_the_name_or_the_value_of_a_member():
+    status = enum.Enum("Status", {"OPEN": "open"})
+    indexes = Indexes(["status"], make_dataclass("Ticket", [("status", status)]), ..., setting="find_by")
+
+    def plan(value):
+        return indexes.plan({"status": value}, order="", start=None, stop=None, limit=1)
+
+    assert plan("OPEN") == plan("open") == plan(status.OPEN)
+    with pytest.raises(ConfigError, match="Status"):
+        plan("opened")
 
 
 class Model(pydantic.BaseModel):

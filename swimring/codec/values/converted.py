@@ -29,7 +29,7 @@ class Converted:
     A conversion in ``__post_init__``, a validator or a converter applies once, with or without the mark. These cases
     have rules of their own:
 
-    - A change in place of an object inside a field applies again at each call and load. Assign new objects instead.
+    - A change in place of an object inside a field is refused if it would apply at each load. Assign new objects.
     - In JSON from a web client, a field with ``init=False`` is ignored, and a private attribute cannot be set.
     - A value that an earlier version of the class has stored is converted only if converting twice gives the same
       result as converting once, as with ``lower()``. Otherwise it stays as it is, and the node logs ``field.kept``.
@@ -38,19 +38,17 @@ class Converted:
       ``__post_init__`` calls ``removeprefix("a")``, the input ``"aab"`` reaches the handler as ``"b"``, and not as
       ``"ab"``. Use a pydantic model for such a field.
 
-    A setter converts an argument again. For stored values and results, the kind of setter decides:
+    An argument is refused if its setter would convert it again. For stored values and results, its kind decides:
 
     - With ``__new__`` in a subclass of a NamedTuple, they keep their items as they were written, if each load would
       otherwise convert them again.
     - With ``__setattr__``, they come back unchanged.
     - With a descriptor, such as a property, they are refused if each load would change the field: a stored value where
-      it is written, and a result by its caller, with ``InvalidResult``. Rows that 0.6 has stored are converted again. A
+      it is written, and a result by its caller, with ``InvalidResult``. A
       change that happens only once is accepted: a list that was changed in place comes back sorted if its descriptor
       sorts.
 
-    A state in memory is written even if its setter would change or refuse it, and the node logs the error
-    ``field.unstable``. Each write of a class with a setter builds one more object, which listeners such as SQLAlchemy's
-    see.
+    Each write of a class with a setter builds one more object, which listeners such as SQLAlchemy's see.
     """
 
     @staticmethod

@@ -348,8 +348,7 @@ async def test_a_write_validates_an_item_once_inside_classes_with_validators(clu
     assert runs == [5]
 
 
-@pytest.mark.loses_data_on_purpose
-async def test_a_validator_that_changes_its_items_gets_copies_of_them(cluster):
+async def test_a_validator_that_changes_its_items_gets_copies_of_them_and_is_refused(cluster):
     def add_tax(lines):
         for one in lines:
             one.cents += 1
@@ -357,9 +356,10 @@ async def test_a_validator_that_changes_its_items_gets_copies_of_them(cluster):
 
     line = create_model("Line", cents=(counting(int, []), ...))
     program = await Program(model(Annotated[list[line], AfterValidator(add_tax)], [])).start(cluster)
-    await program.set("value", [line(cents=5)])
-    await program.set("visits", 1)
-    assert await program.call("idempotent", lambda own: own.state.value[0].cents) == 5
+    lines = [line(cents=5)]
+    with pytest.raises(HandlerFailed, match="converts in place"):
+        await program.set("value", lines)
+    assert lines[0].cents == 5
 
 
 async def test_a_failed_transaction_keeps_what_a_task_has_changed_since_the_last_call(cluster):

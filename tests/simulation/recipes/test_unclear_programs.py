@@ -1,11 +1,11 @@
-"""Four programs can double or lose work, and their meaning cannot be known. Each gets a warning; a safe form none."""
+"""Some programs can double or lose work, and their meaning cannot be known. Each gets a warning; a safe form none."""
 
 import pytest
 import trio
 
 from swimring import Reminder, Request, Service
 from swimring.net import Host
-from swimring.recipes import KeyValue, Locks, Schedule, Step, WorkflowRun, Workflows
+from swimring.recipes import KeyValue, Locks, Schedule, WorkflowRun, Workflows
 from tests.support.suite.tiers import marked
 
 pytestmark = pytest.mark.loses_data_on_purpose
@@ -93,57 +93,6 @@ async def test_a_cancelled_reminder_is_warned_if_its_round_is_lost(cluster, capl
     assert len(charges) == (not is_warned)
 
 
-def batch_program(form):
-    """Return services, and a workflow that passes a list, while another of its tasks adds to it."""
-    books, meters = Service("books"), Workflows("meters")
-    tries = []
-
-    @books.on("book", idempotent=True)
-    async def book(request: Request, items: list[int]) -> None:
-        tries.append(items)
-        if len(tries) == 1:
-            raise TimeoutError
-
-    async def send(step: Step, items: list[int]) -> None:
-        items.append(step.attempt)
-        if step.attempt == 1:
-            raise ConnectionError
-
-    @meters.workflow("meter")
-    async def meter(run: WorkflowRun) -> None:
-        batch = [1]
-
-        async def collect():
-            await run.sleep(0.2)
-            batch.append(2)
-
-        async def pass_on():
-            if "call" in form:
-                await run.call(book, "ada", list(batch) if "copy" in form else batch)
-            else:
-                await run.step(send, batch)
-
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(collect)
-            nursery.start_soon(pass_on)
-            if "before its first try" in form:
-                nursery.start_soon(append, batch)
-
-    async def append(batch):
-        batch.append(3)
-
-    return (books, meters), meter
-
-
-@forms(["call", "step before its first try"], ["call with a copy"], rare=["step that changes its own argument"])
-async def test_a_workflow_is_warned_of_an_argument_that_changes(cluster, caplog, form, is_warned):
-    services, meter = batch_program(form)
-    node = (await cluster.start(1, *services))[0].node
-    await meter.start(node, "m")
-    await meter.result(node, "m")
-    assert len(logged(caplog, "run.argument_changed")) == is_warned
-
-
 def spending_store(form):
     store = KeyValue("kv", dict[str, set[int]], replicas=1)
 
@@ -169,12 +118,9 @@ async def test_an_edit_of_an_entry_in_place_is_warned_of_once(cluster, caplog, f
     assert len(logged(caplog, "entry.not_put")) == is_warned
 
 
-async def test_production_compares_neither_entries_nor_arguments(cluster, caplog, monkeypatch):
+async def test_production_compares_no_entries(cluster, caplog, monkeypatch):
     monkeypatch.setattr(Host, "_finds_mistakes", False)
     store, spend_twice = spending_store("transaction")
-    services, meter = batch_program("call")
-    node = (await cluster.start(1, store, *services))[0].node
+    node = (await cluster.start(1, store))[0].node
     await spend_twice(node)
-    await meter.start(node, "m")
-    await meter.result(node, "m")
-    assert logged(caplog, "entry.not_put") == logged(caplog, "run.argument_changed") == []
+    assert logged(caplog, "entry.not_put") == []

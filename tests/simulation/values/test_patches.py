@@ -1,12 +1,14 @@
-"""A workflow and a `Stored` parameter forget that a field was set to its default. The log says so, with a remedy."""
+"""A model keeps the fields that were set to their defaults, whichever way it takes to a handler."""
 
 from datetime import date
-from typing import Annotated, Any
+from typing import Annotated
 
 import pytest
+import trio
 from pydantic import create_model
 
-from swimring import Request, Service, Stored
+from swimring import Reminder, Request, Serializer, Service, Stored, upgrade
+from swimring.codec import decode, encode
 from swimring.recipes import WorkflowRun, Workflows
 from swimring.testing import open_sim_cluster, run_simulation
 
@@ -43,38 +45,48 @@ async def fields_that_arrive(way, kind, hint, *values):
         return [await one.node.call(update, "k", value) for value in values][-1]
 
 
-def warnings_in(caplog):
-    return [record.message for record in caplog.records if getattr(record, "event", "") == "field.unset"]
+@pytest.mark.parametrize("way", ["call", "call of a run", "workflow", "stored"])
+@pytest.mark.parametrize(
+    "given", [{}, {"phone": None}, {"phone": "1", "tags": []}, {"phone": None, "born": None, "tags": []}]
+)
+def test_a_patch_arrives_with_the_fields_that_were_set(way, given):
+    kind = new_model(sku=str)
+    assert run_simulation(fields_that_arrive, way, kind, kind, kind(sku="a", **given), seed=1) == {"sku", *given}
 
 
-@pytest.mark.parametrize("way", ["workflow", "stored"])
-def test_an_emptied_patch_is_logged_once_and_equals_an_empty_one(way, caplog):
-    kind = new_model()
-    values = kind(tags=[]), kind(), kind(phone=None)
-    assert run_simulation(fields_that_arrive, way, kind, kind, *values, seed=1) == set()
-    (warning,) = warnings_in(caplog)
-    assert "Patch.tags" in warning
-    assert 'model_dump(mode="json", exclude_unset=True)' in warning
+async def test_the_data_of_a_reminder_keeps_them_too(cluster):
+    kind, app, seen = new_model(), Service("users"), []
+    users = app.own_keys(int, durable=True)
 
+    @users.on_reminder("sync")
+    async def sync(request: Request, reminder: Reminder[kind]) -> None:
+        seen.append(reminder.data.model_dump(exclude_unset=True))
 
-@pytest.mark.parametrize("way", ["workflow", "stored"])
-def test_a_patch_arrives_whole_as_a_dict(way, caplog):
-    kind = new_model()
-    patch = kind(phone=None, born=date(2000, 1, 1)).model_dump(mode="json", exclude_unset=True)
-    assert run_simulation(fields_that_arrive, way, kind, dict[str, Any], patch, seed=1) == {"phone", "born"}
-    assert not warnings_in(caplog)
+    @app.on("clear", once=True)
+    async def clear(request: Request) -> None:
+        await users.of(request).remind("sync", after=1, data=kind(phone=None))
+
+    [one] = await cluster.start(1, app)
+    await one.node.call(clear, "k")
+    await trio.sleep(10)
+    assert seen == [{"phone": None}]
 
 
 @pytest.mark.parametrize(
-    ("way", "phone"), [("call", None), ("call of a run", None), ("workflow", "1"), ("stored", "1")]
+    ("given", "note"),
+    [({"phone": "1"}, None), ({"tags": []}, ["set tags"]), ({"phone": None, "born": None, "tags": []}, ["set *"])],
 )
-def test_a_patch_that_loses_nothing_gets_no_warning(way, phone, caplog):
+def test_the_note_is_short_and_changes_no_digest(given, note):
     kind = new_model()
-    assert run_simulation(fields_that_arrive, way, kind, kind, kind(phone=phone), seed=1) == {"phone"}
-    assert not warnings_in(caplog)
+    serializer = Serializer(kind)
+    assert decode(serializer.dump(kind(**given))).get("$members") == note
+    assert serializer.digest(kind(**{"born": None} | given)) == serializer.digest(kind(**given))
 
 
-def test_a_model_with_a_required_field_is_stored_without_a_note_or_a_warning(caplog):
-    kind = new_model(sku=str)
-    assert run_simulation(fields_that_arrive, "workflow", kind, kind, kind(sku="a", phone=None), seed=1) == {"sku"}
-    assert not warnings_in(caplog)
+def test_the_note_follows_a_field_that_an_upgrade_renames():
+    def rename(fields):
+        return {"mobile" if name == "phone" else name: value for name, value in fields.items()}
+
+    kind = upgrade(2, rename)(create_model("Patch", mobile=(str | None, None), fax=(str | None, None)))
+    raw = encode({"phone": None, "fax": None, "$members": ["set phone"]})
+    assert Serializer(kind).load(raw).model_fields_set == {"mobile"}

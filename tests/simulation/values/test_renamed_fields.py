@@ -1,0 +1,307 @@
+"""A deploy that would misread stored values does not start. Its remedies, and all other deploys, do."""
+
+import re
+from dataclasses import dataclass, field, make_dataclass
+from decimal import Decimal
+from typing import Literal, NamedTuple
+
+import pydantic
+import pytest
+import trio
+
+from swimring import ConfigError, Reminder, Request, Service, upgrade
+from swimring.node.watches.layouts import find_losses, layout_of
+from swimring.recipes import KeyValue, Locks, Topics, WorkflowRun, Workflows
+
+pytestmark = pytest.mark.slow
+
+DURABLE = {"durable": True}
+each_place = pytest.mark.parametrize("place", [DURABLE, {"replicas": 1}], ids=["durable", "memory"])
+
+
+def account(*names, name="Account", **hints):
+    fields = [*((each, int, 0) for each in names), *((each, hint | None, None) for each, hint in hints.items())]
+    return make_dataclass(name, fields)
+
+
+def renaming(old, new):
+    return lambda fields: {new if name == old else name: value for name, value in fields.items()}
+
+
+def upgraded(name):
+    return upgrade(2, renaming("cents", name), down=renaming(name, "cents"))(account(name))
+
+
+def method(tag, *names):
+    return make_dataclass("Method", [("kind", Literal[tag], tag), *((name, str, "") for name in names)])
+
+
+def billing(kind, place=DURABLE):
+    app = Service("billing")
+    accounts = app.own_keys(kind, **place)
+
+    @app.on("charge", once=True)
+    async def charge(request: Request, amount: int) -> int:
+        state = accounts.of(request).state
+        name = next(iter(vars(state)))
+        setattr(state, name, getattr(state, name) + amount)
+        return getattr(state, name)
+
+    return app
+
+
+async def charge(one, amount):
+    return await one.node.request({"ns": "billing", "cmd": "charge", "key": "ada", "amount": amount}, once=True)
+
+
+async def roll(cluster, old, app, **settings):
+    [new] = await cluster.start(1, app, **settings)
+    await cluster.settled()
+    await old.drain()
+    return new
+
+
+async def assert_refused(cluster, app, text):
+    with pytest.RaisesGroup(pytest.RaisesExc(ConfigError, match=text), allow_unwrapped=True, flatten_subgroups=True):
+        await cluster.start(1, app)
+
+
+# ------------------------------------------------------------------------------------------------ the rule, as a table
+
+
+def losses(old, new):
+    return [*find_losses(layout_of(old.owned), layout_of(new.owned))]
+
+
+def with_records(kind):
+    app = Service("billing")
+    app.own_keys(int, durable=True).records("lines", kind)
+    return app
+
+
+def with_reminder(kind):
+    app = Service("billing")
+
+    @app.own_keys(int, durable=True).on_reminder("bill")
+    async def bill(request: Request, reminder: Reminder[kind]) -> None: ...
+
+    return app
+
+
+def with_workflow(kind):
+    flows = Workflows("billing")
+
+    @flows.workflow("bill")
+    async def bill(run: WorkflowRun, line: kind) -> None: ...
+
+    return flows
+
+
+def with_signal(kind):
+    flows = Workflows("billing")
+    flows.signal("billed", kind)
+    return flows
+
+
+HOLDERS = {
+    "state": billing,
+    "nested": lambda kind: billing(account(lines=dict[str, list[kind]])),
+    "second use": lambda kind: billing(account(first=account("cents"), second=kind)),
+    "union": lambda kind: billing(pydantic.create_model("Bill", line=(kind | account("a", name="Other"), ...))),
+    "record": with_records,
+    "reminder": with_reminder,
+    "store": lambda kind: KeyValue("billing", kind, durable=True),
+    "topic": lambda kind: Topics("billing", kind),
+    "workflow": with_workflow,
+    "signal": with_signal,
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS.values(), ids=HOLDERS)
+def test_a_rename_is_found_wherever_its_class_is_stored(holder):
+    [loss] = losses(holder(account("cents")), holder(account("owed", name="Wallet")))
+    assert loss.startswith("Wallet loses cents and gains owed")
+
+
+Cents = pydantic.create_model("Account", cents=(int, 0))
+Owed = pydantic.create_model("Account", owed=(int, 0))
+
+
+class Before(Owed):
+    from_cents = pydantic.model_validator(mode="before")(staticmethod(renaming("cents", "owed")))
+
+
+class After(Owed, extra="allow"):
+    @pydantic.model_validator(mode="after")
+    def from_cents(self):
+        self.owed = self.model_extra.pop("cents", self.owed)
+        return self
+
+
+class Open(Owed, extra="allow"): ...
+
+
+@dataclass
+class Tree:
+    children: list["Tree"] = field(default_factory=list)
+
+
+CARD, BANK, WITH_BIC = method("card", "digits", "zip"), method("bank", "iban"), method("bank", "iban", "bic")
+ALIAS = pydantic.Field(0, validation_alias=pydantic.AliasChoices("owed", "cents"))
+CHANGES = {
+    "a new field": (account("cents"), account("cents", "stars"), False),
+    "a removed field": (account("cents", "fax"), account("cents"), False),
+    "an upgrade": (account("cents"), upgraded("owed"), False),
+    "a corrected upgrade": (upgraded("owed"), upgraded("balance"), False),
+    "an alias": (Cents, pydantic.create_model("Account", owed=(int, ALIAS)), False),
+    "a validator": (Cents, Before, False),
+    "a late validator": (Cents, After, False),
+    "a removed validator": (Before, Owed, False),
+    "extra fields": (Cents, Open, True),
+    "another kind of class": (account("cents"), Owed, True),
+    "two members": (account(pays=CARD | BANK), account(pays=method("card", "digits") | WITH_BIC), False),
+    "a replaced member": (account(pays=CARD | BANK), account(pays=CARD | method("cash", "till")), False),
+    "one member": (account(pays=CARD | BANK), account(pays=CARD | method("bank", "number")), True),
+    "a new member": (account(pays=BANK), account(pays=CARD | method("bank", "number")), True),
+    "a tuple": (account(at=NamedTuple("At", [("x", int)])), account(at=NamedTuple("At", [("y", int)])), False),
+    "a class that contains itself": (Tree, Tree, False),
+}
+
+
+@pytest.mark.parametrize(("old", "new", "is_refused"), CHANGES.values(), ids=CHANGES)
+def test_only_a_class_that_loses_and_gains_fields_by_no_code_is_refused(old, new, is_refused):
+    assert bool(losses(billing(old), billing(new))) is is_refused
+
+
+def test_a_service_without_a_class_of_the_program_has_no_layout():
+    assert layout_of(Locks("locks", durable=True).owned) is layout_of(billing(list[int]).owned) is None
+
+
+# --------------------------------------------------------------------------------------------------------- in a cluster
+
+
+@each_place
+async def test_a_rename_does_not_start_and_its_upgrade_does(cluster, place):
+    [old] = await cluster.start(1, billing(account("cents"), place))
+    await charge(old, 500)
+    await assert_refused(cluster, billing(account("owed"), place), r"loses cents and gains owed.*swimring.upgrade")
+    assert await charge(old, 1) == 501
+    assert await charge(await roll(cluster, old, billing(upgraded("owed"), place)), 1) == 502
+
+
+@each_place
+async def test_unrelated_changes_start_in_two_deploys_and_roll_back_in_one(cluster, place):
+    [one] = await cluster.start(1, billing(account("cents", "fax"), place))
+    await charge(one, 500)
+    await assert_refused(cluster, billing(account("cents", "stars"), place), "two deploys")
+    for names in [], ["stars"], ["fax"]:
+        one = await roll(cluster, one, billing(account("cents", *names), place))
+    assert await charge(one, 0) == 500
+
+
+async def test_after_a_stop_the_database_decides_and_the_option_is_needed_once(cluster, caplog):
+    [one] = await cluster.start(1, billing(account("cents", "fax")))
+    await charge(one, 500)
+    await one.drain()
+    await assert_refused(cluster, billing(account("cents", "stars")), "--allow-field-changes")
+    for is_allowed in True, False:
+        [one] = await cluster.start(1, billing(account("cents", "stars")), allow_field_changes=is_allowed)
+        assert await charge(one, 0) == 500
+        await one.drain()
+    assert [getattr(record, "event", "") for record in caplog.records].count("field.renamed") == 1
+
+
+async def test_a_database_without_keys_refuses_nothing(cluster):
+    [one] = await cluster.start(1, billing(account("cents")))
+    await one.drain()
+    [one] = await cluster.start(1, billing(account("owed")))
+    assert await charge(one, 1) == 1
+
+
+@pytest.mark.parametrize("stops", [False, True])
+async def test_a_canary_counts_while_it_serves_and_not_after_it_was_withdrawn(cluster, stops):
+    [old] = await cluster.start(1, billing(account("cents")))
+    await charge(old, 500)
+    [canary] = await cluster.start(1, billing(account("cents", "stars")))
+    await cluster.settled()
+    await assert_refused(cluster, billing(account("cents", "locale")), "loses stars")
+    await canary.drain()
+    await cluster.settled()
+    if stops:
+        old.crash()
+    [new] = await cluster.start(1, billing(account("cents", "locale")))
+    await cluster.settled()
+    assert await charge(new, 0) == 500
+
+
+async def test_a_service_that_is_added_later_is_checked_too(cluster):
+    [old] = await cluster.start(1, billing(account("cents"), {"replicas": 1}))
+    [other] = await cluster.start(1, Service("other"))
+    await cluster.settled()
+    with pytest.raises(ConfigError, match="loses cents"):
+        await other.node.add_service(billing(account("owed"), {"replicas": 1}))
+    assert await charge(old, 1) == 1
+
+
+# ------------------------------------------------------------------------------------------------------------- searches
+
+
+def plans(default, change=lambda kind: kind):
+    fields = [("name", str, ""), *([] if default is None else [("plan", type(default), default)])]
+    app = Service("billing")
+    accounts = app.own_keys(change(make_dataclass("Account", fields)), durable=True, find_by=[fields[-1][0]])
+
+    @app.on("charge", once=True)
+    async def open_account(request: Request, amount: int) -> None:
+        accounts.of(request).state.name = "Ada"
+
+    return app, accounts
+
+
+async def serve_each(cluster, *defaults):
+    for default in defaults:
+        [one] = await cluster.start(1, plans(default)[0])
+        await charge(one, 0)
+        await one.drain()
+
+
+async def test_a_new_default_of_an_indexed_field_that_states_lack_is_refused_and_its_upgrade_is_found(cluster):
+    await serve_each(cluster, None, "free")
+    await assert_refused(cluster, plans("trial")[0], r"default of the indexed field plan.*swimring.upgrade")
+    app, accounts = plans("trial", upgrade(2, lambda fields: {"plan": "free", **fields}))
+    [one] = await cluster.start(1, app)
+    assert (await one.node.find(accounts, {"plan": "free"})).states["ada"].plan == "free"
+
+
+@pytest.mark.parametrize("defaults", [(None, 0, 0.0), (None, Decimal(0), Decimal("0.00")), ("free", "trial")], ids=str)
+async def test_an_equal_default_or_one_that_no_stored_state_uses_starts(cluster, defaults):
+    *earlier, last = defaults
+    await serve_each(cluster, *earlier)
+    app, accounts = plans(last)
+    [one] = await cluster.start(1, app)
+    assert await one.node.count(accounts, {"plan": earlier[-1]}) == 1
+
+
+async def test_a_search_finds_the_keys_of_an_own_keys_that_was_rolled_back(cluster):
+    def shop(*, has_vips):
+        app, kind = Service("shop"), make_dataclass("Customer", [("city", str, "")])
+        customers = vips = app.own_keys(kind, durable=True, find_by=["city"])
+        if has_vips:
+            vips = app.own_keys(kind, keys=re.compile("^vip:"), durable=True, find_by=["city"])
+
+        @app.on("move", once=True)
+        async def move(request: Request, city: str) -> None:
+            vips.of(request).state.city = city
+
+        return app, customers, move
+
+    app, customers, move = shop(has_vips=False)
+    [one] = await cluster.start(1, app)
+    await one.node.call(move, "vip:ada", "Rome")
+    one = await roll(cluster, one, shop(has_vips=True)[0])
+    await trio.sleep(200)
+    await one.node.call(move, "vip:ada", "Oslo")
+    await trio.sleep(400)  # the key closes
+    one = await roll(cluster, one, app)
+    await trio.sleep(200)
+    assert [*(await one.node.find(customers, {"city": "Oslo"})).states] == ["vip:ada"]
