@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Any, Final
 
 from starlette.applications import Starlette
 from starlette.middleware.errors import ServerErrorMiddleware
+from starlette.responses import PlainTextResponse
 from starlette.routing import Host, Mount, Router
+
+from swimring import errors
+from swimring._internal.nested_errors import single_error
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
 
     from starlette.requests import Request
     from starlette.responses import Response
+
+_ANSWERS: Final = (errors.HandlerFailed, errors.InvalidRequest, errors.InvalidResult, errors.Blocked)
 
 
 def prepare(outermost: object) -> None:
@@ -51,7 +58,19 @@ def programs_in(
             yield from programs_in(route.app, list_routes, (*of_mounts, *names))
 
 
-async def _answer_uncaught(request: Request, error: Exception) -> Response:
-    from .generated_routes.problems import answer_uncaught  # noqa: PLC0415 - most programs start without it
+async def _answer_uncaught(_request: Request, error: Exception) -> Response:
+    """Answer for a route of the program. Only an error that says that the cluster gave no answer is no 500.
 
-    return answer_uncaught(error, getattr(request.scope.get("route"), "path", "an unknown route"))
+    Whether a wrong argument or a missing key is the client's mistake, only the route knows. And the route may have made
+    other calls before, so it never answers 429 or 503, which invite a client to repeat its request.
+    """
+    cause = single_error(error)
+    is_timeout = type(cause) is TimeoutError and cause.errno is None
+    # A program on asyncio does not import Trio, which has `TooSlowError`.
+    if is_timeout or isinstance(cause, errors.DeadlineExceeded) or type(cause).__name__ == "TooSlowError":
+        status = HTTPStatus.GATEWAY_TIMEOUT
+    elif isinstance(cause, errors.CallError | errors.NodeClosed) and not isinstance(cause, _ANSWERS):
+        status = HTTPStatus.BAD_GATEWAY
+    else:
+        status = HTTPStatus.INTERNAL_SERVER_ERROR
+    return PlainTextResponse(status.phrase, status.value)

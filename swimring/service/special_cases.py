@@ -33,17 +33,6 @@ def service_of(endpoint: BaseEndpoint[...]) -> Service | None:
     return service
 
 
-def is_internal(endpoint: BaseEndpoint[...]) -> bool:
-    """Return whether `Service.internal` keeps a handler from web clients."""
-    service = service_of(endpoint)
-    return service is not None and endpoint in service.endpoints and endpoint not in service.public_endpoints
-
-
-def is_special_case(endpoint: BaseEndpoint[...], *, of: BaseEndpoint[...]) -> bool:
-    """Return whether ``endpoint`` has the command of another handler, and conditions on further fields."""
-    return endpoint.cmd == of.cmd and dict(endpoint.pattern.fields).keys() > dict(of.pattern.fields).keys()
-
-
 def special_cases(service: Service, handler: BaseEndpoint[...], fixed: Mapping[str, object]) -> list[BaseEndpoint[...]]:
     """Return the handlers that may take a message with the fields ``fixed`` from ``handler``, the strongest first."""
     ranked = list(service.endpoints)
