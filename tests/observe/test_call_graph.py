@@ -104,10 +104,9 @@ async def test_calls_are_counted_by_the_calling_service_and_the_rest_comes_from_
     assert all(one["resident_bytes"] for one in report["nodes"])
 
 
-@pytest.mark.parametrize(("kinds", "faults"), [({"faults": 1}, 1), ({}, 4)], ids=["today", "release 0.5"])
-def test_each_error_of_a_node_that_reports_no_kinds_counts_as_a_fault(kinds, faults):
-    row = {"caller": "orders", "ns": "inventory", "cmd": "reserve", "rate": 1.0, "calls": 9, "failed": 4, **kinds}
-    assert [one["faults"] for one in arrows_of([read_report({"callers": [row]})], [])] == [faults]
+def test_an_arrow_counts_only_the_errors_that_are_faults():
+    row = {"caller": "orders", "ns": "inventory", "cmd": "reserve", "rate": 1.0, "calls": 9, "failed": 4, "faults": 1}
+    assert [one["faults"] for one in arrows_of([read_report({"callers": [row]})], [])] == [1]
 
 
 @pytest.mark.parametrize("error", [NoSuchHandler, ServiceDown, NotOwner, Draining])
@@ -150,7 +149,7 @@ def test_the_rows_and_the_label_sets_are_bounded():
         (100, ["orders"]),
         (93, ["orders"]),  # the minutes of two nodes differ
         (60, ["", "orders"]),
-        (None, [""]),  # a node of an earlier release
+        (None, [""]),  # a node without an admin port
         ("many", [""]),
     ],
 )
